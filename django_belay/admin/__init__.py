@@ -10,7 +10,7 @@ from django.contrib import admin
 from django_belay.models import Approval, Cron, Failure, History, Job, Overview, Queue
 
 from .approvals import ApprovalAdmin
-from .charts.views import HistoryAdmin
+from .charts import HistoryAdmin
 from .cron import CronAdmin
 from .failures import FailureAdmin
 from .job import JobAdmin

@@ -32,12 +32,11 @@ from django_belay.models import Job
 from django_belay.storage.base import JobFilter
 
 from .approval_query import find_waiting
-from .arguments import format_arguments
 from .base import PageAdmin, has_perm
 from .formatting import format_timestamp, get_now
 from .history import log_changes
 from .job_query import ScanResult
-from .payload import sanitize
+from .payload import format_arguments, sanitize
 from .urls import link, page_url
 
 JOBS_PER_PAGE: Final = 20

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import islice
 from typing import Any, ClassVar, Final
+from zoneinfo import available_timezones
 
+from django import forms
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
@@ -15,95 +17,298 @@ from django.template.response import TemplateResponse
 from django.utils import formats
 from django.utils.decorators import method_decorator
 from django.utils.html import format_html
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
 
 from django_belay import conf, schedules
+from django_belay._api import queue_names
+from django_belay._options import MAX_INT4
 from django_belay.contract.cron import find_zone, parse_schedule
-from django_belay.exceptions import InvalidCron
+from django_belay.contract.cron.due import CATCH_UP
+from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.parsing import clean
+from django_belay.exceptions import BelayError, InvalidCron, InvalidInput, PayloadTooLarge
+from django_belay.registry import registry
 from django_belay.schedules import Schedule
 
-from .cron_form import CronForm, get_unregistered_notice
+from .actions.forms import DatalistInput, JSONTextField
+from .base import has_perm
 from .formatting import format_relative, format_timestamp, schedule_badge, schedule_expression, with_problem
 from .object_actions import NamedObjectAdmin, ObjectAction
 from .payload import sanitize
-from .urls import jobs_url, link, page_url
+from .typed_fields import TypedIntegerField
+from .urls import UNROUTABLE_NAMES, jobs_url, link, page_url
+
+_CATCH_UP: Final = {"latest": _("Run the latest only"), "all": _("Run all"), "none": _("Skip all")}
 
 #: Number of upcoming runs previewed before a schedule is saved.
 PREVIEW_RUNS: Final = 10
 
 
+class CronForm(forms.Form):
+    """A form for changing ``schedule``, or for adding a schedule if it is ``None``.
+
+    Encrypted values and values that the user may not view are not displayed. They are preserved unless the
+    user enters a replacement.
+    """
+
+    name = forms.CharField(label=_("Name"), widget=forms.TextInput(attrs={"class": "vTextField"}))
+    expression = forms.CharField(
+        label=_("Expression"),
+        help_text=_(
+            "Minute, hour, day of month, month and day of week. For example, “0 8 * * 1-5” runs at 08:00 "
+            "from Monday to Friday. You can also use @hourly, @daily, @weekly, @monthly or @yearly, or "
+            "an interval such as “@every 90s” or “@every 1h30m”."
+        ),
+    )
+    timezone = forms.CharField(
+        label=_("Time zone"), required=False, widget=DatalistInput(), help_text=_("Defaults to UTC.")
+    )
+    kind = forms.ChoiceField(label=_("Job"), help_text=_("Each job’s arguments are shown in parentheses."))
+    input = JSONTextField(
+        label=_("Input"), required=False, help_text=_("The job’s arguments as a JSON object.")
+    )
+    catch_up = forms.ChoiceField(
+        label=_("Missed runs"),
+        choices=[(name, _CATCH_UP[name]) for name in CATCH_UP],
+        help_text=_("How to handle runs that were due while no worker was running."),
+    )
+    queue = forms.CharField(label=_("Queue"), required=False, widget=DatalistInput())
+    priority = TypedIntegerField(
+        label=_("Priority"), required=False, min_value=-MAX_INT4 - 1, max_value=MAX_INT4
+    )
+    max_attempts = TypedIntegerField(
+        label=_("Max attempts"),
+        required=False,
+        min_value=1,
+        max_value=MAX_INT4,
+        help_text=_("Leave queue, priority and max attempts blank to use the job’s defaults."),
+    )
+    partition_key = forms.CharField(label=_("Partition key"), required=False)
+    unique = forms.CharField(label=_("Unique key"), required=False, strip=False)
+    meta = JSONTextField(label=_("Meta"), required=False)
+
+    options = ("queue", "priority", "max_attempts", "partition_key", "meta", "unique")
+
+    def __init__(self, data: Any = None, *, request: HttpRequest, schedule: Schedule | None = None) -> None:
+        self.schedule = schedule
+        self.hidden_values = {} if schedule is None else dict(_hidden_values(request, schedule))
+        super().__init__(data, initial=None if schedule is None else _initial(schedule, self.hidden_values))
+        if schedule is not None:
+            del self.fields["name"]
+        self.fields["kind"].choices = [("", "—"), *_kind_choices()]  # type: ignore[attr-defined]
+        self.fields["timezone"].widget.suggestions = sorted(available_timezones())
+        self.known_queues = queue_names.get_known_names()
+        self.fields["queue"].widget.suggestions = sorted(self.known_queues)
+        for name in self.hidden_values:
+            self.fields[name].help_text = _("The current value is hidden. Leave blank to keep it.")
+
+    def clean_name(self) -> str:
+        """Reject names that cannot be used in a URL or would overwrite an existing schedule."""
+        name = clean(self.cleaned_data["name"])
+        if name in UNROUTABLE_NAMES:
+            raise forms.ValidationError(_("This name cannot be used in a URL."))
+        if name in {schedule.name for schedule in schedules.list()}:
+            raise forms.ValidationError(_("A schedule with this name already exists."))
+        return name
+
+    def clean_expression(self) -> str:
+        expression: str = self.cleaned_data["expression"]
+        try:
+            parse_schedule(expression)
+        except BelayError as error:
+            raise forms.ValidationError(str(error)) from error
+        return expression
+
+    def clean_timezone(self) -> str:
+        """Default to an explicit "UTC", because a row without a time zone inherits the one in settings."""
+        zone: str = self.cleaned_data["timezone"] or "UTC"
+        try:
+            return str(find_zone(zone))
+        except BelayError as error:
+            raise forms.ValidationError(str(error)) from error
+
+    def clean_input(self) -> Any:
+        value = self.cleaned_data["input"]
+        if value is not None and not isinstance(value, dict):
+            raise forms.ValidationError(_('Enter a JSON object, such as {"order_id": 42}.'))
+        return value
+
+    def clean_queue(self) -> str:
+        queue = clean(self.cleaned_data["queue"])
+        if "," in queue and queue not in {*self.known_queues, self.initial.get("queue")}:
+            raise forms.ValidationError(_("Enter only one queue."))
+        return queue
+
+    def get_queue_warning(self) -> str:
+        """Return a warning if the valid form names an unknown queue, or an empty string."""
+        queue = self.cleaned_data["queue"]
+        return queue_names.get_spelling_warning(queue, self.known_queues) if queue else ""
+
+    def clean_unique(self) -> str | dict[str, Any]:
+        """Keep the stored window or scope, for which the form has no fields."""
+        key: str = self.cleaned_data["unique"]
+        if key != self.initial.get("unique"):
+            key = clean(key)
+        options = None if self.schedule is None else self.schedule.options
+        stored = options.get("unique") if isinstance(options, Mapping) else None
+        return {**stored, "key": key} if key and isinstance(stored, Mapping) else key
+
+    def clean(self) -> dict[str, Any]:
+        """Apply the same validation as ``schedules.put()``."""
+        data = super().clean() or {}
+        if not self.errors and self._reuses_hidden_input(data):
+            self.add_error("input", self.fields["input"].error_messages["required"])
+        if not self.errors:
+            try:
+                schedules.check(**self.entry())
+            except (InvalidInput, PayloadTooLarge) as error:
+                self.add_error("input", str(error))
+            except BelayError as error:
+                self.add_error(None, str(error))
+        return data
+
+    def _reuses_hidden_input(self, data: Mapping[str, Any]) -> bool:
+        """Return whether the job kind changed while keeping a hidden input, which the user cannot verify."""
+        is_kept = "input" in self.hidden_values and data["input"] is None
+        return is_kept and data["kind"] != self.initial["kind"]
+
+    def entry(self) -> dict[str, Any]:
+        """Return the keyword arguments for ``schedules.put()``."""
+        data = self.cleaned_data
+        name = data["name"] if self.schedule is None else self.schedule.name
+        options = {key: self._value(key) for key in self.options}
+        return {
+            "name": name,
+            "expression": data["expression"],
+            "kind": data["kind"],
+            "input": self._value("input") or {},
+            "timezone": data["timezone"],
+            "catch_up": data["catch_up"],
+            **{key: value for key, value in options.items() if value not in (None, "")},
+        }
+
+    def _value(self, name: str) -> Any:
+        value = self.cleaned_data[name]
+        return self.hidden_values[name] if value is None and name in self.hidden_values else value
+
+
+def _kind_choices() -> Iterator[tuple[str, str]]:
+    """Yield a choice for each registered job kind, labeled with its arguments. Celery's own come last."""
+    for definition in sorted(registry, key=lambda item: (item.kind.startswith("celery."), item.kind)):
+        if definition.is_celery_task:  # The other parameters are internal.
+            yield definition.kind, f"{definition.kind} (args: list, kwargs: dict)"
+            continue
+        try:
+            yield definition.kind, f"{definition.kind} ({definition.codec.describe_arguments()})"
+        except BelayError as error:  # an annotation that cannot be resolved
+            yield definition.kind, f"{definition.kind} ({error})"
+
+
+def _initial(schedule: Schedule, hidden_values: Mapping[str, Any]) -> dict[str, Any]:
+    options = schedule.options if isinstance(schedule.options, Mapping) else {}
+    definition = registry.find(schedule.kind)  # the row may hold an alias
+    initial = {
+        "expression": schedule.expression,
+        "timezone": schedule.timezone,
+        "kind": schedule.kind if definition is None else definition.kind,
+        "input": schedule.input,
+        "catch_up": schedule.catch_up,
+        **{name: options.get(name) for name in CronForm.options},
+    }
+    if isinstance(initial["unique"], Mapping):
+        initial["unique"] = initial["unique"].get("key")
+    return {name: value for name, value in initial.items() if name not in hidden_values}
+
+
+def _hidden_values(request: HttpRequest, schedule: Schedule) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each field that must be hidden from this user."""
+    with_payloads = has_perm(request, "view_job_payload")
+    if not with_payloads or is_encrypted(schedule.input):
+        yield "input", schedule.input
+    if not with_payloads and isinstance(schedule.options, Mapping) and "meta" in schedule.options:
+        yield "meta", schedule.options["meta"]
+
+
+def get_unregistered_notice(schedule: Schedule) -> str:
+    """Return a notice if the schedule's job is not registered, or an empty string."""
+    if schedule.is_registered:
+        return ""
+    return gettext(
+        "This schedule’s job is not registered in this project and may be run by another application. To "
+        "save changes, select a registered job."
+    )
+
+
 def _pause(name: str, data: dict[str, Any]) -> str:
     schedules.pause(name)
-    return _("Schedule paused.")
+    return gettext("Schedule paused.")
 
 
 def _resume(name: str, data: dict[str, Any]) -> str:
     schedules.resume(name)
-    return _("Schedule resumed.")
+    return gettext("Schedule resumed.")
 
 
 def _delete(name: str, data: dict[str, Any]) -> str:
     schedules.delete(name)
-    return _("Schedule deleted.")
+    return gettext("Schedule deleted.")
 
 
 def _run_now(name: str, data: dict[str, Any]) -> str:
     job = schedules.run_now(name)
     job_link = link(job.id, page_url("job_change", job.id))
     if job.duplicate:
-        return format_html(_("No job was enqueued because job {} already exists."), job_link)
-    return format_html(_("Job {} was enqueued."), job_link)
+        return format_html(gettext("No job was enqueued because job {} already exists."), job_link)
+    return format_html(gettext("Job {} was enqueued."), job_link)
 
 
 class CronAdmin(NamedObjectAdmin):
     """Admin for schedules, whether defined in settings or at runtime."""
 
-    caption = gettext_lazy("Schedules defined in settings or at runtime")
+    caption = _("Schedules defined in settings or at runtime")
 
     object_actions: ClassVar = (
         ObjectAction(
             name="run",
-            label=gettext_lazy("Run now"),
+            label=_("Run now"),
             permission="run_cron",
-            title=gettext_lazy("Run %(name)s now"),
-            description=gettext_lazy(
-                "One job will be enqueued immediately. The next scheduled run is not affected."
-            ),
+            title=_("Run %(name)s now"),
+            description=_("One job will be enqueued immediately. The next scheduled run is not affected."),
             perform=_run_now,
-            log_message=gettext_lazy("Triggered manually."),
+            log_message=_("Triggered manually."),
         ),
         ObjectAction(
             name="pause",
-            label=gettext_lazy("Pause"),
+            label=_("Pause"),
             permission="change_cron",
-            title=gettext_lazy("Pause %(name)s"),
-            description=gettext_lazy(
+            title=_("Pause %(name)s"),
+            description=_(
                 "The schedule will not run until it is resumed. Runs missed while it is paused are skipped."
             ),
             perform=_pause,
-            log_message=gettext_lazy("Paused."),
+            log_message=_("Paused."),
         ),
         ObjectAction(
             name="resume",
-            label=gettext_lazy("Resume"),
+            label=_("Resume"),
             permission="change_cron",
-            title=gettext_lazy("Resume %(name)s"),
-            description=gettext_lazy("The schedule will resume at its next scheduled time."),
+            title=_("Resume %(name)s"),
+            description=_("The schedule will resume at its next scheduled time."),
             perform=_resume,
-            log_message=gettext_lazy("Resumed."),
+            log_message=_("Resumed."),
         ),
         ObjectAction(
             name="delete",
-            label=gettext_lazy("Delete"),
+            label=_("Delete"),
             permission="change_cron",
-            title=gettext_lazy("Delete %(name)s"),
-            description=gettext_lazy(
+            title=_("Delete %(name)s"),
+            description=_(
                 "The runtime definition will be deleted. If a schedule with the same name is defined in "
                 "settings, it will apply again."
             ),
             perform=_delete,
-            log_message=gettext_lazy("Deleted."),
+            log_message=_("Deleted."),
             redirect_to_list=True,
         ),
     )
@@ -136,7 +341,11 @@ class CronAdmin(NamedObjectAdmin):
                 return HttpResponseRedirect(self.change_url(entry["name"]))
             runs = _next_runs(entry["expression"], entry["timezone"])
             extra = {**extra, "seen": digest, "zone": entry["timezone"], "warning": warning}
-        title = _("Add schedule") if obj is None else _("Schedule %(name)s") % {"name": sanitize(obj.name)}
+        title = (
+            gettext("Add schedule")
+            if obj is None
+            else gettext("Schedule %(name)s") % {"name": sanitize(obj.name)}
+        )
         now = conf.clock().now()
         context = self.get_page_context(
             request,
@@ -161,32 +370,32 @@ class CronAdmin(NamedObjectAdmin):
     def _save(self, request: HttpRequest, entry: dict[str, Any]) -> bool:
         def put() -> str:
             schedules.put(**entry)
-            return _("Schedule saved.")
+            return gettext("Schedule saved.")
 
         return self.apply_change(
             request,
             entry["name"],
             put,
-            log_message=lambda: _("Set expression to %(expression)s and job to %(kind)s.") % entry,
+            log_message=lambda: gettext("Set expression to %(expression)s and job to %(kind)s.") % entry,
         )
 
 
 _ORIGINS: Final = {
-    "settings": gettext_lazy("settings"),
-    "row": gettext_lazy("runtime"),
-    "row over settings": gettext_lazy("runtime (overrides settings)"),
+    "settings": _("settings"),
+    "row": _("runtime"),
+    "row over settings": _("runtime (overrides settings)"),
 }
 
 
 def _summary(schedule: Schedule, now: datetime) -> dict[str, str]:
     last, next_run = schedule.last_slot, schedule.next_run
     return {
-        _("State"): with_problem(schedule_badge(schedule), schedule.problem or ""),
-        _("Expression"): schedule_expression(schedule),
-        _("Job"): sanitize(schedule.kind),
-        _("Last run"): "–" if last is None else _format_run(last, schedule.timezone, now),
-        _("Next run"): "–" if next_run is None else _format_run(next_run, schedule.timezone, now),
-        _("Source"): _("another SDK") if schedule.is_external else str(_ORIGINS[schedule.origin]),
+        gettext("State"): with_problem(schedule_badge(schedule), schedule.problem or ""),
+        gettext("Expression"): schedule_expression(schedule),
+        gettext("Job"): sanitize(schedule.kind),
+        gettext("Last run"): "–" if last is None else _format_run(last, schedule.timezone, now),
+        gettext("Next run"): "–" if next_run is None else _format_run(next_run, schedule.timezone, now),
+        gettext("Source"): gettext("another SDK") if schedule.is_external else str(_ORIGINS[schedule.origin]),
     }
 
 

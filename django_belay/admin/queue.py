@@ -2,107 +2,247 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, ClassVar
+from collections.abc import Iterator, Mapping
+from typing import Any, ClassVar, Final
 
 from django import forms
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
-from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext, ngettext
+from django.utils.translation import gettext_lazy as _
 
 from django_belay import conf, queues
 from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.queue_names import get_spelling_warning
-from django_belay.contract.queue_opts import QueueOpts
+from django_belay.contract import queue_opts
+from django_belay.contract.admission import MAX_COUNT
+from django_belay.contract.parsing import is_rate, parse_integer, parse_period, parse_rate
+from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.queues import QueueInfo
 
 from .formatting import format_number, format_relative, with_problem
 from .object_actions import NamedObjectAdmin, ObjectAction
 from .payload import sanitize
-from .queue_form import QueueForm
+from .typed_fields import TypedIntegerField
 from .urls import jobs_url
+
+#: Maps the path of an invalid option to the form field that shows the error.
+_FIELDS: Final[Mapping[tuple[str, ...], str]] = {
+    ("limit",): "limit_max",
+    ("limit", "min"): "limit_min",
+    ("limit", "max"): "limit_max",
+    ("global_limit",): "global_limit",
+    ("rate", "allowed"): "rate_allowed",
+    ("rate", "period"): "rate_period",
+    ("rate", "resource"): "rate_resource",
+    ("rate", "estimate"): "rate_estimate",
+    ("partition",): "partition_key",
+}
+
+
+def _integer_field(label: Any, maximum: int, *, minimum: int = 1, **options: Any) -> TypedIntegerField:
+    return TypedIntegerField(label=label, required=False, min_value=minimum, max_value=maximum, **options)
+
+
+class QueueForm(forms.Form):
+    """A form for a queue's runtime options, as ``queues.put()`` takes them. Blank fields fall back to settings."""
+
+    limit_max = _integer_field(
+        _("Concurrency"),
+        MAX_LIMIT,
+        help_text=_("Maximum number of jobs that each worker process runs at once."),
+    )
+    limit_min = _integer_field(
+        _("Min concurrency"),
+        MAX_LIMIT,
+        help_text=_(
+            "If set, each process adjusts its concurrency automatically between this value and the maximum."
+        ),
+    )
+    global_limit = _integer_field(
+        _("Global concurrency"),
+        MAX_COUNT,
+        help_text=_(
+            "Maximum number of jobs running at once across all workers. Applies per partition if the queue "
+            "is partitioned."
+        ),
+    )
+    rate_allowed = _integer_field(
+        _("Rate limit"),
+        MAX_COUNT,
+        minimum=0,
+        parse=lambda text: parse_rate(text)[0] if is_rate(text) else parse_integer(text),
+        help_text=_("Maximum number of units per period, or a complete rate such as 100/m."),
+    )
+    rate_period = _integer_field(
+        _("Rate period"),
+        MAX_PERIOD_S,
+        parse=parse_period,
+        help_text=_("Seconds, or a duration such as 5m or 1h."),
+    )
+    rate_estimate = _integer_field(
+        _("Estimated units per job"),
+        MAX_COUNT,
+        minimum=0,
+        help_text=_("Counted against the rate limit until the job reports its actual usage. Defaults to 1."),
+    )
+    rate_resource = forms.CharField(
+        label=_("Shared resource"),
+        required=False,
+        help_text=_("Queues with the same resource name share one rate limit."),
+    )
+    partition_column = forms.ChoiceField(
+        label=_("Partition by"),
+        required=False,
+        choices=[("", "—"), ("input", _("Input")), ("meta", _("Meta"))],
+        help_text=_(
+            "Jobs are grouped by the value of the partition key, and workers alternate between the groups."
+        ),
+    )
+    partition_key = forms.CharField(label=_("Partition key"), required=False)
+
+    @classmethod
+    def from_options(cls, opts: object) -> QueueForm:
+        """Return an unbound form populated from stored options, ignoring invalid values."""
+        return cls(initial=_to_initial(queue_opts.parse(opts)[0]))
+
+    def clean(self) -> dict[str, Any]:
+        """Validate the options with the parser that workers use."""
+        data = super().clean() or {}
+        if self.errors:
+            return data
+        if data["limit_min"] is not None and data["limit_max"] is None:
+            self.add_error("limit_max", gettext("This field is required when min concurrency is set."))
+            return data
+        if is_rate(text := self["rate_allowed"].data or ""):
+            period = parse_rate(text)[1]
+            if data["rate_period"] not in (None, period):
+                self.add_error(
+                    "rate_period", gettext("The rate limit already has a period. Clear this field.")
+                )
+                return data
+            data["rate_period"] = period
+        self.opts = _to_options(data)
+        for finding in queue_opts.parse(self.opts)[1]:
+            subject = "This value" if finding.path in _FIELDS else ".".join(finding.path)
+            self.add_error(_FIELDS.get(finding.path), f"{subject} {finding.message}. {finding.hint}")
+        return data
+
+
+def _to_initial(opts: QueueOpts) -> dict[str, Any]:
+    """Convert queue options to initial form data."""
+    limits = opts.limits
+    initial: dict[str, Any] = {"global_limit": limits.global_limit}
+    if opts.limit is not None:
+        minimum, maximum = opts.limit
+        initial |= {"limit_max": maximum, "limit_min": None if minimum == maximum else minimum}
+    if limits.rate is not None:
+        rate = limits.rate
+        initial |= {"rate_allowed": rate.allowed, "rate_period": rate.period_s}
+        initial |= {"rate_estimate": rate.estimate, "rate_resource": rate.resource}
+    if limits.partition is not None:
+        initial |= {"partition_column": limits.partition.column, "partition_key": limits.partition.key}
+    return initial
+
+
+def _to_options(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert cleaned form data to queue options, omitting blank fields."""
+    rate = {
+        key: data[f"rate_{key}"]
+        for key in queue_opts.RATE_KEYS
+        if data[f"rate_{key}"] is not None and data[f"rate_{key}"] != ""
+    }
+    minimum, maximum = data["limit_min"], data["limit_max"]
+    opts = {
+        "limit": maximum if minimum is None else {"min": minimum, "max": maximum},
+        "global_limit": data["global_limit"],
+        "rate": rate or None,
+        "partition": [data["partition_column"], data["partition_key"]]
+        if data["partition_column"] or data["partition_key"]
+        else None,
+    }
+    return {key: value for key, value in opts.items() if value is not None}
 
 
 class NodeForm(forms.Form):
     """A form for choosing a single node or all nodes."""
 
-    node = forms.ChoiceField(label=gettext_lazy("Node"), required=False)
+    node = forms.ChoiceField(label=_("Node"), required=False)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         known = {row.node for row in storage_for_client().storage.list_nodes()}
         nodes = sorted(known.union(*(info.paused_nodes for info in queues.list())))
-        everywhere = ("", gettext_lazy("All nodes"))
+        everywhere = ("", _("All nodes"))
         self.fields["node"].choices = [everywhere, *((node, node) for node in nodes)]  # type: ignore[attr-defined]
 
 
 def _pause(name: str, data: dict[str, Any]) -> str:
     queues.pause(name, node=data["node"] or None)
     if data["node"]:
-        return _("Queue paused on %(node)s.") % {"node": data["node"]}
-    return _("Queue paused.")
+        return gettext("Queue paused on %(node)s.") % {"node": data["node"]}
+    return gettext("Queue paused.")
 
 
 def _resume(name: str, data: dict[str, Any]) -> str:
     info = queues.resume(name, node=data["node"] or None)
     if info.is_paused:
-        return _("The queue is still paused on all nodes, either in settings or at runtime.")
+        return gettext("The queue is still paused on all nodes, either in settings or at runtime.")
     if info.paused_nodes:
-        return _("Queue resumed, but it is still paused on %(nodes)s.") % {
+        return gettext("Queue resumed, but it is still paused on %(nodes)s.") % {
             "nodes": ", ".join(info.paused_nodes)
         }
-    return _("Queue resumed.")
+    return gettext("Queue resumed.")
 
 
 def _reset(name: str, data: dict[str, Any]) -> str:
     queues.delete(name)
-    return _("Queue reset to its settings.")
+    return gettext("Queue reset to its settings.")
 
 
 class QueueAdmin(NamedObjectAdmin):
     """Admin for queues, whether defined in settings or at runtime."""
 
-    caption = gettext_lazy("Queues defined in settings or at runtime")
+    caption = _("Queues defined in settings or at runtime")
 
     object_actions: ClassVar = (
         ObjectAction(
             name="pause",
-            label=gettext_lazy("Pause"),
+            label=_("Pause"),
             permission="change_queue",
-            title=gettext_lazy("Pause queue %(name)s"),
-            description=gettext_lazy(
+            title=_("Pause queue %(name)s"),
+            description=_(
                 "Workers will stop claiming jobs from this queue within a few seconds. Running jobs will "
                 "continue, and new jobs will wait."
             ),
             perform=_pause,
-            log_message=gettext_lazy("Paused."),
+            log_message=_("Paused."),
             form=NodeForm,
         ),
         ObjectAction(
             name="resume",
-            label=gettext_lazy("Resume"),
+            label=_("Resume"),
             permission="change_queue",
-            title=gettext_lazy("Resume queue %(name)s"),
-            description=gettext_lazy(
+            title=_("Resume queue %(name)s"),
+            description=_(
                 "Workers will claim jobs from this queue again. Pauses for all nodes and for individual "
                 "nodes must be resumed separately. A queue that is paused in settings stays paused."
             ),
             perform=_resume,
-            log_message=gettext_lazy("Resumed."),
+            log_message=_("Resumed."),
             form=NodeForm,
         ),
         ObjectAction(
             name="forget",
-            label=gettext_lazy("Reset to settings"),
+            label=_("Reset to settings"),
             permission="change_queue",
-            title=gettext_lazy("Reset queue %(name)s to its settings"),
-            description=gettext_lazy("All limits and pauses set at runtime will be removed."),
+            title=_("Reset queue %(name)s to its settings"),
+            description=_("All limits and pauses set at runtime will be removed."),
             perform=_reset,
-            log_message=gettext_lazy("Reset to settings."),
+            log_message=_("Reset to settings."),
         ),
     )
 
@@ -123,7 +263,7 @@ class QueueAdmin(NamedObjectAdmin):
         action_names = [name for name in available if available[name]]
         context = self.get_page_context(
             request,
-            _("Queue %(name)s") % {"name": sanitize(obj.name)},
+            gettext("Queue %(name)s") % {"name": sanitize(obj.name)},
             name=obj.name,
             jobs_url=jobs_url(queue=obj.name),
             status=_status_badge(obj),
@@ -148,26 +288,26 @@ class QueueAdmin(NamedObjectAdmin):
                 round(conf.get().sync_interval),
             ) % {"count": round(conf.get().sync_interval)}
 
-        return self.apply_change(request, name, put, log_message=lambda: _("Limits changed."))
+        return self.apply_change(request, name, put, log_message=lambda: gettext("Limits changed."))
 
 
 def _summary(info: QueueInfo) -> dict[str, str]:
     return {
-        _("State"): _status_badge(info),
-        _("Effective limits"): with_problem(
+        gettext("State"): _status_badge(info),
+        gettext("Effective limits"): with_problem(
             "; ".join(_describe_limits(info.effective)), "; ".join(info.problems)
         ),
-        _("Source"): _("runtime") if queues.has_overrides(info) else _("settings"),
+        gettext("Source"): gettext("runtime") if queues.has_overrides(info) else gettext("settings"),
     }
 
 
 def _status_badge(info: QueueInfo) -> SafeString:
     if info.is_paused:
-        return format_html('<span class="belay-state belay-paused">{}</span>', _("paused"))
+        return format_html('<span class="belay-state belay-paused">{}</span>', gettext("paused"))
     if info.paused_nodes:
-        nodes = _("paused on %(nodes)s") % {"nodes": ", ".join(info.paused_nodes)}
+        nodes = gettext("paused on %(nodes)s") % {"nodes": ", ".join(info.paused_nodes)}
         return format_html('<span class="belay-state belay-paused">{}</span>', nodes)
-    return format_html('<span class="belay-state">{}</span>', _("active"))
+    return format_html('<span class="belay-state">{}</span>', gettext("active"))
 
 
 def _options_from_settings(name: str) -> QueueOpts:
@@ -183,14 +323,14 @@ def _describe_limits(opts: QueueOpts) -> Iterator[str]:
     if opts.limit is not None:
         minimum, maximum = opts.limit
         if minimum == maximum:
-            yield _("Concurrency: %(max)s per process") % {"max": format_number(maximum)}
+            yield gettext("Concurrency: %(max)s per process") % {"max": format_number(maximum)}
         else:
-            yield _("Concurrency: %(min)s to %(max)s per process") % {
+            yield gettext("Concurrency: %(min)s to %(max)s per process") % {
                 "min": format_number(minimum),
                 "max": format_number(maximum),
             }
     if limits.global_limit is not None:
-        yield _("Global concurrency: %(max)s") % {"max": format_number(limits.global_limit)}
+        yield gettext("Global concurrency: %(max)s") % {"max": format_number(limits.global_limit)}
     if limits.rate is not None:
         rate = limits.rate
         params = {
@@ -199,11 +339,11 @@ def _describe_limits(opts: QueueOpts) -> Iterator[str]:
             "resource": rate.resource,
         }
         if rate.resource is None:
-            yield _("Rate limit: %(allowed)s per %(period)s s") % params
+            yield gettext("Rate limit: %(allowed)s per %(period)s s") % params
         else:
-            yield _("Rate limit: %(allowed)s per %(period)s s (shared resource %(resource)s)") % params
+            yield gettext("Rate limit: %(allowed)s per %(period)s s (shared resource %(resource)s)") % params
     if limits.partition is not None:
-        yield _("Partitioned by %(column)s key %(key)s") % {
+        yield gettext("Partitioned by %(column)s key %(key)s") % {
             "key": limits.partition.key,
             "column": limits.partition.column,
         }

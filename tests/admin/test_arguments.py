@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from django_belay.admin import arguments
+from django_belay.admin import payload
 
 
 @pytest.mark.parametrize(
@@ -23,5 +23,5 @@ from django_belay.admin import arguments
     ],
 )
 def test_format_arguments(monkeypatch: pytest.MonkeyPatch, kind: str, input: Any, expected: str) -> None:
-    monkeypatch.setattr(arguments, "is_celery_task", lambda kind: kind == "celery")
-    assert arguments.format_arguments(kind, input) == expected
+    monkeypatch.setattr(payload, "is_celery_task", lambda kind: kind == "celery")
+    assert payload.format_arguments(kind, input) == expected

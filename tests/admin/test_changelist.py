@@ -18,7 +18,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_belay.admin import job_query
-from django_belay.admin.changelist import pagination
+from django_belay.admin.changelist import views
 from django_belay.admin.job import JobAdmin
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Retried
@@ -210,7 +210,7 @@ def test_unindexed_search_is_scanned_in_batches(
 def test_job_count_is_capped(get_list: GetList, monkeypatch: pytest.MonkeyPatch) -> None:
     insert(*[{}] * 60)
     assert "60 jobs</p>" in get_list("?kind=shop.send")
-    monkeypatch.setattr(pagination, "MAX_COUNTED", 50)
+    monkeypatch.setattr(views, "MAX_COUNTED", 50)
     page = get_list("?kind=shop.send")
     assert "50+ jobs</p>" in page
     assert "Select all 50+ matching jobs" in page

@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from django_belay import client as belay
 from django_belay import schedules
-from django_belay.admin import cron_form
+from django_belay.admin import cron
 from django_belay.admin.urls import page_url
 from django_belay.exceptions import InvalidCron
 from django_belay.inspection.waiting import wait_for_index
@@ -115,8 +115,8 @@ def test_values_that_would_be_misread_are_rejected(admin_client: Client) -> None
 def test_celery_tasks_are_listed_without_internal_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     echo = registry.get("belay_testapp.echo")
     tasks = [replace(echo, kind=kind, on_claim=print) for kind in ("celery.chord", "shop.add")]
-    monkeypatch.setattr(cron_form, "registry", tasks)
-    assert [label for _, label in cron_form._kind_choices()] == [
+    monkeypatch.setattr(cron, "registry", tasks)
+    assert [label for _, label in cron._kind_choices()] == [
         "shop.add (args: list, kwargs: dict)",
         "celery.chord (args: list, kwargs: dict)",
     ]

@@ -13,7 +13,7 @@ from django.test import Client
 from django.utils import timezone, translation
 
 from django_belay import db
-from django_belay.admin.charts import views
+from django_belay.admin import charts
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
 from django_belay.engine.rollups import StoringRecorder
 from django_belay.testing.clock import SimClock
@@ -135,7 +135,7 @@ def test_filters(viewer: Client) -> None:
 
 
 def test_long_breakdown_sums_up_the_rest(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(views, "MAX_ROWS", 1)
+    monkeypatch.setattr(charts, "MAX_ROWS", 1)
     for count, kind in enumerate("abc", 1):
         record(kind=kind, succeeded=count)
     rows = table(viewer.get(URL), "By kind")

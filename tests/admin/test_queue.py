@@ -12,7 +12,7 @@ from django.test import Client
 from django.urls import reverse
 
 from django_belay import queues
-from django_belay.admin.queue_form import QueueForm
+from django_belay.admin.queue import QueueForm
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import override_belay
 from tests.admin.helpers import button_labels, page_text, user_with

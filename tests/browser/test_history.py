@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from django_belay import db
-from django_belay.admin.charts.periods import midnight
+from django_belay.admin.charts import midnight
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
 from django_belay.engine.rollups import StoringRecorder
 from django_belay.testing.clock import START, SimClock

@@ -13,7 +13,6 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_belay.admin.arguments import is_celery_task
 from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
 from django_belay.admin.formatting import (
     format_cost,
@@ -23,7 +22,7 @@ from django_belay.admin.formatting import (
     format_tokens,
     parse_timestamp,
 )
-from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
+from django_belay.admin.payload import Payload, build_payload, decode, format_name, is_celery_task, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.fork import failed_steps, get_point
 from django_belay.contract.names import (
@@ -36,8 +35,7 @@ from django_belay.contract.names import (
 from django_belay.contract.step_history import unwrap
 from django_belay.models import Job
 
-from .payload_view import signal_key
-from .queries import HistoryPage
+from .queries import HistoryPage, signal_key
 from .step_display import NO_VALUE, StepDescription, describe_internal_step
 
 #: This many consecutive events or more are collapsed into one entry.

@@ -19,24 +19,28 @@ from django.utils.translation import gettext as _
 from django_belay import queues
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import unanswered_requests
-from django_belay.admin.arguments import get_arguments
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import summarize_last_error
 from django_belay.admin.formatting import format_number, get_now, job_badge
 from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
-from django_belay.admin.payload import Payload, build_payload, decode, sanitize
+from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.erasure import ERASED
 from django_belay.exceptions import BelayError
 from django_belay.models import Job, retrying_condition
 
 from .buttons import JobButtons
-from .fields import get_columns, get_summary
-from .payload_view import load_payload_text
-from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, read_events, read_history_page
-from .status import StatusSummary, read_dependencies
+from .queries import (
+    EVENTS_PER_PAGE,
+    STEPS_PER_PAGE,
+    HistoryPage,
+    load_payload_text,
+    read_events,
+    read_history_page,
+)
+from .status import StatusSummary, get_columns, get_summary, read_dependencies
 from .timeline import Timeline, TimelineEntry, add_times, build_event_entries, build_row_payload
 
 #: Larger results are linked instead of being loaded with the page.
@@ -159,7 +163,7 @@ class JobDetailAdmin(JobListAdmin):
             "payloads": _payloads(job, urls) if with_payloads else (),
             "entries": items,
             "pages": pages,
-            "columns": get_columns(job),
+            "columns": list(get_columns(job)),
             "follow_url": urls.job(job.pk, "job_progress") if is_newest and not job.is_finished else "",
             "follow_s": REFRESH_S,
         }

@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import BelayModelAdmin
-from django_belay.admin.detail.fields import format_state_counts
+from django_belay.admin.detail.status import format_state_counts
 from django_belay.admin.formatting import format_cost, format_number, get_now, state_badge
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url

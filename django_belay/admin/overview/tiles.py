@@ -1,4 +1,4 @@
-"""The per-queue tiles on the overview page."""
+"""The per-queue tiles on the overview page, and the small bar charts in tiles."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final
 from urllib.parse import quote
 
+from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, pgettext
@@ -19,10 +20,14 @@ from django_belay.models import JobState
 
 from .alerts import Alert
 from .metrics import QueueMetrics
-from .sparkline import render_bars
 
 #: Tile colors in display order, meaning error, warning, active and idle.
 TONES: Final = ("bad", "wait", "run", "still")
+
+#: The size of a bar chart, in SVG units.
+WIDTH = 120
+HEIGHT = 24
+RATIO_HEIGHT = 10
 
 
 @dataclass(slots=True, frozen=True)
@@ -159,3 +164,35 @@ def _usages(queue: QueueMetrics) -> Iterator[Usage]:
 
 def _usage(text: str, used: int, limit: int, **params: object) -> Usage:
     return Usage(text % {"used": format_number(used), "max": format_number(limit), **params}, used, limit)
+
+
+def render_bars(values: Sequence[int], *, ratios: Sequence[float] = ()) -> SafeString:
+    """Render ``values`` as upward bars scaled to the largest, and ``ratios`` (0 to 1) as downward bars.
+
+    The chart is hidden from screen readers, so the page must also give the data as text.
+    """
+    ratio_height = RATIO_HEIGHT if ratios else 0
+    paths = _path(values, top=max(values, default=0), height=HEIGHT, base=HEIGHT, direction=-1)
+    below = _path(ratios, top=1, height=RATIO_HEIGHT, base=HEIGHT + 1, direction=1)
+    return format_html(
+        '<svg class="belay-bars" viewBox="0 0 {} {}" preserveAspectRatio="none" aria-hidden="true" '
+        'focusable="false"><path class="belay-bars-up" d="{}"/><path class="belay-bars-down" d="{}"/></svg>',
+        WIDTH,
+        HEIGHT + ratio_height + 1,
+        paths,
+        below,
+    )
+
+
+def _path(values: Sequence[float], *, top: float, height: int, base: int, direction: int) -> str:
+    """Return the SVG path for bars extending from ``base``. Every positive value gets a visible bar."""
+    if not any(value > 0 for value in values):  # Negative costs are not drawn.
+        return ""
+    width = WIDTH / len(values)
+    bar = f"h{width * 0.8:.2f}"
+    parts = (
+        f"M{index * width:.2f} {base}v{direction * max(value / top * height, 1.5):.1f}{bar}V{base}z"
+        for index, value in enumerate(values)
+        if value > 0
+    )
+    return "".join(parts)

@@ -40,8 +40,7 @@ from django_belay.exceptions import BelayError
 
 from .alerts import Alert, find_alerts, worker_jobs_url
 from .metrics import HOUR, Metrics, ScheduleMetrics, read_metrics
-from .sparkline import render_bars
-from .tiles import make_tiles
+from .tiles import make_tiles, render_bars
 
 #: Alerts and tiles beyond these numbers are collapsed.
 VISIBLE_ALERTS = 8

@@ -1,0 +1,397 @@
+"""The history page, with charts of throughput, failures, durations and costs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, time, timedelta
+from functools import lru_cache, partial
+from typing import Any, Final
+
+from django.core.exceptions import BadRequest
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+from django.utils import formats, timezone
+from django.utils.functional import Promise
+from django.utils.translation import get_language, gettext_lazy
+from django.utils.translation import gettext as _
+
+from django_belay import conf
+from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
+from django_belay.exceptions import SchemaError, StorageError
+from django_belay.inspection.history import Counts, add_up, read_series, read_slots
+
+from .base import PageAdmin
+from .formatting import format_dollars, format_number, format_seconds
+from .payload import sanitize
+from .urls import link, page_url
+
+PERIODS: Final = {
+    "hour": gettext_lazy("Last hour"),
+    "day": gettext_lazy("Last 24 hours"),
+    "yesterday": gettext_lazy("Yesterday"),
+    "month": gettext_lazy("Last 30 days"),
+}
+DEFAULT_PERIOD: Final = "day"
+
+_MINUTE: Final = timedelta(minutes=1)
+_HOUR: Final = timedelta(hours=1)
+
+NO_VALUE: Final = "\N{EN DASH}"
+
+MAX_INTERVALS: Final = 4
+#: The possible distances between the labels of a value axis.
+NUMBER_STEPS: Final = tuple(digit * 10**power for power in range(20) for digit in (1, 2, 5))
+PERCENT_STEPS: Final = (0.5, 1, 2, 5, 10, 25)
+TIME_STEPS: Final = (
+    *(step / 1000 for step in NUMBER_STEPS[:12]),
+    10, 15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 10_800, 21_600, 43_200,
+    *(86_400 * step for step in NUMBER_STEPS[:3]),
+)  # fmt: skip
+
+MAX_ROWS: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Slots:
+    """Consecutive time ranges.
+
+    Attributes:
+        edges: The start of each slot, followed by the end of the last one.
+        unit: Describes the length of a slot, as in "per hour".
+        labels: The name of each slot.
+        ticks: Short labels for the time axis, by slot number.
+    """
+
+    edges: list[datetime]
+    unit: str
+    labels: list[str]
+    ticks: dict[int, str]
+
+
+def get_slots(period: str, now: datetime) -> Slots:
+    """Divide one of ``PERIODS`` into slots. Except for yesterday, the last slot is still in progress."""
+    local = timezone.localtime(now)
+    if period == "month":
+        edges = [midnight(now, days) for days in range(-29, 2)]
+        days = [timezone.localtime(edge) for edge in edges[:-1]]
+        ticks = {number: formats.date_format(days[number], _short_date()) for number in range(1, 30, 7)}
+        return Slots(edges, _("per day"), [formats.date_format(day) for day in days], ticks)
+    if period == "hour":
+        start = local.replace(second=0, microsecond=0).astimezone(UTC) - 59 * _MINUTE
+        return _divide(start, start + _HOUR, _MINUTE, _("per minute"), tick_minutes=15)
+    if period == "yesterday":
+        start, end = midnight(now, -1), midnight(now, 0)
+    else:
+        start = local.replace(minute=0, second=0, microsecond=0).astimezone(UTC) - 23 * _HOUR
+        end = start + 24 * _HOUR
+    return _divide(start, end, _HOUR, _("per hour"), tick_minutes=360)
+
+
+def midnight(now: datetime, days: int) -> datetime:
+    """Return the start of the calendar day that is ``days`` after today, in UTC."""
+    day = timezone.localdate(now) + timedelta(days=days)
+    return datetime.combine(day, time(), timezone.get_current_timezone()).astimezone(UTC)
+
+
+def _divide(start: datetime, end: datetime, size: timedelta, unit: str, *, tick_minutes: int) -> Slots:
+    starts = [start + number * size for number in range(-((start - end) // size))]
+    times = [timezone.localtime(edge) for edge in starts]
+    labels = [f"{formats.date_format(at, _short_date())}, {at:%H:%M}" for at in times]
+    ticks = {
+        number: f"{at:%H:%M}"
+        for number, at in enumerate(times)
+        if (at.hour * 60 + at.minute) % tick_minutes == 0
+    }
+    return Slots([*starts, end], unit, labels, ticks)
+
+
+def _short_date() -> str:
+    # Translators: A date format for a chart's axis, such as "Jan 5". See Django's "date" template filter.
+    return _("M j")
+
+
+@dataclass(frozen=True, slots=True)
+class Measure:
+    """A value that is computed from counters. ``compute`` returns ``None`` if there are no samples."""
+
+    label: str | Promise
+    compute: Callable[[Counts], float | None]
+    format: Callable[[float], str]
+    tone: str = "run"
+
+    def display(self, counts: Counts) -> str:
+        value = self.compute(counts)
+        return NO_VALUE if value is None else _format(self.format, value, get_language())
+
+
+@lru_cache(maxsize=2048)  # A page has about 2,000 values, and most of them repeat.
+def _format(format_: Callable[[float], str], value: float, _language: str) -> str:
+    return format_(value)
+
+
+def _counter(name: str) -> Callable[[Counts], int]:
+    return lambda counts: counts.get(name, 0)
+
+
+def _failure_rate(counts: Counts) -> float | None:
+    failures = counts.get("retried", 0) + counts.get("failed", 0)
+    attempts = failures + counts.get("succeeded", 0)
+    return 100 * failures / attempts if attempts else None
+
+
+def _format_percent(value: float) -> str:
+    number = format_number(max(value, 0.1) if value else 0, places=0 if value == int(value) else 1)
+    return _("%(number)s%%") % {"number": number}
+
+
+def _format_time(seconds: float) -> str:
+    """Format a duration, rounded to the two significant digits that a histogram can justify."""
+    unit = max((unit for unit in (60, 3_600, 86_400) if unit <= seconds), default=1)
+    return format_seconds(unit * float(f"{seconds / unit:.2g}"))
+
+
+def _format_micros(micros: float) -> str:
+    return format_dollars(round(micros))
+
+
+SUCCEEDED: Final = Measure(gettext_lazy("Succeeded"), _counter("succeeded"), format_number)
+RETRIED: Final = Measure(gettext_lazy("Retried"), _counter("retried"), format_number, "wait")
+FAILED: Final = Measure(gettext_lazy("Failed"), _counter("failed"), format_number, "bad")
+FAILURE_RATE: Final = Measure(gettext_lazy("Failure rate"), _failure_rate, _format_percent, "bad")
+WAIT_P50: Final = Measure(gettext_lazy("Wait p50"), partial(WAIT_TIME.percentile, percent=50), _format_time)
+WAIT_P95: Final = Measure(
+    gettext_lazy("Wait p95"), partial(WAIT_TIME.percentile, percent=95), _format_time, "wait"
+)
+RUN_P50: Final = Measure(gettext_lazy("Run p50"), partial(RUN_TIME.percentile, percent=50), _format_time)
+RUN_P95: Final = Measure(
+    gettext_lazy("Run p95"), partial(RUN_TIME.percentile, percent=95), _format_time, "wait"
+)
+SPEND: Final = Measure(gettext_lazy("Spend"), _counter("usd_micros"), _format_micros)
+TOKENS: Final = Measure(gettext_lazy("Tokens"), _counter("tokens"), format_number)
+
+#: The columns of the page's tables.
+MEASURES: Final = (
+    SUCCEEDED, RETRIED, FAILED, FAILURE_RATE, WAIT_P50, WAIT_P95, RUN_P50, RUN_P95, SPEND, TOKENS,
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Series:
+    """A measure, its value for the whole period, and the SVG path of its bars or line."""
+
+    measure: Measure
+    total: str
+    path: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Chart:
+    """A chart, which ``history_chart.html`` draws. The ticks and tooltips are pairs of a position and a text."""
+
+    title: str
+    has_lines: bool
+    series: list[Series]
+    x_ticks: list[tuple[str, str]]
+    y_ticks: list[tuple[str, str]]
+    tooltips: list[tuple[str, str]]
+    slot_width: str
+
+
+def build_chart(
+    title: str,
+    measures: Sequence[Measure],
+    slots: Slots,
+    counts: Sequence[Counts],
+    total: Counts,
+    *,
+    steps: Sequence[float] = NUMBER_STEPS,
+    has_lines: bool = False,
+) -> Chart:
+    """Lay out one line per measure, or stacked bars. Negative values are drawn as zero.
+
+    Coordinates are percentages of the plot area, so that a chart fills any width without scaling its text.
+    """
+    values = [[measure.compute(slot) for slot in counts] for measure in measures]
+    heights = [[max(value or 0, 0) for value in column] for column in zip(*values, strict=True)]
+    highest = max(max(column) if has_lines else sum(column) for column in heights)
+    step = next((step for step in steps if step * MAX_INTERVALS >= highest), highest / MAX_INTERVALS)
+    intervals = max(int(-(-highest // step)), 1)
+    scale, width = 100 / (step * intervals), 100 / len(counts)
+    paths = [
+        _line(values[number], scale, width) if has_lines else _bars(heights, number, scale, width)
+        for number in range(len(measures))
+    ]
+    return Chart(
+        title=title,
+        has_lines=has_lines,
+        series=[Series(item, item.display(total), path) for item, path in zip(measures, paths, strict=True)],
+        x_ticks=[(_percent((number + 0.5) * width), text) for number, text in slots.ticks.items()],
+        y_ticks=[
+            (_percent(100 - 100 * number / intervals), measures[0].format(number * step))
+            for number in range(intervals + 1 if highest else 1)
+        ],
+        tooltips=[
+            (_percent(number * width), _describe(slots.labels[number], measures, slot))
+            for number, slot in enumerate(counts)
+        ],
+        slot_width=_percent(width),
+    )
+
+
+def _bars(heights: Sequence[Sequence[float]], layer: int, scale: float, width: float) -> str:
+    """Return the path of one layer of the stacked bars. Every positive value is visible."""
+    parts = []
+    for number, column in enumerate(heights):
+        sizes = [max(height * scale, 0.75) if height else 0 for height in column]
+        if sizes[layer]:
+            x, y = (number + 0.1) * width, 100 - sum(sizes[:layer])
+            parts.append(f"M{x:.2f} {y:.2f}v{-sizes[layer]:.2f}h{0.8 * width:.2f}V{y:.2f}z")
+    return "".join(parts)
+
+
+def _line(values: Sequence[float | None], scale: float, width: float) -> str:
+    """Return the path of a line with gaps for missing values. A lone value becomes a dot."""
+    parts = []
+    for number, value in enumerate(values):
+        if value is not None:
+            point = f"{(number + 0.5) * width:.2f} {100 - value * scale:.2f}"
+            parts.append(f"L{point}" if number and values[number - 1] is not None else f"M{point}h0")
+    return "".join(parts)
+
+
+def _describe(label: str, measures: Sequence[Measure], counts: Counts) -> str:
+    return "\n".join([label, *(f"{measure.label}: {measure.display(counts)}" for measure in measures)])
+
+
+def _percent(value: float) -> str:
+    return f"{value:.2f}%"
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The page's query parameters."""
+
+    period: str
+    queue: str | None
+    kind: str | None
+
+    @classmethod
+    def from_request(cls, request: HttpRequest) -> Selection:
+        period, queue, kind = (request.GET.get(name) or None for name in ("period", "queue", "kind"))
+        if period is not None and period not in PERIODS:
+            raise BadRequest(f"'period' must be one of {', '.join(PERIODS)}.")
+        if "\0" in f"{queue}{kind}":
+            raise BadRequest("'queue' and 'kind' must not contain NUL characters.")
+        return cls(period or DEFAULT_PERIOD, queue, kind)
+
+    def url(self, **changes: Any) -> str:
+        """Return the page's URL with some parameters changed."""
+        new = replace(self, **changes)
+        return page_url("history_changelist", period=new.period, queue=new.queue, kind=new.kind)
+
+
+class HistoryAdmin(PageAdmin):
+    def page_view(self, request: HttpRequest) -> HttpResponse:
+        self.require_view_permission(request)
+        selection = Selection.from_request(request)
+        try:
+            context = _get_context(selection)
+        except (SchemaError, StorageError) as error:
+            context = {"problem": str(error)}
+        return TemplateResponse(
+            request,
+            "django_belay/admin/history.html",
+            self.get_page_context(request, _("History"), **context),
+        )
+
+
+def _get_context(selection: Selection) -> dict[str, Any]:
+    now, queue, kind = conf.clock().now(), selection.queue, selection.kind
+    slots = get_slots(selection.period, now)
+    counts = read_slots(slots.edges, now=now, queue=queue, kind=kind)
+    total = add_up(counts)
+    yesterday, today = read_slots([midnight(now, day) for day in (-1, 0, 1)], now=now, queue=queue, kind=kind)
+    series = read_series(slots.edges[0], slots.edges[-1], now=now)
+    selected = {
+        key: item for key, item in series.items() if queue in (None, key[0]) and kind in (None, key[1])
+    }
+    return {
+        "selection": selection,
+        "period_name": PERIODS[selection.period],
+        "periods": [(name, label, selection.url(period=name)) for name, label in PERIODS.items()],
+        "filters": [
+            ("queue", _("Queue"), queue, _get_choices(queue, (key[0] for key in series))),
+            ("kind", _("Kind"), kind, _get_choices(kind, (key[1] for key in series))),
+        ],
+        "time_zone": timezone.get_current_timezone_name(),
+        "spend_today": SPEND.display(today),
+        "spend_yesterday": link(SPEND.display(yesterday), selection.url(period="yesterday")),
+        "charts": _build_charts(slots, counts, total) if total else [],
+        "columns": [measure.label for measure in MEASURES],
+        "breakdowns": [
+            _break_down(selected, "queue", _("By queue"), _("Queue"), selection),
+            _break_down(selected, "kind", _("By kind"), _("Kind"), selection),
+        ],
+        "slot_rows": [
+            _row(_("Total"), total),
+            *(_row(label, slot) for label, slot in zip(slots.labels[::-1], counts[::-1], strict=True)),
+        ],
+    }
+
+
+def _get_choices(current: str | None, names: Iterable[str]) -> list[tuple[str, str]]:
+    return [(name, sanitize(name)) for name in sorted({*names, current or ""}) if name]
+
+
+def _build_charts(slots: Slots, counts: Sequence[Counts], total: Counts) -> list[Chart]:
+    def chart(title: str, *items: Measure, **options: Any) -> Chart:
+        return build_chart(title, items, slots, counts, total, **options)
+
+    unit = {"per_unit": slots.unit}
+    charts = [
+        # Translators: The placeholder is "per minute", "per hour" or "per day".
+        chart(
+            _("Throughput (attempts %(per_unit)s)") % unit,
+            SUCCEEDED,
+            RETRIED,
+            FAILED,
+        ),
+        chart(_("Failure rate"), FAILURE_RATE, steps=PERCENT_STEPS, has_lines=True),
+        chart(_("Wait time"), WAIT_P50, WAIT_P95, steps=TIME_STEPS, has_lines=True),
+        chart(_("Run time"), RUN_P50, RUN_P95, steps=TIME_STEPS, has_lines=True),
+        chart(_("Spend %(per_unit)s") % unit, SPEND),
+    ]
+    if total.get("tokens"):
+        charts.append(chart(_("Tokens %(per_unit)s") % unit, TOKENS))
+    return charts
+
+
+def _break_down(
+    series: Mapping[tuple[str, str], Counts],
+    parameter: str,
+    title: str,
+    heading: str,
+    selection: Selection,
+) -> dict[str, Any]:
+    """Return a table with one row per queue or kind, ordered by spend and then by attempts."""
+    groups: defaultdict[str, list[Counts]] = defaultdict(list)
+    for (queue, kind), counts in series.items():
+        groups[queue if parameter == "queue" else kind].append(counts)
+    totals = {name: add_up(items) for name, items in groups.items()}
+
+    def rank(name: str) -> tuple[int, int, str]:
+        counts = totals[name]
+        attempts = sum(counts.get(outcome, 0) for outcome in ("succeeded", "retried", "failed"))
+        return -counts.get("usd_micros", 0), -attempts, name
+
+    names = sorted(totals, key=rank)
+    rows = [_row(link(name, selection.url(**{parameter: name})), totals[name]) for name in names[:MAX_ROWS]]
+    if others := names[MAX_ROWS:]:
+        rows.append(_row(_("All others"), add_up(totals[name] for name in others)))
+    return {"title": title, "heading": heading, "rows": rows}
+
+
+def _row(name: str, counts: Counts) -> tuple[str, list[str]]:
+    return name, [measure.display(counts) for measure in MEASURES]

@@ -1,1 +1,0 @@
-"""The history page, with charts of throughput, failures, durations and costs."""
