@@ -285,8 +285,8 @@ class QueueAdmin(NamedObjectAdmin):
             return ngettext(
                 "Queue saved. Workers will apply the change within %(count)s second.",
                 "Queue saved. Workers will apply the change within %(count)s seconds.",
-                round(conf.get().sync_interval),
-            ) % {"count": round(conf.get().sync_interval)}
+                round(conf.get().sync_interval_s),
+            ) % {"count": round(conf.get().sync_interval_s)}
 
         return self.apply_change(request, name, put, log_message=lambda: gettext("Limits changed."))
 
@@ -312,9 +312,7 @@ def _status_badge(info: QueueInfo) -> SafeString:
 
 def _options_from_settings(name: str) -> QueueOpts:
     queue = conf.get().queues.get(name)
-    if queue is None:
-        return QueueOpts(limit=conf.DEFAULT_LIMIT)
-    return QueueOpts(limit=queue.limit, limits=queue.limits)
+    return QueueOpts(limit=conf.DEFAULT_LIMIT) if queue is None else queue.opts
 
 
 def _describe_limits(opts: QueueOpts) -> Iterator[str]:

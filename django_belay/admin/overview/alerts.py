@@ -110,7 +110,7 @@ def _sweeper(metrics: Metrics) -> Iterator[Alert]:
     if metrics.oldest_expired_lease is None:
         return
     lag = metrics.now - metrics.oldest_expired_lease
-    if lag < timedelta(seconds=max(30.0, 4 * conf.get().sweep_interval)):
+    if lag < timedelta(seconds=max(30.0, 4 * conf.get().sweep_interval_s)):
         return
     text = _(
         "A lease expired %(duration)s ago and its job has not been reclaimed. Check that a worker or "
