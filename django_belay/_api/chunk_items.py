@@ -9,8 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from django_belay.contract.inputs import InputCodec
-from django_belay.contract.inputs.model_items import ModelInputCodec
+from django_belay.contract.inputs import InputCodec, ModelInputCodec
 from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
 from django_belay.contract.pydantic_models import is_model
 from django_belay.exceptions import ConfigurationError

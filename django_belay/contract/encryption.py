@@ -11,6 +11,7 @@ import binascii
 import hmac
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from django_belay.contract.json_value import loads
@@ -58,9 +59,11 @@ def decrypt(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
     _require_keys(keys)
     iv, tag, ciphertext = _split_ciphertext(value)
     for index in range(len(keys)):
-        data = _try_decrypt(_cipher(keys, index), iv, ciphertext + tag)
-        if data is not None:
-            return data
+        cipher = _cipher(keys, index)
+        from cryptography.exceptions import InvalidTag  # _cipher() has checked that the package is installed.
+
+        with suppress(InvalidTag):
+            return cipher.decrypt(iv, ciphertext + tag, _AAD)
     raise InvalidInput(
         "cannot be decrypted with any key in ENCRYPTION_KEYS. Either the data was altered, or the key "
         "that encrypted it must be added to the setting.",
@@ -78,15 +81,6 @@ def keyed_digest(data: bytes, keys: Sequence[Key]) -> str:
     _require_keys(keys)
     subkey = hmac.digest(_resolve_key(keys[0], "ENCRYPTION_KEYS[0]"), b"django_belay.digest.v1", "sha256")
     return hmac.digest(subkey, data, "sha256").hex()
-
-
-def _try_decrypt(cipher: AESGCM, iv: bytes, sealed: bytes) -> bytes | None:
-    from cryptography.exceptions import InvalidTag
-
-    try:
-        return cipher.decrypt(iv, sealed, _AAD)
-    except InvalidTag:
-        return None
 
 
 def _split_ciphertext(value: Mapping[str, Any]) -> tuple[bytes, bytes, bytes]:

@@ -13,7 +13,7 @@ from typing import Any
 from django_belay.contract import etf
 from django_belay.contract.etf import DEFAULT_LIMITS, Limits
 from django_belay.contract.json_encoding import to_json_type
-from django_belay.contract.json_value import MAX_DEPTH, JsonError, JsonRules, dump_with, loads
+from django_belay.contract.json_value import JsonError, JsonRules, dumps, loads
 from django_belay.exceptions import BelayError, StepTooLarge
 
 #: The maximum size of an encoded step value. ``BELAY["MAX_STEP_BYTES"]`` can only lower it.
@@ -21,7 +21,7 @@ MAX_STEP_BYTES = 1_048_576
 #: The maximum size of an encoded job result on the journal backend. It does not apply to PostgreSQL.
 MAX_JOURNAL_RESULT_BYTES = 4 * 1_048_576
 
-_RULES = JsonRules.envelope(max_depth=MAX_DEPTH, convert=to_json_type)
+_RULES = JsonRules.envelope(to_json_type)
 _PREVIEW_BYTES = 16
 
 
@@ -69,7 +69,7 @@ def encode(value: Any, *, limit: int | None = None) -> bytes:
         StepTooLarge: The encoded value is longer than ``limit`` bytes.
     """
     try:
-        data = dump_with(value, _RULES)
+        data = dumps(value, _RULES)
     except JsonError as error:
         raise EnvelopeError(f"value{error.short_path}: {error.message}") from None
     if limit is not None and len(data) > limit:

@@ -35,8 +35,9 @@ _MAX_INT: Final = 2**63
 _UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
 _REPLACEMENT: Final = "\ufffd"
 _ELLIPSIS: Final = "…"
-#: Exception classes that are stored under the import path they had in the first release.
+#: Exception classes that are stored under the import path they had when they were released.
 STORED_CLASS_PATHS = {
+    "django_belay.contract.parsing.ParseError": "django_belay.contract.parsing.words.ParseError",
     "django_belay.tasks_backend._run.UnstorableResult": "django_belay._tasks_run.UnstorableResult",
     "django_belay.storage.journal.rpc.frames.TooMuch": "django_belay.storage.journal.serving.frames.TooMuch",
 }

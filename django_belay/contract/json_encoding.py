@@ -23,7 +23,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -31,11 +31,8 @@ from enum import Enum, Flag
 from typing import Any
 from uuid import UUID
 
-import orjson
-
 from django_belay.contract.json_value import (
     EXTRA_TYPES,
-    MAX_DEPTH,
     MAX_UINT64,
     MIN_INT64,
     JsonError,
@@ -106,11 +103,6 @@ def _is_scalar(value: Any) -> bool:
     return value is None or kind is bool or kind is str
 
 
-def sort_set_items(items: Iterable[Any]) -> list[Any]:
-    """Sort a set's encoded items so that their order does not depend on the hash seed."""
-    return sorted(items, key=orjson.dumps)
-
-
 def _encode_dataclass(value: Any) -> dict[str, Any]:
     return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
 
@@ -119,8 +111,7 @@ def _encode_model(value: Any) -> Any:
     if dataclasses.is_dataclass(value):
         # A Pydantic dataclass is encoded like any other, unless it has fields that only Pydantic supports.
         with suppress(JsonError, RecursionError):
-            rules = JsonRules.envelope(max_depth=MAX_DEPTH, convert=to_json_type)
-            return normalize_json(_encode_dataclass(value), rules)
+            return normalize_json(_encode_dataclass(value), JsonRules.envelope(to_json_type))
     return dump_model(type(value), value, exact=False)
 
 

@@ -123,14 +123,20 @@ def dump_jsonb(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DE
         raise error.as_invalid_input(path) from None
 
 
-def dumps(value: Any, *, max_depth: int = MAX_DEPTH) -> bytes:
-    """Serialize a value as compact UTF-8 JSON, preserving large integers.
+def dumps(value: Any, rules: JsonRules | None = None) -> bytes:
+    """Serialize a value as compact UTF-8 JSON, preserving large integers. ``rules`` replaces the validation.
 
     Raises:
         JsonError: The value is not valid JSON, is nested too deeply, or has an integer over 4,300 digits.
     """
-    data = _dump_fast(value, max_depth)
-    return _write(normalize_json(value, JsonRules.envelope(max_depth=max_depth))) if data is None else data
+    data = _dump_fast(value, rules.max_depth if rules else MAX_DEPTH)
+    if data is not None:
+        return data
+    value = normalize_json(value, rules or JsonRules.envelope())
+    try:
+        return orjson.dumps(value)
+    except TypeError:  # an integer beyond 64 bits
+        return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
 
 
 def json_text(value: Any) -> str:
@@ -141,12 +147,6 @@ def json_text(value: Any) -> str:
         return orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
     except TypeError:  # an integer beyond 64 bits
         return dumps(value).decode()
-
-
-def dump_with(value: Any, rules: JsonRules) -> bytes:
-    """Serialize a value as ``dumps()`` does, using custom validation rules."""
-    data = _dump_fast(value, rules.max_depth)
-    return _write(normalize_json(value, rules)) if data is None else data
 
 
 def _dump_fast(value: Any, max_depth: int) -> bytes | None:
@@ -161,14 +161,6 @@ def _dump_fast(value: Any, max_depth: int) -> bytes | None:
     except (TypeError, ValueError, RecursionError):
         return None
     return data if is_exact and is_within_depth(data, max_depth - 1) else None
-
-
-def _write(value: Any) -> bytes:
-    try:
-        return orjson.dumps(value)
-    except TypeError:  # an integer beyond 64 bits
-        text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-        return text.encode()
 
 
 #: The extra types that ``json_encoding`` supports, for error messages.
@@ -205,10 +197,10 @@ class JsonRules:
     convert: Callable[[Any], Any] = _reject_type
 
     @classmethod
-    def envelope(cls, *, max_depth: int, convert: Callable[[Any], Any] = _reject_type) -> JsonRules:
+    def envelope(cls, convert: Callable[[Any], Any] = _reject_type) -> JsonRules:
         """Return the rules for step values and results, which allow NUL and integers up to 4,300 digits."""
         return cls(
-            max_depth=max_depth, nul=True, min_int=-_MAX_INTEGER, max_int=_MAX_INTEGER, convert=convert
+            max_depth=MAX_DEPTH, nul=True, min_int=-_MAX_INTEGER, max_int=_MAX_INTEGER, convert=convert
         )
 
 

@@ -5,8 +5,8 @@ Other SDKs also write to the table, so parsing never raises and an invalid optio
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
@@ -81,23 +81,24 @@ def parse(opts: object) -> tuple[QueueOpts, list[OptionProblem]]:
 
 def to_json(opts: QueueOpts) -> dict[str, JSON]:
     """Serialize queue options for ``belay_queues.opts``, omitting unset values."""
-    return dict(_items(opts))
-
-
-def _items(opts: QueueOpts) -> Iterator[tuple[str, JSON]]:
     limits = opts.limits
+    stored: dict[str, JSON] = {}
     if opts.limit is not None:
         minimum, maximum = opts.limit
-        yield "limit", maximum if minimum == maximum else {"min": minimum, "max": maximum}
+        stored["limit"] = maximum if minimum == maximum else {"min": minimum, "max": maximum}
     if limits.global_limit is not None:
-        yield "global_limit", limits.global_limit
-    if limits.rate is not None:
-        rate: dict[str, JSON] = {"allowed": limits.rate.allowed, "period": limits.rate.period_s}
-        if limits.rate.resource is not None:
-            rate["resource"] = limits.rate.resource
-        yield "rate", {**rate, "estimate": limits.rate.estimate}
+        stored["global_limit"] = limits.global_limit
+    if (rate := limits.rate) is not None:
+        resource = {} if rate.resource is None else {"resource": rate.resource}
+        stored["rate"] = {
+            "allowed": rate.allowed,
+            "period": rate.period_s,
+            **resource,
+            "estimate": rate.estimate,
+        }
     if limits.partition is not None:
-        yield "partition", [limits.partition.column, limits.partition.key]
+        stored["partition"] = [limits.partition.column, limits.partition.key]
+    return stored
 
 
 @dataclass(slots=True, frozen=True)
@@ -176,7 +177,7 @@ class _Reader:
                 f"is {estimate}, but the rate limit allows only {allowed}, so no job can ever be claimed",
                 "Lower 'estimate' or raise 'allowed'.",
             )
-        return replace(Rate(allowed=allowed, period_s=period, estimate=estimate), resource=resource)
+        return Rate(allowed=allowed, period_s=period, estimate=estimate, resource=resource)
 
     def _required_integer(
         self, values: Mapping[str, Any], key: str, *, minimum: int = 1, maximum: int

@@ -15,7 +15,7 @@ DERIVED_PREFIX = "args:"
 
 def window_key(key: str, *, window: timedelta, now: datetime) -> str:
     """Append the current window number to a unique key: ``<key>@<Unix time // window>``."""
-    return f"{key}@{_bucket(now, math.floor(window.total_seconds()))}"
+    return f"{key}@{math.floor(now.timestamp()) // math.floor(window.total_seconds())}"
 
 
 def window_ends_at(unique_key: str, inserted_at: datetime) -> datetime | None:
@@ -35,7 +35,3 @@ def window_ends_at(unique_key: str, inserted_at: datetime) -> datetime | None:
     return (
         MAX_WINDOW_END if ends_at >= MAX_WINDOW_END.timestamp() else datetime.fromtimestamp(ends_at, tz=UTC)
     )
-
-
-def _bucket(now: datetime, window_s: int) -> int:
-    return math.floor(now.timestamp()) // window_s

@@ -103,13 +103,15 @@ class Schedule:
 
     def after(self, timestamp: datetime) -> Iterator[datetime]:
         """Iterate over the scheduled times after a timestamp, oldest first."""
-        iterate = wall_clock.fixed_after if self.is_fixed else wall_clock.matching_after
-        return iterate(self.normalized, self.zone, timestamp)
+        if self.is_fixed:
+            return wall_clock.fixed_after(self.normalized, self.zone, timestamp)
+        return wall_clock.matching(self.normalized, self.zone, timestamp, reverse=False)
 
     def until(self, timestamp: datetime) -> Iterator[datetime]:
         """Iterate over the scheduled times at or before a timestamp, newest first."""
-        iterate = wall_clock.fixed_until if self.is_fixed else wall_clock.matching_until
-        return iterate(self.normalized, self.zone, timestamp)
+        if self.is_fixed:
+            return wall_clock.fixed_until(self.normalized, self.zone, timestamp)
+        return wall_clock.matching(self.normalized, self.zone, timestamp, reverse=True)
 
 
 @lru_cache(maxsize=1024)

@@ -41,13 +41,14 @@ def fixed_until(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterator[
             last = slot
 
 
-def matching_after(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterator[datetime]:
-    """Yield every UTC minute after a timestamp whose local time matches the expression, oldest first."""
+def matching(normalized: str, zone: tzinfo, timestamp: datetime, *, reverse: bool) -> Iterator[datetime]:
+    """Yield the UTC minutes whose local time matches, after a timestamp or, in reverse, at or before it."""
+    iterate = _iter_backward if reverse else _iter_local
     # Each iteration covers a period with a constant UTC offset.
     cursor, start = timestamp, _to_local(timestamp, zone)
     while True:
         offset = _offset(cursor, zone)
-        for wall in _iter_local(normalized, start):
+        for wall in iterate(normalized, start):
             slot = _floor_minute((wall - offset).replace(tzinfo=UTC))
             change = _find_offset_change(zone, cursor, slot)
             if change is not None:
@@ -57,24 +58,7 @@ def matching_after(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterat
         else:
             return
         # cronsim excludes its start time, so go back a second to include the first minute.
-        cursor, start = change, _to_local(change, zone) - timedelta(seconds=1)
-
-
-def matching_until(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterator[datetime]:
-    """Yield every UTC minute up to a timestamp whose local time matches the expression, newest first."""
-    cursor = timestamp
-    while True:
-        offset = _offset(cursor, zone)
-        for wall in _iter_backward(normalized, _to_local(cursor, zone)):
-            slot = _floor_minute((wall - offset).replace(tzinfo=UTC))
-            change = _find_offset_change(zone, cursor, slot)
-            if change is not None:
-                break
-            yield slot
-            cursor = slot
-        else:
-            return
-        cursor = change
+        cursor, start = change, _to_local(change, zone) - timedelta(seconds=0 if reverse else 1)
 
 
 def _iter_local(normalized: str, start: datetime, *, reverse: bool = False) -> Iterator[datetime]:

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from django_belay.contract.etf.containers import Container, Map, ProperList, Tuple
-from django_belay.contract.etf.scalars import EtfError, NoJsonView, ScalarReader, Tag
+from django_belay.contract.etf.scalars import ATOM_TAGS, EtfError, NoJsonView, ScalarReader, Tag
+from django_belay.contract.etf.structs import format_struct
 from django_belay.contract.json_value import MAX_DEPTH
 
 __all__ = ["DEFAULT_LIMITS", "VERSION", "EtfError", "Limits", "NoJsonView", "loads"]
@@ -27,6 +27,16 @@ __all__ = ["DEFAULT_LIMITS", "VERSION", "EtfError", "Limits", "NoJsonView", "loa
 VERSION: Final = 131
 
 _HEADER_BYTES = 6  # A compressed term starts with the version, tag and uncompressed size.
+
+_KEY_KINDS: Final[dict[int, str]] = {
+    **dict.fromkeys(ATOM_TAGS, "atom"),
+    **dict.fromkeys((Tag.BINARY, Tag.BIT_BINARY), "text"),
+    **dict.fromkeys((Tag.SMALL_INTEGER, Tag.INTEGER, Tag.SMALL_BIG, Tag.LARGE_BIG), "integer"),
+}
+_ATOM_NAMES: Final[dict[bool | None, str]] = {None: "nil", True: "true", False: "false"}
+_NO_KEY: Final = object()
+# Below 640 digits, the lowest limit that Python can be configured to put on str(int).
+_MAX_KEY_BITS = 2_100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,8 +72,15 @@ def loads(data: bytes, *, limits: Limits = DEFAULT_LIMITS) -> Any:
     if not data or data[0] != VERSION:
         raise EtfError("an Erlang term must start with the version byte 131")
     if len(data) > 1 and data[1] == Tag.COMPRESSED:
-        return _Reader(_inflate(data, limits), 0, limits).read()
-    return _Reader(data, 1, limits).read()
+        reader = ScalarReader(_inflate(data, limits), 0, max_elements=limits.max_elements)
+    else:
+        reader = ScalarReader(data, 1, max_elements=limits.max_elements)
+    value = _read_term(reader, limits.max_depth)
+    if reader.remaining():
+        raise EtfError(f"unexpected data of length {reader.remaining():,} after the end of the Erlang term")
+    if reader.unsupported_reason:
+        raise NoJsonView(reader.unsupported_reason)
+    return value
 
 
 def _inflate(data: bytes, limits: Limits) -> bytes:
@@ -89,51 +106,154 @@ def _inflate(data: bytes, limits: Limits) -> bytes:
     return inflated
 
 
-class _Reader(ScalarReader):
-    """Decodes one Erlang term, keeping incomplete containers on an explicit stack."""
+class _Container:
+    """A partially decoded Erlang container. ``tag`` is the tag of the element currently being read."""
 
-    __slots__ = ("max_depth",)
+    __slots__ = ("remaining", "tag")
 
-    def __init__(self, data: bytes, position: int, limits: Limits) -> None:
-        super().__init__(data, position, max_elements=limits.max_elements)
-        self.max_depth = limits.max_depth
+    def __init__(self, remaining: int) -> None:
+        self.remaining = remaining
+        self.tag = 0
 
-    def read(self) -> Any:
-        value = self._read_term()
-        if self.remaining():
-            raise EtfError(f"unexpected data of length {self.remaining():,} after the end of the Erlang term")
-        if self.unsupported_reason:
-            raise NoJsonView(self.unsupported_reason)
-        return value
+    def add(self, value: Any, reader: ScalarReader) -> bool:
+        """Add the next element and return whether the container is complete."""
+        raise NotImplementedError
 
-    def _read_term(self) -> Any:
-        stack: list[Container] = []
-        while True:
-            tag = self.read_tag()
-            if stack:
-                stack[-1].tag = tag
-            opener = _OPENERS.get(tag)
-            if opener is None:
-                value = self.read_scalar(tag)
-            else:
-                container = opener(self)
-                if len(stack) >= self.max_depth:
-                    raise EtfError(f"the Erlang term exceeds the maximum nesting depth of {self.max_depth}")
-                if container.remaining:
-                    stack.append(container)
-                    continue
-                value = container.value()
-            while stack:
-                if not stack[-1].add(value, self):
-                    break
-                value = stack.pop().value()
-            else:
-                return value
+    def value(self) -> Any:
+        """Return the completed container as a JSON value."""
+        raise NotImplementedError
 
 
-_OPENERS: Final[dict[int, Callable[[_Reader], Container]]] = {
-    Tag.LIST: lambda reader: ProperList(reader.read_count(terms_each=1)),
-    Tag.MAP: lambda reader: Map(reader.read_count(terms_each=2)),
-    Tag.SMALL_TUPLE: lambda reader: Tuple(reader.read_arity()),
-    Tag.LARGE_TUPLE: lambda reader: Tuple(reader.read_count(terms_each=1)),
+class _Tuple(_Container):
+    """An Erlang tuple, decoded as a JSON array."""
+
+    __slots__ = ("_items",)
+
+    def __init__(self, remaining: int) -> None:
+        super().__init__(remaining)
+        self._items: list[Any] = []
+
+    def add(self, value: Any, reader: ScalarReader) -> bool:
+        self._items.append(value)
+        self.remaining -= 1
+        return not self.remaining
+
+    def value(self) -> list[Any]:
+        return self._items
+
+
+class _ProperList(_Tuple):
+    """An Erlang list. Its elements are followed by a tail, which is usually the empty list."""
+
+    __slots__ = ("_improper",)
+
+    def __init__(self, remaining: int) -> None:
+        super().__init__(remaining)
+        self._improper = False
+
+    def add(self, value: Any, reader: ScalarReader) -> bool:
+        self._items.append(value)
+        self.remaining -= 1
+        return not self.remaining and (self._improper or self._read_tail(reader))
+
+    def _read_tail(self, reader: ScalarReader) -> bool:
+        tag = reader.peek_tag()
+        if tag in (Tag.NIL, Tag.STRING):
+            self._items += reader.read_scalar(reader.read_tag())
+            return True
+        if tag == Tag.LIST:
+            reader.read_tag()
+            self.remaining = reader.read_count(terms_each=1)
+            return False
+        reader.mark_unsupported("an improper list")
+        self._improper = True
+        self.remaining = 1
+        return False
+
+
+class _Map(_Container):
+    """An Erlang map, decoded as a JSON object from alternating keys and values."""
+
+    __slots__ = ("_key", "_kinds", "_members", "_struct")
+
+    def __init__(self, remaining: int) -> None:
+        super().__init__(remaining)
+        self._key: Any = None  # The key whose value is read next.
+        self._kinds: dict[str, str] = {}
+        self._members: dict[str, Any] = {}
+        self._struct = False
+
+    def add(self, value: Any, reader: ScalarReader) -> bool:
+        self.remaining -= 1
+        if self._key is None:
+            self._key = self._take_key(value, reader)
+            return False
+        if self._key is not _NO_KEY:
+            self._members[self._key] = value
+            if self._key == "__struct__" and self._kinds[self._key] == "atom":
+                self._struct = self.tag in ATOM_TAGS
+        self._key = None
+        return not self.remaining
+
+    def _take_key(self, value: Any, reader: ScalarReader) -> Any:
+        kind = _KEY_KINDS.get(self.tag)
+        if kind is None:
+            reader.mark_unsupported("a map key that is not text, an atom or an integer")
+            return _NO_KEY
+        text = _key_text(kind, value, reader)
+        if text is None:
+            return _NO_KEY
+        if self._kinds.setdefault(text, kind) != kind:
+            reader.mark_unsupported("two map keys whose text is the same")
+        elif text in self._members:
+            raise EtfError("an Erlang map contains a duplicate key")
+        return text
+
+    def value(self) -> Any:
+        text = format_struct(self._members) if self._struct else None
+        return self._members if text is None else text
+
+
+def _key_text(kind: str, value: Any, reader: ScalarReader) -> str | None:
+    if kind == "atom":
+        return value if isinstance(value, str) else _ATOM_NAMES[value]
+    if kind == "integer" and value is not None:
+        if value.bit_length() > _MAX_KEY_BITS:
+            reader.mark_unsupported(f"a map key that is an integer of {value.bit_length():,} bits")
+            return None
+        return str(value)
+    return value if isinstance(value, str) else None
+
+
+def _read_term(reader: ScalarReader, max_depth: int) -> Any:
+    """Decode one Erlang term, keeping incomplete containers on an explicit stack."""
+    stack: list[_Container] = []
+    while True:
+        tag = reader.read_tag()
+        if stack:
+            stack[-1].tag = tag
+        opener = _OPENERS.get(tag)
+        if opener is None:
+            value = reader.read_scalar(tag)
+        else:
+            container = opener(reader)
+            if len(stack) >= max_depth:
+                raise EtfError(f"the Erlang term exceeds the maximum nesting depth of {max_depth}")
+            if container.remaining:
+                stack.append(container)
+                continue
+            value = container.value()
+        while stack:
+            if not stack[-1].add(value, reader):
+                break
+            value = stack.pop().value()
+        else:
+            return value
+
+
+_OPENERS: Final[dict[int, Callable[[ScalarReader], _Container]]] = {
+    Tag.LIST: lambda reader: _ProperList(reader.read_count(terms_each=1)),
+    Tag.MAP: lambda reader: _Map(reader.read_count(terms_each=2)),
+    Tag.SMALL_TUPLE: lambda reader: _Tuple(reader.read_arity()),
+    Tag.LARGE_TUPLE: lambda reader: _Tuple(reader.read_count(terms_each=1)),
 }

@@ -127,19 +127,12 @@ class ScalarReader:
 
     def peek_tag(self) -> int:
         """Return the next tag without consuming it."""
-        start = self._position
-        if start >= self._end:
-            raise EtfError("expected an Erlang term but reached the end of the data")
-        tag = self._data[start]
-        if tag == _LIST and self._data[start + 1 : start + 5] == b"\0\0\0\0":
-            self._position = start + 5
-            return self._peek_past_empty_lists()
-        return tag
-
-    def _peek_past_empty_lists(self) -> int:
-        while self._data[self._position : self._position + 5] == _EMPTY_LIST:
-            self._position += 5
-        return self.peek_tag()
+        while self._position < self._end:
+            tag = self._data[self._position]
+            if tag != _LIST or not self._data.startswith(_EMPTY_LIST, self._position):
+                return tag
+            self._position += len(_EMPTY_LIST)
+        raise EtfError("expected an Erlang term but reached the end of the data")
 
     def read_arity(self) -> int:
         """Read the one-byte length of a small tuple."""
@@ -172,15 +165,6 @@ class ScalarReader:
         self._position = start + 1
         return self._data[start]
 
-    def _integer(self) -> int:
-        return int(self._read(_I32))
-
-    def _small_big(self) -> int | None:
-        return self._big(self.read_byte())
-
-    def _large_big(self) -> int | None:
-        return self._big(int(self._read(_U32)))
-
     def _big(self, size: int) -> int | None:
         sign = self.read_byte()
         value = int.from_bytes(self._take(size), "little")
@@ -189,17 +173,11 @@ class ScalarReader:
             return None
         return -value if sign else value
 
-    def _new_float(self) -> float:
-        return _require_finite(self._read(_F64))
-
     def _old_float(self) -> float:
         text = self._take(_OLD_FLOAT_BYTES)
         if _OLD_FLOAT.fullmatch(text) is None:
             raise EtfError("a text-encoded Erlang float is not a valid number")
         return _require_finite(float(text.rstrip(b"\0")))
-
-    def _binary(self) -> str | None:
-        return self._text(self._take(self._read(_U32)))
 
     def _bit_binary(self) -> str | None:
         size, bits = self._read(_U32), self.read_byte()
@@ -218,27 +196,12 @@ class ScalarReader:
             self.mark_unsupported("a binary that is not UTF-8")
             return None
 
-    def _nil(self) -> list[int]:
-        return []
-
     def _string(self) -> list[int]:
         size = self._read(_U16)
         self._count(size)
         return list(self._take(size))
 
-    def _atom(self) -> str | bool | None:
-        return self._atom_value(self._read(_U16), "latin-1")
-
-    def _small_atom(self) -> str | bool | None:
-        return self._atom_value(self.read_byte(), "latin-1")
-
-    def _atom_utf8(self) -> str | bool | None:
-        return self._atom_value(self._read(_U16), "utf-8")
-
-    def _small_atom_utf8(self) -> str | bool | None:
-        return self._atom_value(self.read_byte(), "utf-8")
-
-    def _atom_value(self, size: int, encoding: str) -> str | bool | None:
+    def _atom(self, size: int, encoding: str) -> str | bool | None:
         try:
             name = self._take(size).decode(encoding)
         except UnicodeDecodeError:
@@ -260,31 +223,7 @@ class ScalarReader:
         self._take(trailing_bytes)
         self.mark_unsupported(reason)
 
-    def _pid(self) -> None:
-        self._skip_node("a process id", trailing_bytes=9)
-
-    def _new_pid(self) -> None:
-        self._skip_node("a process id", trailing_bytes=12)
-
-    def _port(self) -> None:
-        self._skip_node("a port", trailing_bytes=5)
-
-    def _new_port(self) -> None:
-        self._skip_node("a port", trailing_bytes=8)
-
-    def _v4_port(self) -> None:
-        self._skip_node("a port", trailing_bytes=12)
-
-    def _reference(self) -> None:
-        self._skip_node("a reference", trailing_bytes=5)
-
-    def _new_reference(self) -> None:
-        self._skip_words(creation=1)
-
-    def _newer_reference(self) -> None:
-        self._skip_words(creation=4)
-
-    def _skip_words(self, *, creation: int) -> None:
+    def _skip_reference(self, *, creation: int) -> None:
         words = self._read(_U16)
         if not 0 < words <= _MAX_REFERENCE_WORDS:
             raise EtfError(f"an Erlang reference has an invalid length of {words} words")
@@ -320,27 +259,27 @@ def _require_finite(value: float) -> float:
 
 _SCALAR_READERS: Final[dict[int, Callable[[ScalarReader], Any]]] = {
     Tag.SMALL_INTEGER: ScalarReader.read_byte,
-    Tag.INTEGER: ScalarReader._integer,
-    Tag.SMALL_BIG: ScalarReader._small_big,
-    Tag.LARGE_BIG: ScalarReader._large_big,
-    Tag.NEW_FLOAT: ScalarReader._new_float,
+    Tag.INTEGER: lambda reader: reader._read(_I32),
+    Tag.SMALL_BIG: lambda reader: reader._big(reader.read_byte()),
+    Tag.LARGE_BIG: lambda reader: reader._big(reader._read(_U32)),
+    Tag.NEW_FLOAT: lambda reader: _require_finite(reader._read(_F64)),
     Tag.FLOAT: ScalarReader._old_float,
-    Tag.BINARY: ScalarReader._binary,
+    Tag.BINARY: lambda reader: reader._text(reader._take(reader._read(_U32))),
     Tag.BIT_BINARY: ScalarReader._bit_binary,
-    Tag.NIL: ScalarReader._nil,
+    Tag.NIL: lambda reader: [],
     Tag.STRING: ScalarReader._string,
-    Tag.ATOM: ScalarReader._atom,
-    Tag.SMALL_ATOM: ScalarReader._small_atom,
-    Tag.ATOM_UTF8: ScalarReader._atom_utf8,
-    Tag.SMALL_ATOM_UTF8: ScalarReader._small_atom_utf8,
-    Tag.PID: ScalarReader._pid,
-    Tag.NEW_PID: ScalarReader._new_pid,
-    Tag.PORT: ScalarReader._port,
-    Tag.NEW_PORT: ScalarReader._new_port,
-    Tag.V4_PORT: ScalarReader._v4_port,
-    Tag.REFERENCE: ScalarReader._reference,
-    Tag.NEW_REFERENCE: ScalarReader._new_reference,
-    Tag.NEWER_REFERENCE: ScalarReader._newer_reference,
+    Tag.ATOM: lambda reader: reader._atom(reader._read(_U16), "latin-1"),
+    Tag.SMALL_ATOM: lambda reader: reader._atom(reader.read_byte(), "latin-1"),
+    Tag.ATOM_UTF8: lambda reader: reader._atom(reader._read(_U16), "utf-8"),
+    Tag.SMALL_ATOM_UTF8: lambda reader: reader._atom(reader.read_byte(), "utf-8"),
+    Tag.PID: lambda reader: reader._skip_node("a process id", trailing_bytes=9),
+    Tag.NEW_PID: lambda reader: reader._skip_node("a process id", trailing_bytes=12),
+    Tag.PORT: lambda reader: reader._skip_node("a port", trailing_bytes=5),
+    Tag.NEW_PORT: lambda reader: reader._skip_node("a port", trailing_bytes=8),
+    Tag.V4_PORT: lambda reader: reader._skip_node("a port", trailing_bytes=12),
+    Tag.REFERENCE: lambda reader: reader._skip_node("a reference", trailing_bytes=5),
+    Tag.NEW_REFERENCE: lambda reader: reader._skip_reference(creation=1),
+    Tag.NEWER_REFERENCE: lambda reader: reader._skip_reference(creation=4),
     Tag.EXPORT: ScalarReader._export,
     Tag.NEW_FUN: ScalarReader._new_fun,
     Tag.LOCAL: ScalarReader._local,

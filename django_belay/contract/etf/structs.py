@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from decimal import Context, Decimal
 from typing import Any, Final
 
 _ISO_CALENDAR = "Elixir.Calendar.ISO"
@@ -105,20 +106,8 @@ def _decimal(members: dict[str, Any]) -> str:
     if coefficient == "inf":
         return f"{sign}Infinity"
     # Stay below 640 digits, the lowest limit that Python can be configured to put on str(int).
-    digits = str(_integer(members, "coef", 0, 10**600))
-    return sign + _scientific(digits, _integer(members, "exp", -(10**9), 10**9))
-
-
-def _scientific(digits: str, exponent: int) -> str:
-    """Format ``digits × 10^exponent`` according to the General Decimal Arithmetic specification."""
-    adjusted = exponent + len(digits) - 1
-    if exponent <= 0 and adjusted >= -6:
-        if exponent == 0:
-            return digits
-        padded = digits.rjust(1 - exponent, "0")
-        return f"{padded[:exponent]}.{padded[exponent:]}"
-    tail = f".{digits[1:]}" if len(digits) > 1 else ""
-    return f"{digits[0]}{tail}E{adjusted:+d}"
+    digits, exponent = _integer(members, "coef", 0, 10**600), _integer(members, "exp", -(10**9), 10**9)
+    return Context(capitals=1).to_sci_string(Decimal(f"{sign}{digits}E{exponent}"))
 
 
 _FORMATTERS: Final[dict[str, Callable[[dict[str, Any]], str]]] = {

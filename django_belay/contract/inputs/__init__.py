@@ -23,28 +23,19 @@ from django_belay.contract.inputs.signatures import (
     require_annotation,
 )
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb
+from django_belay.contract.pydantic_models import create_model, dump_model, load_model, members, model_fields
 from django_belay.exceptions import ConfigurationError, InvalidInput
 
 _Parameter = inspect.Parameter
 _NO_ARGUMENTS: Mapping[str, Any] = {}
 
 
-_Converter = Callable[[Any], Any]
-
-
-@dataclass(frozen=True, slots=True)
-class _Converters:
-    """The encoders or decoders for a function's parameters. ``extra`` handles ``**kwargs``."""
-
-    by_name: dict[str, _Converter]
-    extra: _Converter | None
-
-
 @dataclass(frozen=True, slots=True)
 class _Compiled:
-    types: dict[str, str]  # The type name of each parameter, for error messages.
-    encoders: _Converters
-    decoders: _Converters
+    """The codec of each named parameter, and that of ``**kwargs`` if the function has it."""
+
+    by_name: dict[str, TypeCodec]
+    extra: TypeCodec | None
 
 
 class InputCodec:
@@ -100,9 +91,15 @@ class InputCodec:
                 )
         return cls(function, signature.replace(parameters=inputs), takes_context=takes_context)
 
-    def compile(self) -> None:
-        """Resolve the annotations now. Raise ``ConfigurationError`` if any is undefined or unsupported."""
-        self._compile()
+    def compile(self) -> _Compiled:
+        """Resolve the annotations once. Raise ``ConfigurationError`` if any is undefined or unsupported."""
+        # No lock is needed, because threads that compile concurrently produce equivalent results.
+        if self._compiled is None:
+            compiler, parameters = Compiler(), self._signature.parameters.values()
+            codecs = {p.name: self._compile_parameter(p, compiler) for p in parameters}
+            extra = next((codecs.pop(p.name) for p in parameters if p.kind is _Parameter.VAR_KEYWORD), None)
+            self._compiled = _Compiled(codecs, extra)
+        return self._compiled
 
     def encode(
         self,
@@ -153,7 +150,7 @@ class InputCodec:
         """
         if not isinstance(input, Mapping):
             raise InvalidInput(wrong_type_error(input, "a JSON object of job arguments").message, path=path)
-        return self._convert(input, (self._compiled or self._compile()).decoders, path)
+        return self._convert(input, path, decode=True)
 
     def normalize(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Re-encode a stored input without default values, so that equivalent calls have equal inputs."""
@@ -161,32 +158,30 @@ class InputCodec:
 
     def check_names(self, names: Collection[str], *, path: str = "input") -> None:
         """Raise ``InvalidInput`` if the function does not accept one of these argument names."""
-        if (self._compiled or self._compile()).encoders.extra is None and not set(names) <= set(
-            self.parameters
-        ):
+        if self.compile().extra is None and not set(names) <= set(self.parameters):
             problems = describe_name_mismatch(names, self.parameters, frozenset())
             raise InvalidInput(f"{problems}; {self._describe()}", path=path)
 
     def describe_arguments(self) -> str:
         """Return the parameters and their types, such as ``order_id: int, copy: bool (optional)``."""
-        types = (self._compiled or self._compile()).types
         return ", ".join(
-            f"{name}: {kind}{'' if name in self.required else ' (optional)'}" for name, kind in types.items()
+            f"{name}: {codec.name}{'' if name in self.required else ' (optional)'}"
+            for name, codec in self.compile().by_name.items()
         )
 
     def _encode(self, arguments: Mapping[str, Any], path: str) -> dict[str, Any]:
-        return self._convert(arguments, (self._compiled or self._compile()).encoders, path)
+        return self._convert(arguments, path, decode=False)
 
-    def _convert(self, arguments: Mapping[str, Any], converters: _Converters, path: str) -> dict[str, Any]:
-        by_name, extra = converters.by_name, converters.extra
+    def _convert(self, arguments: Mapping[str, Any], path: str, *, decode: bool) -> dict[str, Any]:
+        compiled = self._compiled or self.compile()
         name = ""
         converted: dict[str, Any] = {}
         try:
             for name, value in arguments.items():
-                convert = by_name.get(name, extra)
-                if convert is None:
+                codec = compiled.by_name.get(name, compiled.extra)
+                if codec is None:
                     self._reject_names(arguments, path)
-                converted[name] = convert(value)
+                converted[name] = codec.decode(value) if decode else codec.encode(value)
         except JsonError as error:
             raise error.prepend_path(name).as_invalid_input(path) from error.__cause__
         except RecursionError:
@@ -213,7 +208,7 @@ class InputCodec:
         return bound | dict(kwargs)
 
     def _reject_names(self, arguments: Mapping[str, Any], path: str) -> NoReturn:
-        has_var_keyword = (self._compiled or self._compile()).encoders.extra is not None
+        has_var_keyword = self.compile().extra is not None
         allowed = arguments.keys() if has_var_keyword else self.parameters
         problems = f"{describe_name_mismatch(arguments, allowed, self.required)}; {self._describe()}"
         if (self.required - arguments.keys()) & {"ctx", "context"}:
@@ -222,29 +217,6 @@ class InputCodec:
 
     def _describe(self) -> str:
         return f"{function_name(self._function)}() takes {self.describe_arguments() or 'no arguments'}"
-
-    def _compile(self) -> _Compiled:
-        # No lock is needed, because threads that compile concurrently produce equivalent results.
-        compiler = Compiler()
-        codecs = {
-            parameter.name: self._compile_parameter(parameter, compiler)
-            for parameter in self._signature.parameters.values()
-        }
-        extra = next(
-            (codecs.pop(p.name) for p in self._signature.parameters.values() if _is_var_keyword(p)), None
-        )
-        self._compiled = _Compiled(
-            {name: codec.name for name, codec in codecs.items()},
-            _Converters(
-                {name: codec.encode for name, codec in codecs.items()},
-                None if extra is None else extra.encode,
-            ),
-            _Converters(
-                {name: codec.decode for name, codec in codecs.items()},
-                None if extra is None else extra.decode,
-            ),
-        )
-        return self._compiled
 
     def _compile_parameter(self, parameter: inspect.Parameter, compiler: Compiler) -> TypeCodec:
         if parameter.annotation is _Parameter.empty:
@@ -259,5 +231,49 @@ class InputCodec:
             ) from error
 
 
-def _is_var_keyword(parameter: inspect.Parameter) -> bool:
-    return parameter.kind is _Parameter.VAR_KEYWORD
+class ModelArguments(dict[str, Any]):
+    """The decoded arguments of a job, and the model instance that they belong to."""
+
+    def __init__(self, item: Any) -> None:
+        super().__init__(members(item) or {})
+        self.item = item
+
+
+class ModelInputCodec(InputCodec):
+    """The codec of a chunk job's Pydantic model. It checks names, and leaves the values to Pydantic."""
+
+    __slots__ = ()
+
+    def __init__(self, model: type) -> None:
+        parameters = [
+            _Parameter(
+                name, _Parameter.KEYWORD_ONLY, default=_Parameter.empty if field.is_required() else ...
+            )
+            for name, field in model_fields(model).items()
+        ]
+        if getattr(model, "model_config", {}).get("extra") == "allow":
+            parameters.append(_Parameter("_extra", _Parameter.VAR_KEYWORD))
+        super().__init__(model, inspect.Signature(parameters), takes_context=False)
+        self._positional = self.parameters
+
+    def decode(self, input: Mapping[str, Any], *, path: str = "input") -> ModelArguments:
+        try:
+            return ModelArguments(load_model(self._function, input))
+        except JsonError as error:
+            raise error.as_invalid_input(path) from None
+
+    def normalize(self, input: Mapping[str, Any]) -> dict[str, Any]:
+        return dict(dump_model(self._function, self.decode(input).item, exact=False))
+
+    def describe_arguments(self) -> str:
+        return ", ".join(name if name in self.required else f"{name} (optional)" for name in self.parameters)
+
+    def _encode(self, arguments: Mapping[str, Any], path: str) -> dict[str, Any]:
+        try:
+            if isinstance(arguments, ModelArguments):
+                item = arguments.item
+            else:
+                item = create_model(self._function, super()._encode(arguments, path))
+            return dict(dump_model(self._function, item, exact=True))
+        except JsonError as error:
+            raise error.as_invalid_input(path) from None

@@ -11,13 +11,12 @@ from enum import Enum
 from typing import Any
 
 from django_belay.contract.inputs.containers import (
+    array_codec,
     dataclass_codec,
     dict_codec,
     integer_key_codec,
-    list_codec,
     model_codec,
     optional_codec,
-    set_codec,
     tuple_codec,
     typed_dict_codec,
     union_codec,
@@ -66,11 +65,11 @@ class Compiler:
 
     def _container(self, annotation: Any, origin: Any, arguments: tuple[Any, ...]) -> TypeCodec:
         if origin in _LISTS:
-            return list_codec(self._item(arguments), list)
+            return array_codec(self._item(arguments), list)
         if origin in _SETS:
-            return set_codec(self._item(arguments), set)
+            return array_codec(self._item(arguments), set)
         if origin is frozenset:
-            return set_codec(self._item(arguments), frozenset)
+            return array_codec(self._item(arguments), frozenset)
         if origin is tuple:
             return self._tuple(annotation, arguments)
         if origin in _DICTS:
@@ -122,9 +121,9 @@ class Compiler:
 
     def _tuple(self, annotation: Any, arguments: tuple[Any, ...]) -> TypeCodec:
         if annotation is tuple or annotation is typing.Tuple:  # noqa: UP006
-            return list_codec(ANY, tuple)
+            return array_codec(ANY, tuple)
         if len(arguments) == 2 and arguments[1] is Ellipsis:
-            return list_codec(self.compile(arguments[0]), tuple)
+            return array_codec(self.compile(arguments[0]), tuple)
         return tuple_codec([self.compile(argument) for argument in arguments])
 
     def _union(self, arguments: tuple[Any, ...]) -> TypeCodec:

@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+import orjson
+
 from django_belay.contract.inputs.scalars import ALL_KINDS, KINDS, TypeCodec, wrong_type_error
-from django_belay.contract.json_encoding import sort_set_items
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.pydantic_models import dump_model, is_model, load_model, model_class, model_fields
 
@@ -30,17 +31,25 @@ def _require_array(value: Any, name: str) -> list[Any]:
     raise wrong_type_error(value, name)
 
 
-def list_codec(item: TypeCodec, kind: type[list[Any]] | type[tuple[Any, ...]]) -> TypeCodec:
-    """Return the codec for a list or a variable-length tuple."""
+def array_codec(item: TypeCodec, kind: type[Any]) -> TypeCodec:
+    """Return the codec for a list, a variable-length tuple or a set. A set is stored in sorted order."""
     name = f"{kind.__name__}[{item.name}{', ...' if kind is tuple else ''}]"
+    is_set = kind in (set, frozenset)
 
     def encode(value: Any) -> list[Any]:
         if not isinstance(value, kind):
             raise wrong_type_error(value, name)
-        return _convert_items(value, item.encode)
+        items = _convert_items(value, item.encode)
+        # The order must not depend on the hash seed.
+        return sorted(items, key=orjson.dumps) if is_set else items
 
     def decode(value: Any) -> Any:
-        return kind(_convert_items(_require_array(value, name), item.decode))
+        try:
+            return kind(_convert_items(_require_array(value, name), item.decode))
+        except TypeError:
+            if not is_set:
+                raise
+            raise JsonError(f"expected {name}, got items that are not hashable") from None
 
     return TypeCodec(name, encode, decode, frozenset({"array"}))
 
@@ -62,24 +71,6 @@ def tuple_codec(items: list[TypeCodec]) -> TypeCodec:
 
     def decode(value: Any) -> tuple[Any, ...]:
         return tuple(convert(_require_array(value, name), [item.decode for item in items]))
-
-    return TypeCodec(name, encode, decode, frozenset({"array"}))
-
-
-def set_codec(item: TypeCodec, kind: type[set[Any]] | type[frozenset[Any]]) -> TypeCodec:
-    """Return the codec for a set, which is stored as a sorted JSON array."""
-    name = f"{kind.__name__}[{item.name}]"
-
-    def encode(value: Any) -> list[Any]:
-        if not isinstance(value, kind):
-            raise wrong_type_error(value, name)
-        return sort_set_items(_convert_items(value, item.encode))
-
-    def decode(value: Any) -> Any:
-        try:
-            return kind(_convert_items(_require_array(value, name), item.decode))
-        except TypeError:
-            raise JsonError(f"expected {name}, got items that are not hashable") from None
 
     return TypeCodec(name, encode, decode, frozenset({"array"}))
 
@@ -273,7 +264,7 @@ def union_codec(arms: list[TypeCodec]) -> TypeCodec:
                 encoded = arm.encode(value)
             except JsonError:
                 continue
-            if not is_ambiguous or _is_same(value, _try_decode(decode, encoded)):
+            if not is_ambiguous or _round_trips(value, encoded, decode):
                 return encoded
             is_lossy = True
         if is_lossy:
@@ -300,15 +291,9 @@ def union_codec(arms: list[TypeCodec]) -> TypeCodec:
     return TypeCodec(name, encode, decode, kinds, max(arm.rank for arm in arms))
 
 
-def _try_decode(decode: Callable[[Any], Any], encoded: Any) -> Any:
+def _round_trips(value: Any, encoded: Any, decode: Callable[[Any], Any]) -> bool:
     try:
-        return decode(encoded)
+        decoded = decode(encoded)
     except JsonError:
-        return _UNREADABLE
-
-
-_UNREADABLE = object()
-
-
-def _is_same(value: Any, decoded: Any) -> bool:
+        return False
     return bool(isinstance(value, type(decoded)) and value == decoded)

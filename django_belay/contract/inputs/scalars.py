@@ -71,12 +71,12 @@ def _bool(value: Any) -> bool:
     raise wrong_type_error(value, "bool")
 
 
-def _int(value: Any) -> int:
+def _int(value: Any, expected: str = "int") -> int:
     if type(value) is int:
         return value
     if isinstance(value, int) and not isinstance(value, bool):
         return int(value)
-    raise wrong_type_error(value, "int")
+    raise wrong_type_error(value, expected)
 
 
 def _str(value: Any) -> str:
@@ -90,7 +90,7 @@ def _str(value: Any) -> str:
 def _encode_float(value: Any) -> float | int:
     if isinstance(value, float):
         return require_finite_float(value)
-    integer = _require_integer(value)
+    integer = _int(value, "float")
     if _to_float(integer) != integer:
         raise JsonError("expected float, got an int that a float cannot represent exactly")
     return integer
@@ -98,13 +98,7 @@ def _encode_float(value: Any) -> float | int:
 
 def _decode_float(value: Any) -> float:
     # A jsonb column returns 1e300 as a 301-digit integer.
-    return value if type(value) is float else _to_float(_require_integer(value))
-
-
-def _require_integer(value: Any) -> int:
-    if isinstance(value, int) and not isinstance(value, bool):
-        return int(value)
-    raise wrong_type_error(value, "float")
+    return value if type(value) is float else _to_float(_int(value, "float"))
 
 
 def _to_float(value: int) -> float:
@@ -247,7 +241,8 @@ def literal_codec(values: Iterable[Any]) -> TypeCodec:
 
     def encode(value: Any) -> Any:
         for (_, encoded), choice in by_encoding.items():
-            if choice == value and isinstance(value, type(choice)) and _is_bool(value) == _is_bool(choice):
+            is_bool_mismatch = isinstance(value, bool) != isinstance(choice, bool)
+            if choice == value and isinstance(value, type(choice)) and not is_bool_mismatch:
                 return encoded
         raise wrong_type_error(value, name)
 
@@ -264,10 +259,6 @@ def _plain_scalar(value: Any) -> Any:
     if isinstance(value, int) and not isinstance(value, bool):
         return int(value)
     return value
-
-
-def _is_bool(value: Any) -> bool:
-    return isinstance(value, bool)
 
 
 def _lookup_key(value: Any) -> tuple[type, Any]:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from django_belay.contract.inputs.model_items import ModelArguments
+from django_belay.contract.inputs import ModelArguments
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.context.sync_context import JobContext
