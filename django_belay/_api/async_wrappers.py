@@ -24,6 +24,17 @@ def make_async(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     return call
 
 
+def make_async_method(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Like ``make_async()``, but look the method up on each call, so that an override is used."""
+
+    @wraps(method)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = getattr(args[0], method.__name__)(*args[1:], **kwargs)
+        return result
+
+    return make_async(call)
+
+
 def make_async_iterator(function: Callable[P, Iterator[T]], *, batch: int) -> Callable[P, AsyncIterator[T]]:
     """Return an async generator function that fetches ``batch`` items from ``function`` per thread switch."""
 
