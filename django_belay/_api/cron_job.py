@@ -27,16 +27,7 @@ sources: dict[str, Callable[[], Mapping[str, CronRow]]] = {}
 def get_settings_schedules() -> dict[str, CronRow]:
     """Return the schedules from ``sources`` and ``BELAY["CRONS"]``, keyed by name. ``CRONS`` takes precedence."""
     return {name: entry for source in sources.values() for name, entry in source().items()} | {
-        cron.name: CronRow(
-            name=cron.name,
-            expression=cron.expression,
-            kind=cron.kind,
-            input=dict(cron.input),
-            opts=dict(cron.options),
-            paused=cron.paused,
-            timezone=cron.timezone,
-            catch_up=cron.catch_up,
-        )
+        cron.name: replace(cron, input=dict(cron.input), opts=dict(cron.opts))
         for cron in conf.get().crons.values()
     }
 
