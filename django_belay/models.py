@@ -14,8 +14,7 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
-from django_belay import conf
-from django_belay._api import control
+from django_belay import client, conf
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
@@ -281,23 +280,23 @@ class Job(ReadOnlyModel):
 
     def retry(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Run a failed or cancelled job again; see ``django_belay.client.retry()``."""
-        return control.retry(self.pk, join=join)
+        return client.retry(self.pk, join=join)
 
     def cancel(
         self, reason: str = "", *, tree: bool = False, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
         """Cancel the job; see ``django_belay.client.cancel()``."""
-        return control.cancel(self.pk, reason=reason, tree=tree, join=join)
+        return client.cancel(self.pk, reason=reason, tree=tree, join=join)
 
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False
     ) -> list[int] | Deferred[list[int]]:
         """Send a signal to the job; see ``django_belay.client.signal()``."""
-        return control.signal(self.pk, name, payload, join=join)
+        return client.signal(self.pk, name, payload, join=join)
 
     def steer(self, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
         """Send a steering payload to the job; see ``django_belay.client.steer()``."""
-        return control.steer(self.pk, payload, join=join)
+        return client.steer(self.pk, payload, join=join)
 
     # Templates must not call these.
     retry.alters_data = True  # type: ignore[attr-defined]

@@ -61,7 +61,7 @@ def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = N
         validated_filesystem=options.validated_filesystem,
         profile=options.profile,
         retention=config.retention,
-        lease_ttl=timedelta(seconds=config.lease_ttl),
+        lease_ttl=timedelta(seconds=config.lease_ttl_s),
         idle_exit_s=idle_exit_s,
         index=start_index,
         max_state_bytes=options.max_state_bytes,

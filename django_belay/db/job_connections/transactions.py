@@ -145,7 +145,7 @@ class JobTransactions:
 
             if writes:
                 operation = partial(atomically, _admission.session, repeat)
-                retry_during_outage(run, operation, timeout_s=conf.get().ack_retry)
+                retry_during_outage(run, operation, timeout_s=conf.get().ack_retry_s)
 
     def _is_idle(self) -> bool:
         raw = self._connection.connection
