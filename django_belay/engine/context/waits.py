@@ -238,12 +238,7 @@ class Waits:
         def clear() -> Step | None:
             now = services.clock.now()
             with services.gate:
-                if sent_at is None:
-                    services.storage.clear_signal_in_run(lease, scope, name, step=step, now=now)
-                else:
-                    services.storage.clear_read_signal(
-                        lease, scope, name, sent_at=sent_at, step=step, now=now
-                    )
+                services.storage.clear_signal_in_run(lease, scope, name, sent_at=sent_at, step=step, now=now)
             return services.storage.find_step(self._run.job.id, step)
 
         recorded = self._retry(clear)

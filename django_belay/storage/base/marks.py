@@ -42,8 +42,8 @@ def write(
         repeatable: Whether it is safe to execute twice, because it detects its earlier effects or acts only on
             the current state. Otherwise its response is stored with its changes, to answer a resent request.
         wire_name: The name that released versions know, if the method has been renamed.
-        added: A parameter that was added after a release, and the wire name of the calls that use it. Calls
-            that leave it at its default are sent without it, so an older journal owner still accepts them.
+        added: A keyword-only parameter that was added after a release, and the wire name of the calls that
+            use it. If it is ``None`` or empty it isn't sent, so an older journal owner still accepts the call.
     """
     return Mark(is_repeatable=repeatable, wire_name=wire_name, added=added)
 

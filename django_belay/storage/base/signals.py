@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Protocol
 
 from django_belay.contract.job import JSON, Lease, Signal
-from django_belay.storage.base.marks import read
+from django_belay.storage.base.marks import read, write
 
 
 class SignalStorage(Protocol):
@@ -46,20 +46,22 @@ class SignalStorage(Protocol):
     def clear_signal(self, scope: str, name: str) -> bool:
         """Delete a signal and return whether it existed."""
 
+    @write(added=("sent_at", "clear_read_signal"))
     def clear_signal_in_run(
-        self, lease: Lease, scope: str, name: str, *, step: str | None = None, now: datetime
+        self,
+        lease: Lease,
+        scope: str,
+        name: str,
+        *,
+        sent_at: datetime | None = None,
+        step: str | None = None,
+        now: datetime,
     ) -> bool | None:
-        """Delete a signal on behalf of a running job and return whether it existed.
+        """Delete a signal on behalf of a running job and return whether it was deleted.
+
+        With ``sent_at``, keep a signal that is newer than that.
 
         With ``step``, record the result under that name in the same transaction, so that a retry after a
         crash cannot delete a newer signal. Do nothing and return ``None`` if the lease is lost or the step
         is already recorded.
-        """
-
-    def clear_read_signal(
-        self, lease: Lease, scope: str, name: str, *, sent_at: datetime, step: str, now: datetime
-    ) -> bool | None:
-        """Like :meth:`clear_signal_in_run`, but keep a signal that is newer than ``sent_at``.
-
-        The result is false if the signal was kept.
         """

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final, Protocol
 
 from django_belay.contract.job import JSON, Event, RunStatus, Step
-from django_belay.storage.base.marks import read
+from django_belay.storage.base.marks import local, read, write
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
 SHORT_HISTORY_STEPS: Final = 16
@@ -62,13 +62,19 @@ class StepStorage(Protocol):
     @read()
     def find_step(self, job_id: int, name: str) -> Step | None: ...
 
-    def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-        """Record a step and charge its cost to the job. If the step already exists, keep its value.
+    @write(added=("ancestor_ids", "put_shared_step"))
+    def put_step(
+        self, job_id: int, step: NewStep, *, ancestor_ids: Sequence[int] = (), now: datetime
+    ) -> StepWritten:
+        """Record a step and charge its cost to the job and to those of the ancestors that still exist.
+
+        If the step already exists, keep its value.
 
         Raises:
             JobNotFound: The job does not exist. Nothing was written.
         """
 
+    @local
     def put_shared_step(
         self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
     ) -> StepWritten:

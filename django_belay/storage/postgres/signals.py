@@ -83,17 +83,14 @@ class SignalMixin(PinMixin):
         return bool(self.session.run("clear_signal", {"scope": scope, "name": name}))
 
     def clear_signal_in_run(
-        self, lease: Lease, scope: str, name: str, *, step: str | None = None, now: datetime
-    ) -> bool | None:
-        return self._clear_in_run(lease, scope, name, None, step, now)
-
-    def clear_read_signal(
-        self, lease: Lease, scope: str, name: str, *, sent_at: datetime, step: str, now: datetime
-    ) -> bool | None:
-        return self._clear_in_run(lease, scope, name, sent_at, step, now)
-
-    def _clear_in_run(
-        self, lease: Lease, scope: str, name: str, sent_at: datetime | None, step: str | None, now: datetime
+        self,
+        lease: Lease,
+        scope: str,
+        name: str,
+        *,
+        sent_at: datetime | None = None,
+        step: str | None = None,
+        now: datetime,
     ) -> bool | None:
         params = {
             "job_id": lease.job_id,

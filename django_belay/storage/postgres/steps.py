@@ -56,16 +56,18 @@ class StepMixin(PinMixin):
     def find_step(self, job_id: int, name: str) -> Step | None:
         return _find_step(self.session, self._pin(job_id), name)
 
-    def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
+    def put_step(
+        self, job_id: int, step: NewStep, *, ancestor_ids: Sequence[int] = (), now: datetime
+    ) -> StepWritten:
         write = StepWrite(self._pin(job_id), step, now)
-        if self._step_writer is not None and not (step.usd_micros or step.tokens):
+        if self._step_writer is not None and not (step.usd_micros or step.tokens or ancestor_ids):
             return self._step_writer.submit(write)
-        return _put_step(self.session, write)
+        return _put_step(self.session, write, ancestor_ids)
 
     def put_shared_step(
         self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
     ) -> StepWritten:
-        return _put_step(self.session, StepWrite(self._pin(job_id), step, now), ancestor_ids)
+        return self.put_step(job_id, step, ancestor_ids=ancestor_ids, now=now)
 
 
 def _read_statuses(session: Session, job_ids: Sequence[int]) -> dict[int, RunStatus]:

@@ -160,7 +160,7 @@ class CrashingStorage:
 
     def __getattr__(self, name):
         method = getattr(self.storage, name)
-        if name not in ("put_step", "insert_jobs", "clear_read_signal", "clear_signal_in_run"):
+        if name not in ("put_step", "insert_jobs", "clear_signal_in_run"):
             return method
 
         def write(*args, **kwargs):

@@ -38,10 +38,10 @@ def test_clear_read_signal_keeps_newer_signal(store: Storage, clock: SimClock) -
     store.put_signal("s", "go", 1, now=now)
     [first] = store.list_signals("s")
     store.put_signal("s", "go", 2, now=now)
-    assert store.clear_read_signal(lease, "s", "go", sent_at=first.inserted_at, step="a", now=now) is False
+    assert store.clear_signal_in_run(lease, "s", "go", sent_at=first.inserted_at, step="a", now=now) is False
     [second] = store.list_signals("s")
-    assert store.clear_read_signal(lease, "s", "go", sent_at=second.inserted_at, step="a", now=now) is None
-    assert store.clear_read_signal(lease, "s", "go", sent_at=second.inserted_at, step="b", now=now) is True
+    assert store.clear_signal_in_run(lease, "s", "go", sent_at=second.inserted_at, step="a", now=now) is None
+    assert store.clear_signal_in_run(lease, "s", "go", sent_at=second.inserted_at, step="b", now=now) is True
     assert store.list_signals("s") == []
     assert [step.value for step in store.get_steps(lease.job_id)] == [b"false", b"true"]
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from django_belay.exceptions import StorageError
 from django_belay.storage.journal.store.responses import Call
-from django_belay.storage.journal.store.served import ServedStore
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
 
@@ -56,7 +54,7 @@ class Dispatcher:
     """Executes requests on the store, answering duplicate write requests from a cache."""
 
     def __init__(self, store: JournalStore) -> None:
-        self._store = ServedStore(store)
+        self._store = store.for_server()
         self._responses = ResponseCache()
 
     def dispatch(self, client: str, request: Request) -> bytes:
@@ -84,14 +82,16 @@ class Dispatcher:
 
     def _apply(self, client: str, request: Request) -> list[Any]:
         operation = request.operation
-        call = Call(client, request.number, request.is_resent)
+        if not operation.is_repeatable:
+            self._store.call = Call(client, request.number, request.is_resent)
         try:
-            with nullcontext() if operation.is_repeatable else self._store.request_scope(call):
-                result = getattr(self._store, operation.method)(**request.arguments)
+            result = getattr(self._store, operation.method)(**request.arguments)
         except Exception as error:
             if not isinstance(error, StorageError):
                 logger.debug("Journal operation %s() failed.", operation.method, exc_info=True)
             return [FAILED, encode_error(error)]
+        finally:
+            self._store.call = None
         return [DONE, operation.result_codec.to_json(result)]
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, get_type_hints
 
 from django_belay.storage.base import Storage
 from django_belay.storage.base.marks import Mark, get_mark, write
-from django_belay.storage.journal.store.store import JournalStore
+from django_belay.storage.journal.store.store import JournalOperations
 
 from .codec import Codec, DecodeError, build_codec
 
@@ -31,6 +31,7 @@ class Operation:
         name: The name that is sent on the wire.
         method: The name of the ``JournalStore`` method that implements the operation.
         is_repeatable: Whether a new owner can safely execute it again without the previous response.
+        added: A parameter that this operation lacks, and the newer operation that has it.
     """
 
     name: str
@@ -39,6 +40,7 @@ class Operation:
     result_codec: Codec
     is_read_only: bool
     is_repeatable: bool
+    added: tuple[str, Operation] | None = None
 
     def encode_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
         """Encode a call's arguments in parameter order. Raise ``TypeError`` if they don't match."""
@@ -71,7 +73,7 @@ class Operation:
 
 def _find_declarations() -> Iterator[tuple[Callable[..., Any], Mark]]:
     """Yield the public methods of the storage protocol, and the marked methods that only the journal has."""
-    for name, method in inspect.getmembers(JournalStore, inspect.isfunction):
+    for name, method in inspect.getmembers(JournalOperations, inspect.isfunction):
         if hasattr(Storage, name) and not name.startswith("_"):
             declaration = getattr(Storage, name)
             yield declaration, get_mark(declaration) or write()
@@ -79,8 +81,7 @@ def _find_declarations() -> Iterator[tuple[Callable[..., Any], Mark]]:
             yield method, mark
 
 
-def _build_operations(method: Callable[..., Any], mark: Mark) -> Iterator[Operation]:
-    """Yield a method's operation, followed by the form with its added parameter if it has one."""
+def _build_operation(method: Callable[..., Any], mark: Mark) -> Operation:
     where, hints = method.__qualname__, get_type_hints(method)
     parameters = tuple(
         Parameter(param.name, build_codec(hints[param.name], where=f"{where}, {param.name}"), param.default)
@@ -96,23 +97,32 @@ def _build_operations(method: Callable[..., Any], mark: Mark) -> Iterator[Operat
         is_repeatable=mark.is_repeatable,
     )
     if mark.added is None:
-        yield operation
-    else:
-        added, wire_name = mark.added
-        yield replace(operation, parameters=tuple(param for param in parameters if param.name != added))
-        yield replace(operation, name=wire_name)
+        return operation
+    added, wire_name = mark.added
+    older = tuple(parameter for parameter in parameters if parameter.name != added)
+    return replace(operation, parameters=older, added=(added, replace(operation, name=wire_name)))
 
 
+#: The operations by the name of their method.
+METHODS: Final = {
+    method.__name__: _build_operation(method, mark)
+    for method, mark in _find_declarations()
+    if not mark.is_local
+}
 #: The allow-list: all operations by wire name.
 OPERATIONS: Final = {
     operation.name: operation
-    for method, mark in _find_declarations()
-    if not mark.is_local
-    for operation in _build_operations(method, mark)
+    for operation in (*METHODS.values(), *(older.added[1] for older in METHODS.values() if older.added))
 }
-_BY_METHOD: Final = {operation.method: operation for operation in OPERATIONS.values()}
 
 
-def get_operation(method: Callable[..., Any]) -> Operation:
-    """Return the RPC operation for a ``JournalStore`` method."""
-    return _BY_METHOD[method.__name__]
+def prepare_call(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> tuple[Operation, list[Any]]:
+    """Return the operation and the encoded arguments to send for a call of a ``JournalStore`` method."""
+    operation = METHODS[method.__name__]
+    if operation.added is not None:
+        added, newer = operation.added
+        if kwargs.get(added):
+            operation = newer
+        else:
+            kwargs.pop(added, None)
+    return operation, operation.encode_call(args, kwargs)

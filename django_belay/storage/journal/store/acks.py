@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from datetime import datetime
+from functools import partial
 
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.fence import Fence, is_held
-from django_belay.contract.outcome import Awaiting, Succeeded, apply_outcome
+from django_belay.contract.job import Lease
+from django_belay.contract.outcome import Awaiting, Snoozed, Succeeded, apply_outcome
 from django_belay.exceptions import PayloadTooLarge
-from django_belay.storage.base import Ack, AckResult, Applied, Claimed, Stale
+from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 
 from . import transitions
 from .insert import Inserter
-from .row import Row, row_to_job
+from .operations import Operations
+from .row import Row
 from .transaction import Transaction
-
-#: The IDs of the acked jobs, the rows of the claimed jobs, and the limited queues that have due jobs.
-#: Rows must not be nested more deeply in a response than ``check_payloads()`` allows for.
-RoundResult: TypeAlias = tuple[list[int], list[Any], tuple[str, ...]]
 
 
 @dataclass(slots=True)
@@ -32,21 +31,71 @@ class Success:
     result: bytes | None
 
 
-def ack_and_claim(
-    succeed_and_claim: Callable[[list[Success]], RoundResult], acks: Sequence[Ack]
-) -> tuple[list[AckResult | None], Claimed]:
-    """Write the independent successes with a claim. Other acks need the stored responses of ``ack_group()``."""
-    successes, indexes = [], {}
-    for index in find_independent_successes(acks):
-        lease, outcome = acks[index].lease, acks[index].outcome
-        assert isinstance(outcome, Succeeded)
-        successes.append(Success(lease.job_id, lease.attempt, lease.leased_by, outcome.result))
-        indexes[lease.job_id] = index
-    acked, rows, claimable = succeed_and_claim(successes)
-    results: list[AckResult | None] = [None] * len(acks)
-    for job_id in acked:
-        results[indexes[job_id]] = Applied(job_id, "succeeded")
-    return results, Claimed(jobs=[row_to_job(row) for row in rows], claimable=claimable)
+class AckOperations(Operations):
+    def ack(self, ack: Ack, *, now: datetime) -> AckResult:
+        return self._write("ack", now, partial(self._apply_ack, ack=ack))
+
+    def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
+        results: list[AckResult | None] = [None] * len(acks)
+        failures: dict[int, Exception] = {}
+        for index, result in self._ack_successes(acks, now):
+            results[index] = result
+        for index, ack in enumerate(acks):
+            if results[index] is not None:
+                continue
+            try:
+                results[index] = self._apply("ack", now, partial(self._apply_ack, ack=ack), part=index + 1)
+            except Exception as error:
+                failures[index] = error
+        self._wait()
+        if failures:
+            raise AckGroupError(results, failures)
+        return [result for result in results if result is not None]
+
+    def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
+        return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
+
+    def _ack_successes(self, acks: Sequence[Ack], now: datetime) -> list[tuple[int, AckResult]]:
+        """Ack the independent successes in one transaction, and return ``(index, result)`` pairs.
+
+        Return an empty list if the transaction fails, so that the caller applies each ack separately.
+        """
+        indexes = find_independent_successes(acks)
+        if len(indexes) < 2:
+            return []
+        try:
+            results = self._transact(
+                "ack", now, lambda txn: [self._apply_ack(txn, acks[index]) for index in indexes]
+            )
+        except Exception:
+            return []
+        return list(zip(indexes, results, strict=True))
+
+    def _apply_ack(self, txn: Transaction, ack: Ack) -> AckResult:
+        """Apply an attempt's outcome if its lease is still held (§7).
+
+        The same transaction settles the job's workflow, signals its parent and inserts any follow-up jobs.
+        A resent ack that a previous owner recorded is reported as applied, not stale.
+
+        Raises:
+            PayloadTooLarge: The result is too large. The job is still running.
+        """
+        job_id = ack.lease.job_id
+        row = txn.indexes.open.get(job_id)
+        if row is None or not is_lease_held(row, ack.lease):
+            return (self._is_resent and _find_applied(txn, ack)) or Stale(job_id)
+        outcome = ack.outcome
+        if type(outcome) is Succeeded:
+            _check_result(job_id, outcome.result or b"")
+        signal_present = isinstance(outcome, Awaiting) and transitions.has_signal(txn, outcome)
+        cancel = row["cancel_requested"]
+        changes = apply_outcome(outcome, now=txn.now, cancel_requested=cancel, signal_present=signal_present)
+        transitions.change(txn, row, changes)
+        if row["workflow_id"] is not None or row["parent_id"] is not None:
+            transitions.propagate(txn)
+        if ack.enqueue:
+            Inserter(txn).insert(ack.enqueue)
+        return Applied(job_id, txn.rows[job_id]["state"])
 
 
 def apply_successes(txn: Transaction, successes: Sequence[Success], *, is_resent: bool) -> list[int]:
@@ -75,7 +124,7 @@ def find_independent_successes(acks: Sequence[Ack]) -> list[int]:
     """Return the indexes of successful acks that affect only their own job and can share a transaction.
 
     The result depends only on the request, so a resent request is split the same way. These acks need no
-    stored response, because :func:`find_applied` recognizes them by their attempt number.
+    stored response, because :func:`_find_applied` recognizes them by their attempt number.
     """
     seen: set[int] = set()
     indexes = []
@@ -86,32 +135,6 @@ def find_independent_successes(acks: Sequence[Ack]) -> list[int]:
     return indexes
 
 
-def apply_ack(txn: Transaction, ack: Ack) -> AckResult:
-    """Apply an attempt's outcome if its lease is still held (§7).
-
-    The same transaction settles the job's workflow, signals its parent and inserts any follow-up jobs.
-
-    Raises:
-        PayloadTooLarge: The result is too large. The job is still running.
-    """
-    job_id = ack.lease.job_id
-    row = txn.indexes.open.get(job_id)
-    if row is None or not is_lease_held(row, ack.lease):
-        return Stale(job_id)
-    outcome = ack.outcome
-    if type(outcome) is Succeeded:
-        _check_result(job_id, outcome.result or b"")
-    signal_present = isinstance(outcome, Awaiting) and transitions.has_signal(txn, outcome)
-    cancel = row["cancel_requested"]
-    changes = apply_outcome(outcome, now=txn.now, cancel_requested=cancel, signal_present=signal_present)
-    transitions.change(txn, row, changes)
-    if row["workflow_id"] is not None or row["parent_id"] is not None:
-        transitions.propagate(txn)
-    if ack.enqueue:
-        Inserter(txn).insert(ack.enqueue)
-    return Applied(job_id, txn.rows[job_id]["state"])
-
-
 def _check_result(job_id: int, result: bytes) -> None:
     limit = MAX_JOURNAL_RESULT_BYTES
     if len(result) > limit:
@@ -119,7 +142,7 @@ def _check_result(job_id: int, result: bytes) -> None:
         raise PayloadTooLarge(subject, size=len(result), limit=limit, setting=limit_name)
 
 
-def find_applied(txn: Transaction, ack: Ack) -> Applied | None:
+def _find_applied(txn: Transaction, ack: Ack) -> Applied | None:
     """Return the result of an ack that has already been applied, or ``None`` if it hasn't been.
 
     A matching state and attempt number identify the ack, because only the lease holder could have set them.

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import islice
+from typing import Any, TypeAlias
 
 import orjson
 
@@ -19,18 +21,36 @@ from django_belay.contract.admission import (
     window_start,
 )
 from django_belay.contract.job import Job, Lease, NewJob
-from django_belay.contract.outcome import apply_outcome, reclaim_outcome
-from django_belay.storage.base import ClaimRound, Demand, Reclaimed, Renewal, inherit_meta
+from django_belay.contract.outcome import Succeeded, apply_outcome, reclaim_outcome
+from django_belay.exceptions import BelayError
+from django_belay.storage.base import (
+    Ack,
+    AckResult,
+    Applied,
+    Backoff,
+    Claimed,
+    ClaimRound,
+    Demand,
+    FollowUps,
+    Reclaimed,
+    Renewal,
+    inherit_meta,
+    no_follow_ups,
+)
+from django_belay.storage.base.marks import read, write
 from django_belay.utils.log import get_logger
 
 from . import transitions
+from .acks import Success, apply_successes, find_independent_successes
 from .insert import Inserter
+from .operations import Operations, atomic, locked
 from .ready_queue import count_by_key
 from .row import Row, row_to_job
-from .timestamps import ceil_ms
+from .timestamps import ceil_ms, floor_ms
 from .transaction import Transaction
 
 logger = get_logger("django_belay.journal")
+sweeper_logger = get_logger("django_belay.sweeper")
 
 #: The attempt counter stops at the column's maximum instead of overflowing.
 LAST_ATTEMPT = 2**31 - 1
@@ -38,44 +58,258 @@ LAST_ATTEMPT = 2**31 - 1
 #: room for 4 million values and 64 MiB.
 MAX_CLAIM_VALUES = 3_200_000
 
-
-def claim(txn: Transaction, round_: ClaimRound, demands: Sequence[Demand]) -> list[Row]:
-    """Claim due jobs from queues without limits."""
-    claimed: list[Row] = []
-    for demand in demands:
-        if demand.take > 0:
-            rows = txn.indexes.get_ready_queue(demand.queue).take(demand.take, txn.now_ms)
-            claimed += _start_all(txn, rows, round_)
-    return claimed
+#: The IDs of the acked jobs, the rows of the claimed jobs, and the limited queues that have due jobs.
+#: Rows must not be nested more deeply in a response than ``check_payloads()`` allows for.
+RoundResult: TypeAlias = tuple[list[int], list[Any], tuple[str, ...]]
 
 
-def find_claimable(txn: Transaction, queues: Sequence[str]) -> tuple[str, ...]:
-    """Return the queues that have due jobs."""
-    ready = txn.indexes.ready_queues
-    return tuple(queue for queue in queues if queue in ready and ready[queue].has_due(txn.now_ms))
+@dataclass(slots=True, frozen=True)
+class Expired:
+    """A running job whose lease has expired, with the fields needed to plan its retry or failure."""
+
+    job_id: int
+    kind: str
+    attempt: int
 
 
-def claim_limited(
-    txn: Transaction, round_: ClaimRound, demand: Demand, limits: Limits, local_limit: int
-) -> list[Job]:
-    """Claim due jobs from one queue, subject to its global concurrency, rate and partition limits."""
-    take = _count_admitted(txn, demand, limits)
-    if take <= 0:
-        return []
-    ready_queue = txn.indexes.get_ready_queue(demand.queue)
-    if limits.partition is None:
-        rows = ready_queue.take(take, txn.now_ms)
-    else:
-        per_key = limits.global_limit if limits.global_limit is not None else local_limit
-        running = count_by_key(txn.indexes.list_leased(demand.queue, txn.now_ms), limits.partition)
-        rows = ready_queue.take_partitioned(
-            limits.partition, take, txn.now_ms, per_key=per_key, running=running
+class ClaimOperations(Operations):
+    def claim(
+        self,
+        round_: ClaimRound,
+        *,
+        demands: Sequence[Demand],
+        limited: Sequence[str] = (),
+        now: datetime,
+    ) -> Claimed:
+        return self.ack_and_claim((), round_, demands=demands, limited=limited, now=now)[1]
+
+    def ack_and_claim(
+        self,
+        acks: Sequence[Ack],
+        round_: ClaimRound,
+        *,
+        demands: Sequence[Demand],
+        limited: Sequence[str] = (),
+        now: datetime,
+    ) -> tuple[list[AckResult | None], Claimed]:
+        """Write the independent successes. Other acks need the stored responses of ``ack_group()``."""
+        successes, indexes = [], {}
+        for index in find_independent_successes(acks):
+            lease, outcome = acks[index].lease, acks[index].outcome
+            assert isinstance(outcome, Succeeded)
+            successes.append(Success(lease.job_id, lease.attempt, lease.leased_by, outcome.result))
+            indexes[lease.job_id] = index
+        acked, rows, claimable = self.succeed_and_claim(round_, demands, limited, now, successes)
+        results: list[AckResult | None] = [None] * len(acks)
+        for job_id in acked:
+            results[indexes[job_id]] = Applied(job_id, "succeeded")
+        return results, Claimed(jobs=[row_to_job(row) for row in rows], claimable=claimable)
+
+    @write()
+    def succeed_and_claim(
+        self,
+        round_: ClaimRound,
+        demands: Sequence[Demand],
+        limited: Sequence[str],
+        now: datetime,
+        successes: Sequence[Success],
+    ) -> RoundResult:
+        """Ack and claim in one transaction. This is the RPC form of :meth:`ack_and_claim`."""
+
+        def run(txn: Transaction) -> RoundResult:
+            acked = apply_successes(txn, successes, is_resent=self._is_resent)
+            claimed: list[Row] = []
+            for demand in demands:
+                if demand.take > 0:
+                    rows = txn.indexes.get_ready_queue(demand.queue).take(demand.take, txn.now_ms)
+                    claimed += _start_all(txn, rows, round_)
+            ready = txn.indexes.ready_queues
+            due = tuple(queue for queue in limited if queue in ready and ready[queue].has_due(txn.now_ms))
+            return acked, claimed, due
+
+        try:
+            result = self._transact("claim", now, run)
+        except BelayError:
+            if not successes:
+                raise
+            # An invalid ack must not block the claim. ack_group() will report the error for that job alone.
+            return self.succeed_and_claim(round_, demands, limited, now, ())
+        self._wait()
+        return result
+
+    @atomic("claim")
+    def claim_limited(
+        self,
+        txn: Transaction,
+        round_: ClaimRound,
+        *,
+        demand: Demand,
+        limits: Limits,
+        local_limit: int,
+        now: datetime,
+    ) -> list[Job]:
+        take = _count_admitted(txn, demand, limits)
+        if take <= 0:
+            return []
+        ready_queue = txn.indexes.get_ready_queue(demand.queue)
+        if limits.partition is None:
+            rows = ready_queue.take(take, txn.now_ms)
+        else:
+            per_key = limits.global_limit if limits.global_limit is not None else local_limit
+            running = count_by_key(txn.indexes.list_leased(demand.queue, txn.now_ms), limits.partition)
+            rows = ready_queue.take_partitioned(
+                limits.partition, take, txn.now_ms, per_key=per_key, running=running
+            )
+        jobs = [row_to_job(row) for row in _start_all(txn, rows, round_)]
+        if limits.rate is not None and jobs:
+            rate = limits.rate
+            _debit_rate(
+                txn, rate.bucket(demand.queue), amount=len(jobs) * rate.estimate, period_s=rate.period_s
+            )
+        return jobs
+
+    @locked
+    def find_claimed(self, txn: Transaction, rounds: Sequence[ClaimRound]) -> list[Lease]:
+        known = {(round_.leased_by, ceil_ms(round_.lease_until)) for round_ in rounds}
+        rows = (txn.indexes.open[job_id] for ids in txn.indexes.running.values() for job_id in ids)
+        leases = (
+            Lease.from_job(row_to_job(row)) for row in rows if (row["leased_by"], row["lease_until"]) in known
         )
-    jobs = [row_to_job(row) for row in _start_all(txn, rows, round_)]
-    if limits.rate is not None and jobs:
-        rate = limits.rate
-        debit_rate(txn, rate.bucket(demand.queue), amount=len(jobs) * rate.estimate, period_s=rate.period_s)
-    return jobs
+        return sorted(leases, key=lambda lease: lease.job_id)
+
+    @locked
+    def renew_leases(self, txn: Transaction, leases: Sequence[Lease], *, until: datetime) -> Renewal:
+        """Extend leases in memory. Renewals aren't persisted, because a new owner extends all leases anyway.
+
+        The leases are adopted first. If all worker processes are busy, the supervisor's renewal may be the first
+        request that a new owner receives about these jobs.
+        """
+        _adopt(txn, leases)
+        renewed, lost = set(), set()
+        until_ms = ceil_ms(until)
+        for lease in leases:
+            row = txn.indexes.open.get(lease.job_id)
+            if row is not None and row["state"] == "running" and row["leased_by"] == lease.leased_by:
+                txn.indexes.renew(row, until_ms)
+                renewed.add(lease.key)
+            else:
+                lost.add(lease.key)
+        self._publish_leases(leases)
+        return Renewal(renewed=frozenset(renewed), lost=frozenset(lost))
+
+    @write(repeatable=True)
+    @locked
+    def adopt_leases(self, txn: Transaction, leases: Sequence[Lease]) -> None:
+        _adopt(txn, leases)
+        self._publish_leases(leases)
+
+    def _publish_leases(self, leases: Sequence[Lease]) -> None:
+        """Notify observers of lease changes, which aren't written to the journal."""
+        if not self.memory.observers:
+            return
+        rows = self.memory.indexes.open
+        renewed = {lease.job_id: rows[lease.job_id] for lease in leases if lease.job_id in rows}
+        for observer in self.memory.observers:
+            observer(0, renewed, {})
+
+    def reclaim_expired(
+        self,
+        *,
+        now: datetime,
+        backoff: Backoff,
+        follow_ups: FollowUps = no_follow_ups,
+        limit: int = 200,
+    ) -> list[Reclaimed]:
+        return self._reclaim(lambda row: backoff(row["attempt"]), follow_ups, now=now, limit=limit)
+
+    @read()
+    @locked
+    def find_expired(self, txn: Transaction, *, now: datetime, limit: int) -> list[Expired]:
+        """Return jobs with expired leases, so that a remote client can pass them to :meth:`reclaim`."""
+        return [
+            Expired(row["id"], row["kind"], row["attempt"])
+            for row in islice(txn.indexes.expired(txn.now_ms), limit)
+        ]
+
+    @write(repeatable=True)
+    def reclaim(
+        self,
+        delays: Mapping[int, timedelta],
+        follow_ups: Mapping[int, Sequence[NewJob]],
+        *,
+        now: datetime,
+        limit: int = 200,
+    ) -> list[Reclaimed]:
+        """Reclaim the expired leases of the jobs in ``delays``.
+
+        This is the RPC form of :meth:`reclaim_expired`, with mappings by job ID in place of callbacks.
+        """
+        return self._reclaim(
+            lambda row: delays.get(row["id"]),
+            lambda job_id, _kind: follow_ups.get(job_id, ()),
+            now=now,
+            limit=limit,
+        )
+
+    def _reclaim(
+        self,
+        get_delay: Callable[[Row], timedelta | None],
+        follow_ups: FollowUps,
+        *,
+        now: datetime,
+        limit: int,
+    ) -> list[Reclaimed]:
+        reclaimed: list[Reclaimed] = []
+        with self.journal.lock_for_write():
+            for row in self.memory.indexes.expired(floor_ms(now)):
+                if len(reclaimed) == limit:
+                    break
+                if (result := self._reclaim_job(row, get_delay, follow_ups, now)) is not None:
+                    reclaimed.append(result)
+        self._wait()
+        return reclaimed
+
+    def _reclaim_job(
+        self, row: Row, get_delay: Callable[[Row], timedelta | None], follow_ups: FollowUps, now: datetime
+    ) -> Reclaimed | None:
+        follow_up_jobs = follow_ups(row["id"], row["kind"])
+        # If the follow-up jobs can't be inserted, try without them so that the job isn't left running.
+        for jobs in (follow_up_jobs, ()) if follow_up_jobs else ((),):
+            try:
+                delay = get_delay(row)
+                if delay is None:
+                    return None
+                reclaim = partial(_reclaim_one, row=row, delay=delay, follow_ups=jobs)
+                return self._apply("reclaim", now, reclaim)
+            except Exception as error:
+                sweeper_logger.warning(
+                    "Could not reclaim the expired lease of job %s (%s)%s: %s",
+                    row["id"],
+                    row["kind"],
+                    " and enqueue its follow-up jobs" if jobs else "",
+                    error,
+                    extra={"belay_job_id": row["id"], "belay_kind": row["kind"]},
+                )
+        return None
+
+    @atomic("debit_rate")
+    def debit_rate(self, txn: Transaction, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
+        _debit_rate(txn, bucket, amount=amount, period_s=period_s)
+
+    @atomic("prune_rate")
+    def prune_rate(self, txn: Transaction, *, older_than: datetime) -> int:
+        """Delete the rate limit counters of old windows, and return how many were deleted (§8.7).
+
+        Each bucket's two newest windows are kept regardless of age, because they may still affect the limit.
+        """
+        cutoff = int(older_than.timestamp())
+        buckets: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
+        for key, row in txn.table("rate"):
+            buckets[row["bucket"]].append((row["window_start"], key))
+        old = [key for windows in buckets.values() for start, key in sorted(windows)[:-2] if start < cutoff]
+        for key in old:
+            txn.drop("rate", key)
+        return len(old)
 
 
 def _start_all(txn: Transaction, rows: Sequence[Row], round_: ClaimRound) -> list[Row]:
@@ -151,7 +385,7 @@ def rate_key(bucket: str, window: int) -> str:
     return f"{bucket}\0{window}"
 
 
-def debit_rate(txn: Transaction, bucket: str, *, amount: int, period_s: int) -> None:
+def _debit_rate(txn: Transaction, bucket: str, *, amount: int, period_s: int) -> None:
     """Add ``amount``, which may be negative, to a rate limit bucket's current window (§6)."""
     window = window_start(txn.now, period_s)
     key = rate_key(bucket, window)
@@ -160,51 +394,7 @@ def debit_rate(txn: Transaction, bucket: str, *, amount: int, period_s: int) -> 
     txn.put("rate", key, {"bucket": bucket, "window_start": window, "count": count})
 
 
-def prune_rate(txn: Transaction, *, older_than: datetime) -> int:
-    """Delete the rate limit counters of old windows, and return how many were deleted (§8.7).
-
-    Each bucket's two newest windows are kept regardless of age, because they may still affect the limit.
-    """
-    cutoff = int(older_than.timestamp())
-    buckets: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
-    for key, row in txn.table("rate"):
-        buckets[row["bucket"]].append((row["window_start"], key))
-    old = [key for windows in buckets.values() for start, key in sorted(windows)[:-2] if start < cutoff]
-    for key in old:
-        txn.drop("rate", key)
-    return len(old)
-
-
-def find_claimed(txn: Transaction, rounds: Sequence[ClaimRound]) -> list[Lease]:
-    """Return the leases that were created by these claim rounds and haven't been renewed since."""
-    known = {(round_.leased_by, ceil_ms(round_.lease_until)) for round_ in rounds}
-    rows = (txn.indexes.open[job_id] for ids in txn.indexes.running.values() for job_id in ids)
-    leases = (
-        Lease.from_job(row_to_job(row)) for row in rows if (row["leased_by"], row["lease_until"]) in known
-    )
-    return sorted(leases, key=lambda lease: lease.job_id)
-
-
-def renew(txn: Transaction, leases: Sequence[Lease], until: datetime) -> Renewal:
-    """Extend leases in memory. Renewals aren't persisted, because a new owner extends all leases anyway.
-
-    The leases are adopted first. If all worker processes are busy, the supervisor's renewal may be the first
-    request that a new owner receives about these jobs.
-    """
-    adopt(txn, leases)
-    renewed, lost = set(), set()
-    until_ms = ceil_ms(until)
-    for lease in leases:
-        row = txn.indexes.open.get(lease.job_id)
-        if row is not None and row["state"] == "running" and row["leased_by"] == lease.leased_by:
-            txn.indexes.renew(row, until_ms)
-            renewed.add(lease.key)
-        else:
-            lost.add(lease.key)
-    return Renewal(renewed=frozenset(renewed), lost=frozenset(lost))
-
-
-def adopt(txn: Transaction, leases: Sequence[Lease]) -> None:
+def _adopt(txn: Transaction, leases: Sequence[Lease]) -> None:
     """Restore the lease holders of running core jobs after a change of journal owner.
 
     Core records don't store the holder. A core job is claimed once, so its attempt identifies the lease.
@@ -217,24 +407,7 @@ def adopt(txn: Transaction, leases: Sequence[Lease]) -> None:
             txn.indexes.open[lease.job_id] = {**row, "leased_by": lease.leased_by}
 
 
-@dataclass(slots=True, frozen=True)
-class Expired:
-    """A running job whose lease has expired, with the fields needed to plan its retry or failure."""
-
-    job_id: int
-    kind: str
-    attempt: int
-
-
-def find_expired(txn: Transaction, *, limit: int) -> list[Expired]:
-    """Return up to ``limit`` jobs with expired leases."""
-    return [
-        Expired(row["id"], row["kind"], row["attempt"])
-        for row in islice(txn.indexes.expired(txn.now_ms), limit)
-    ]
-
-
-def reclaim_one(txn: Transaction, row: Row, delay: timedelta, follow_ups: Sequence[NewJob]) -> Reclaimed:
+def _reclaim_one(txn: Transaction, row: Row, delay: timedelta, follow_ups: Sequence[NewJob]) -> Reclaimed:
     """Retry or fail a job whose lease has expired (§6). Insert ``follow_ups`` if the job fails."""
     outcome = reclaim_outcome(
         attempt=row["attempt"],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 from functools import partial
 from typing import Final
 
@@ -11,16 +12,104 @@ from django_belay.contract.state import State
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, StorageError
 from django_belay.storage.base import Inserted, NewStep
+from django_belay.storage.base.marks import write
 
+from .capacity import JOB_BYTES
 from .ids import check_job_id
 from .indexes import WINDOWED
-from .read import workflow_states
+from .operations import atomic
+from .read import ReadOperations
 from .row import Row, check_numbers, check_payloads
 from .steps import add_steps
 from .timestamps import floor_ms
 from .transaction import Transaction
 
+#: The most job IDs that one RPC request may reserve. Allocating them blocks all other clients.
+MAX_RESERVED_IDS: Final = 100_000
 _TEXT_COLUMNS: Final = ("kind", "queue", "partition_key", "workflow_id", "wf_name", "cron_name", "unique_key")
+
+
+class InsertOperations(ReadOperations):
+    @atomic("insert")
+    def insert_jobs(self, txn: Transaction, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
+        inserted = Inserter(txn).insert(jobs)
+        self.capacity.check_inserts(txn)
+        return inserted
+
+    @write()
+    def insert_marked(self, jobs: Sequence[NewJob], marks: Sequence[int], *, now: datetime) -> list[Inserted]:
+        """Insert jobs with keys that end in the caller's random 64-bit markers.
+
+        No response is stored. If the request is resent, the markers identify the jobs that were inserted.
+        """
+        if len(marks) != len(jobs):
+            raise ValueError(f"Expected one marker per job ({len(jobs)}), got {len(marks)}.")
+
+        def run(txn: Transaction) -> list[Inserted]:
+            find = partial(self.memory.ids.find_marked, since_ms=txn.now_ms)
+            existing_ids = [find(mark) if self._is_resent else None for mark in marks]
+            inserted = list(map(Inserter(txn).add, jobs, existing_ids, marks))
+            self.capacity.check_inserts(txn)
+            return inserted
+
+        inserted = self._transact("insert", now, run)
+        self._wait()
+        return inserted
+
+    @write(repeatable=True)
+    def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
+        """Reserve IDs for jobs that will be inserted after the caller's database transaction commits.
+
+        The resource budgets are checked now, while the caller can still roll back, and not at insertion.
+        """
+        if self._is_served and count > MAX_RESERVED_IDS:
+            raise StorageError(
+                f"Cannot reserve {count:,} job IDs in one request. The limit is {MAX_RESERVED_IDS:,}."
+            )
+        with self.journal.lock:
+            self.capacity.check(count * JOB_BYTES)
+            return [self.memory.ids.allocate(floor_ms(now)) for _ in range(count)]
+
+    @write(repeatable=True)
+    @atomic("insert")
+    def insert_reserved(
+        self, txn: Transaction, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime
+    ) -> list[Inserted]:
+        """Insert jobs with reserved IDs."""
+        return Inserter(txn).insert(jobs, ids=ids)
+
+    @write(repeatable=True)
+    @atomic("insert")
+    def insert_members(
+        self, txn: Transaction, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str, now: datetime
+    ) -> list[Inserted]:
+        """Insert a new workflow's jobs with reserved IDs (§5.1, §8.3).
+
+        Raises:
+            InvalidWorkflow: The workflow ID or a member's unique key is in use. Nothing was inserted.
+        """
+        inserter = Inserter(txn)
+        is_resent = all(inserter.get_state(job_id) is not None for job_id in ids)
+        if not is_resent and self.workflow_states(workflow_id):
+            raise duplicate_workflow_error(workflow_id)
+        inserted = inserter.insert(jobs, ids=ids)
+        for job, result in zip(jobs, inserted, strict=True):
+            if result.duplicate:
+                raise duplicate_member_error(job, result.job_id, result.state)
+        return inserted
+
+    @write(repeatable=True)
+    @atomic("insert")
+    def insert_fork(
+        self, txn: Transaction, job: NewJob, job_id: int, steps: Sequence[NewStep], *, now: datetime
+    ) -> Inserted:
+        """Insert a job with a reserved ID and a step history."""
+        inserted = Inserter(txn).add(job, job_id)
+        if job_id in txn.rows:
+            txn.force_extended = True
+            txn.rows[job_id]["started_at"] = txn.now_ms
+            add_steps(txn, job_id, steps)
+        return inserted
 
 
 class Inserter:
@@ -32,23 +121,6 @@ class Inserter:
         self._retained_keys: dict[str, int] = {}
         self._slots: dict[tuple[str, int], int] = {}
 
-    def insert_marked(
-        self, jobs: Sequence[NewJob], marks: Sequence[int], *, is_resent: bool
-    ) -> list[Inserted]:
-        """Insert jobs tagged with random markers from the client, so a resent request adds no duplicates.
-
-        Args:
-            is_resent: Look up each marker first, in case the original request already inserted the job.
-        """
-        if len(marks) != len(jobs):
-            raise ValueError(f"Expected one marker per job ({len(jobs)}), got {len(marks)}.")
-        find = partial(self._txn.memory.ids.find_marked, since_ms=self._txn.now_ms)
-        existing_ids = [find(mark) if is_resent else None for mark in marks]
-        return [
-            self._insert(job, job_id, mark)
-            for job, mark, job_id in zip(jobs, marks, existing_ids, strict=True)
-        ]
-
     def insert(self, jobs: Sequence[NewJob], *, ids: Sequence[int] | None = None) -> list[Inserted]:
         """Insert jobs atomically and return one result per job, in order (§5).
 
@@ -58,46 +130,20 @@ class Inserter:
         """
         if ids is not None and len(ids) != len(jobs):
             raise ValueError(f"Expected one reserved ID per job ({len(jobs)}), got {len(ids)}.")
-        return [self._insert(job, None if ids is None else ids[n]) for n, job in enumerate(jobs)]
+        return [self.add(job, None if ids is None else ids[n]) for n, job in enumerate(jobs)]
 
-    def insert_members(
-        self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str
-    ) -> list[Inserted]:
-        """Insert a new workflow's jobs with reserved IDs (§5.1, §8.3). Safe to repeat.
-
-        Raises:
-            InvalidWorkflow: The workflow ID or a member's unique key is in use. Nothing was inserted.
-        """
-        is_resent = all(self._get_state(job_id) is not None for job_id in ids)
-        if not is_resent and workflow_states(self._txn, workflow_id):
-            raise duplicate_workflow_error(workflow_id)
-        inserted = self.insert(jobs, ids=ids)
-        for job, result in zip(jobs, inserted, strict=True):
-            if result.duplicate:
-                raise duplicate_member_error(job, result.job_id, result.state)
-        return inserted
-
-    def insert_fork(self, job: NewJob, job_id: int, steps: Sequence[NewStep]) -> Inserted:
-        """Insert a job with a reserved ID and a step history. Safe to repeat."""
-        txn, inserted = self._txn, self._insert(job, job_id)
-        if job_id in txn.rows:
-            txn.force_extended = True
-            txn.rows[job_id]["started_at"] = txn.now_ms
-            add_steps(txn, job_id, steps)
-        return inserted
-
-    def _insert(self, job: NewJob, reserved: int | None, mark: int | None = None) -> Inserted:
+    def add(self, job: NewJob, reserved: int | None, mark: int | None = None) -> Inserted:
         txn = self._txn
         if reserved is not None:
             check_job_id(reserved)
-            existing_state = self._get_state(reserved)
+            existing_state = self.get_state(reserved)
             if existing_state is not None:
                 self._remember(job, reserved)
                 return Inserted(job_id=reserved, state=existing_state)
         _check_texts(job)
         holder = self._find_duplicate(job)
         if holder is not None:
-            state = self._get_state(holder)
+            state = self.get_state(holder)
             assert state is not None
             return Inserted(job_id=holder, state=state, duplicate=True)
         id_map = txn.memory.ids
@@ -124,13 +170,13 @@ class Inserter:
             holder_id = self._slots.get(slot) or indexes.slots.get(slot)
         if holder_id is None:
             return None
-        if self._get_state(holder_id) is None:
+        if self.get_state(holder_id) is None:
             raise Conflict(
                 f"The unique key {key!r} belongs to job {holder_id}, which cannot be read. No jobs were inserted."
             )
         return holder_id
 
-    def _get_state(self, job_id: int) -> State | None:
+    def get_state(self, job_id: int) -> State | None:
         """Return a job's state. Include pruned jobs, so that a resent request doesn't insert them again."""
         return self._txn.get_state(job_id) or self._txn.memory.get_last_state(job_id)
 

@@ -1,18 +1,22 @@
-"""The base class of the journal's storage operations, which runs them in transactions."""
+"""The base class of the journal's storage operations, and the decorators that run them in transactions."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Final, TypeVar
+from functools import wraps
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from django_belay.storage.journal.files.journal import Journal
 
+from . import responses
 from .capacity import Capacity
 from .memory import Memory
 from .notify import Notifier
 from .transaction import Transaction
 
+P = ParamSpec("P")
+S = TypeVar("S", bound="Operations")
 T = TypeVar("T")
 
 _NEVER: Final = datetime.min.replace(tzinfo=UTC)
@@ -25,14 +29,44 @@ class Operations:
     memory: Memory
     capacity: Capacity
     notifier: Notifier
+    #: The client request that is being executed, if it is not safe to repeat. Only the RPC server sets this.
+    call: responses.Call | None = None
+    _is_served = False
+    _written: tuple[int, int] | None = None
+
+    @property
+    def _is_resent(self) -> bool:
+        """Whether a previous owner may already have applied the current request."""
+        return self.call is not None and self.call.is_resent
+
+    def _write(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
+        result = self._apply(name, now, operation)
+        self._wait()
+        return result
 
     def _apply(self, name: str, now: datetime, operation: Callable[[Transaction], T], *, part: int = 1) -> T:
-        """Run a transaction that a client may resend. ``ServedStore`` overrides this to detect duplicates.
+        """Run a transaction and store its result for the current request, or reuse it if that was resent.
 
         Args:
             part: The transaction's number within the request. It must be the same if the request is resent.
         """
-        return self._transact(name, now, operation)
+        call = self.call
+        if call is None:
+            return self._transact(name, now, operation)
+        if call.is_resent:
+            with self.journal.lock:
+                row = self.memory.table(responses.TABLE).get(call.key(part))
+            if row is not None and row["request"] == call.request:
+                stored: T = responses.unpack(row["answer"])
+                return stored
+
+        def run_and_store(txn: Transaction) -> T:
+            result = operation(txn)
+            txn.client, txn.request = call.client, call.request
+            txn.response = (call.key(part), responses.build_row(call.request, result, at=txn.now_ms))
+            return result
+
+        return self._transact(name, now, run_and_store)
 
     def _transact(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
         """Run ``operation`` in a transaction and commit it. Call :meth:`_wait` before using the result."""
@@ -50,23 +84,37 @@ class Operations:
             self.notifier.publish(queues=txn.queues_due, finished=txn.finished)
         return result
 
-    _written: tuple[int, int] | None = None
-
-    def _write(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
-        result = self._apply(name, now, operation)
-        self._wait()
-        return result
-
     def _wait(self) -> None:
         """Wait until all writes are durable, including other threads' writes that the caller has read."""
-        if self._written is not None:
+        if self._written is not None and not self._is_served:
             self.journal.wait(*self._written)
 
-    def _read(self, operation: Callable[[Transaction], T], now: datetime | None = None) -> T:
-        with self.journal.lock:
-            return operation(Transaction(self.memory, "read", now if now is not None else _NEVER))
 
-    def _admit(self, txn: Transaction, result: T) -> T:
-        """Return an insert's result, or raise ``JournalFull`` if its jobs exceed a resource budget."""
-        self.capacity.check_inserts(txn)
-        return result
+def locked(method: Callable[Concatenate[S, Transaction, P], T]) -> Callable[Concatenate[S, P], T]:
+    """Run a method under the journal's lock, and pass it a transaction that is never committed."""
+
+    @wraps(method)
+    def run(self: S, /, *args: Any, **kwargs: Any) -> T:
+        with self.journal.lock:
+            return method(self, Transaction(self.memory, "read", kwargs.get("now", _NEVER)), *args, **kwargs)
+
+    return run
+
+
+def atomic(
+    name: str,
+) -> Callable[[Callable[Concatenate[S, Transaction, P], T]], Callable[Concatenate[S, P], T]]:
+    """Pass a method a transaction, commit it as the operation ``name``, and wait until it is durable.
+
+    The transaction's time is the method's ``now`` argument, or the system time if it has none.
+    """
+
+    def decorate(method: Callable[Concatenate[S, Transaction, P], T]) -> Callable[Concatenate[S, P], T]:
+        @wraps(method)
+        def run(self: S, /, *args: Any, **kwargs: Any) -> T:
+            now = kwargs.get("now") or datetime.now(UTC)
+            return self._write(name, now, lambda txn: method(self, txn, *args, **kwargs))
+
+        return run
+
+    return decorate

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Final
 
 from django_belay.contract.job import Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.contract.state import TERMINAL
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
+from django_belay.storage.base.marks import read
 
+from .operations import Operations, locked
 from .row import Row, row_to_job, unpack
-from .timestamps import ceil_ms, to_datetime
+from .timestamps import ceil_ms, floor_ms, to_datetime
 from .transaction import Transaction
 
 #: The work allowed per scan (about 20 ms) before other requests are served. Each job costs 1, plus
@@ -32,35 +35,136 @@ class ScanResult:
     before_id: int | None
 
 
-def list_jobs(scan: Callable[..., ScanResult], jobs: JobFilter, *, limit: int) -> list[Job]:
-    """Return matching jobs, newest first, using short scans so that other requests can run in between."""
-    matches: list[Job] = []
-    while len(matches) < limit:
-        page = scan(jobs, limit=limit - len(matches))
-        matches += page.jobs
-        if page.before_id is None:
-            break
-        jobs = replace(jobs, before_id=page.before_id)
-    return matches
+class ReadOperations(Operations):
+    @locked
+    def get_job(self, txn: Transaction, job_id: int) -> Job:
+        return row_to_job(txn.get(job_id))
 
+    def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
+        """Return matching jobs, newest first, using short scans so that other requests can run in between."""
+        matches: list[Job] = []
+        while len(matches) < limit:
+            page = self.scan_jobs(jobs, limit=limit - len(matches))
+            matches += page.jobs
+            if page.before_id is None:
+                break
+            jobs = replace(jobs, before_id=page.before_id)
+        return matches
 
-def scan_jobs(txn: Transaction, jobs: JobFilter, *, limit: int) -> ScanResult:
-    """Return up to ``limit`` matching jobs, newest first, stopping early if the scan budget is used up."""
-    matches: list[Job] = []
-    cost = 0
-    for job_id in _candidates(txn, jobs):
-        if jobs.before_id is not None and job_id >= jobs.before_id:
-            continue
-        if len(matches) >= limit or cost >= _SCAN_BUDGET:
-            return ScanResult(jobs=matches, before_id=job_id + 1)
-        cost += 1
-        if jobs.states is not None and txn.get_state(job_id) not in jobs.states:
-            continue
-        cost += 0 if job_id in txn.indexes.open else _DISK_READ_COST
-        row = txn.find(job_id)
-        if row is not None and _matches_filter(row, jobs):
-            matches.append(row_to_job(row))
-    return ScanResult(jobs=matches, before_id=None)
+    @read(wire_name="look_at_jobs")
+    @locked
+    def scan_jobs(self, txn: Transaction, jobs: JobFilter, *, limit: int) -> ScanResult:
+        """Return up to ``limit`` matching jobs, newest first, stopping early if the scan budget is used up."""
+        matches: list[Job] = []
+        cost = 0
+        for job_id in _candidates(txn, jobs):
+            if jobs.before_id is not None and job_id >= jobs.before_id:
+                continue
+            if len(matches) >= limit or cost >= _SCAN_BUDGET:
+                return ScanResult(jobs=matches, before_id=job_id + 1)
+            cost += 1
+            if jobs.states is not None and txn.get_state(job_id) not in jobs.states:
+                continue
+            cost += 0 if job_id in txn.indexes.open else _DISK_READ_COST
+            row = txn.find(job_id)
+            if row is not None and _matches_filter(row, jobs):
+                matches.append(row_to_job(row))
+        return ScanResult(jobs=matches, before_id=None)
+
+    @locked
+    def find_by_unique_key(self, txn: Transaction, key: str) -> Job | None:
+        job_id = max(txn.indexes.open_keys.get(key, 0), txn.indexes.retained_keys.get(key, 0))
+        return row_to_job(txn.get(job_id)) if job_id else None
+
+    @locked
+    def children(self, txn: Transaction, parent_id: int) -> list[Job]:
+        family = txn.indexes.children.get(parent_id)
+        return [] if family is None else [row_to_job(txn.get(job_id)) for job_id in sorted(family.states)]
+
+    @locked
+    def has_incomplete_child(
+        self, txn: Transaction, parent_id: int, *, spawns: Sequence[str] | None = None
+    ) -> bool:
+        family = txn.indexes.children.get(parent_id)
+        if family is None or not family.open:
+            return False
+        if spawns is None:
+            return True
+        stems = {spawn_key_prefix(parent_id, name) for name in spawns}
+        return any(_stem(txn.indexes.open[job_id]["unique_key"]) in stems for job_id in family.open)
+
+    @locked
+    def find_spawned(self, txn: Transaction, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
+        family = txn.indexes.children.get(parent_id)
+        if family is None:
+            return {}
+        matches = ((key, txn.indexes.retained_keys.get(key)) for key in keys)
+        return {key: job_id for key, job_id in matches if job_id is not None and job_id in family.states}
+
+    @locked
+    def child_outcomes(self, txn: Transaction, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
+        family = txn.indexes.children.get(parent_id)
+        if family is None:
+            return []
+        return [
+            _to_child_outcome(txn.get(job_id)) for job_id in dict.fromkeys(ids) if job_id in family.states
+        ]
+
+    @locked
+    def has_retry_ahead(self, txn: Transaction, queues: Sequence[str], *, now: datetime) -> bool:
+        wanted = frozenset(queues)
+        return any(
+            row["state"] == "ready"
+            and row["queue"] in wanted
+            and (row["ready_at"] or 0) > txn.now_ms
+            and row["started_at"] is not None
+            and row["attempt"] > 0
+            for row in txn.indexes.open.values()
+        )
+
+    @locked
+    def workflow_jobs(self, txn: Transaction, workflow_id: str) -> list[Job]:
+        workflow = txn.indexes.workflows.get(workflow_id)
+        return [] if workflow is None else [row_to_job(txn.get(job_id)) for job_id in sorted(workflow.states)]
+
+    @locked
+    def workflow_states(self, txn: Transaction, workflow_id: str) -> list[MemberState]:
+        workflow = txn.indexes.workflows.get(workflow_id)
+        if workflow is None:
+            return []
+        return [
+            MemberState(job_id=job_id, name=workflow.names[job_id], state=state)
+            for job_id, state in sorted(workflow.states.items())
+        ]
+
+    def has_open_member(self, workflow_id: str) -> bool:
+        workflow = self.memory.indexes.workflows.get(workflow_id)
+        return workflow is not None and workflow.open > 0
+
+    @locked
+    def queue_stats(self, txn: Transaction, *, now: datetime) -> list[QueueStats]:
+        """Return job counts by state for each queue that has unfinished or failed jobs."""
+        counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        oldest: dict[str, int] = {}
+        for row in txn.indexes.open.values():
+            queue, ready_at = row["queue"], row["ready_at"]
+            status: str = row["state"]
+            if status == "ready" and ready_at is not None:
+                if ready_at > txn.now_ms:
+                    status = "scheduled"
+                else:
+                    oldest[queue] = min(ready_at, oldest.get(queue, ready_at))
+            counts[queue][status] += 1
+        for queue, failed in txn.indexes.failed.items():
+            if failed:
+                counts[queue]["failed"] = failed
+        return [
+            QueueStats(queue=queue, **by_status, oldest_ready_at=to_datetime(oldest.get(queue)))
+            for queue, by_status in sorted(counts.items())
+        ]
+
+    def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
+        self.notifier.register_waiter(job_id, until_ms=floor_ms(until), now_ms=floor_ms(now))
 
 
 def _candidates(txn: Transaction, jobs: JobFilter) -> Iterable[int]:
@@ -89,49 +193,9 @@ def _matches_filter(row: Row, jobs: JobFilter) -> bool:
     )
 
 
-def find_by_unique_key(txn: Transaction, key: str) -> Job | None:
-    """Return the newest job that holds this unique key."""
-    job_id = max(txn.indexes.open_keys.get(key, 0), txn.indexes.retained_keys.get(key, 0))
-    return row_to_job(txn.get(job_id)) if job_id else None
-
-
-def children(txn: Transaction, parent_id: int) -> list[Job]:
-    """Return a job's child jobs, ordered by ID (§8.4)."""
-    family = txn.indexes.children.get(parent_id)
-    return [] if family is None else [row_to_job(txn.get(job_id)) for job_id in sorted(family.states)]
-
-
-def has_incomplete_child(txn: Transaction, parent_id: int, *, spawns: Sequence[str] | None) -> bool:
-    """Return whether a job has an unfinished child, optionally only among the named ``spawns``."""
-    family = txn.indexes.children.get(parent_id)
-    if family is None or not family.open:
-        return False
-    if spawns is None:
-        return True
-    stems = {spawn_key_prefix(parent_id, name) for name in spawns}
-    return any(_stem(txn.indexes.open[job_id]["unique_key"]) in stems for job_id in family.open)
-
-
 def _stem(key: str | None) -> str | None:
     match = None if key is None else _SPAWN_KEY.match(key)
     return None if match is None else match[1]
-
-
-def find_spawned(txn: Transaction, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
-    """Return the IDs of the child jobs that have these unique keys, by key (§8.4)."""
-    family = txn.indexes.children.get(parent_id)
-    if family is None:
-        return {}
-    matches = ((key, txn.indexes.retained_keys.get(key)) for key in keys)
-    return {key: job_id for key, job_id in matches if job_id is not None and job_id in family.states}
-
-
-def child_outcomes(txn: Transaction, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
-    """Return the outcomes of the given child jobs, omitting jobs that don't exist (§8.4)."""
-    family = txn.indexes.children.get(parent_id)
-    if family is None:
-        return []
-    return [_to_child_outcome(txn.get(job_id)) for job_id in dict.fromkeys(ids) if job_id in family.states]
 
 
 def _to_child_outcome(row: Row) -> ChildOutcome:
@@ -145,69 +209,3 @@ def _to_child_outcome(row: Row) -> ChildOutcome:
         # As on PostgreSQL, omit the errors of earlier attempts once the job has succeeded.
         errors=[] if row["state"] == "succeeded" else row["errors"],
     )
-
-
-def workflow_jobs(txn: Transaction, workflow_id: str) -> list[Job]:
-    """Return a workflow's jobs, ordered by ID (§8.3)."""
-    workflow = txn.indexes.workflows.get(workflow_id)
-    return [] if workflow is None else [row_to_job(txn.get(job_id)) for job_id in sorted(workflow.states)]
-
-
-def workflow_states(txn: Transaction, workflow_id: str) -> list[MemberState]:
-    """Return the name and state of each job in a workflow, ordered by ID (§8.3)."""
-    workflow = txn.indexes.workflows.get(workflow_id)
-    if workflow is None:
-        return []
-    return [
-        MemberState(job_id=job_id, name=workflow.names[job_id], state=state)
-        for job_id, state in sorted(workflow.states.items())
-    ]
-
-
-def has_retry_ahead(txn: Transaction, queues: Sequence[str]) -> bool:
-    """Return whether any of the queues has a retry scheduled for the future."""
-    wanted = frozenset(queues)
-    return any(
-        row["state"] == "ready"
-        and row["queue"] in wanted
-        and (row["ready_at"] or 0) > txn.now_ms
-        and row["started_at"] is not None
-        and row["attempt"] > 0
-        for row in txn.indexes.open.values()
-    )
-
-
-def queue_stats(txn: Transaction) -> list[QueueStats]:
-    """Return job counts by state for each queue that has unfinished or failed jobs."""
-    counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    oldest: dict[str, int] = {}
-    for queue, status, ready_at in _open_rows(txn):
-        counts[queue][status] += 1
-        if status == "ready" and ready_at is not None:
-            oldest[queue] = min(ready_at, oldest.get(queue, ready_at))
-    for queue, failed in txn.indexes.failed.items():
-        if failed:
-            counts[queue]["failed"] = failed
-    return [
-        QueueStats(
-            queue=queue,
-            ready=by_status["ready"],
-            scheduled=by_status["scheduled"],
-            running=by_status["running"],
-            awaiting=by_status["awaiting"],
-            held=by_status["held"],
-            paused=by_status["paused"],
-            failed=by_status["failed"],
-            oldest_ready_at=to_datetime(oldest.get(queue)),
-        )
-        for queue, by_status in sorted(counts.items())
-    ]
-
-
-def _open_rows(txn: Transaction) -> Iterator[tuple[str, str, int | None]]:
-    for row in txn.indexes.open.values():
-        ready_at = row["ready_at"]
-        status: str = row["state"]
-        if status == "ready" and ready_at is not None and ready_at > txn.now_ms:
-            status = "scheduled"
-        yield row["queue"], status, ready_at

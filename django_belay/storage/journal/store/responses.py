@@ -48,19 +48,6 @@ class Call:
         return f"{self.client}/{part}"
 
 
-@dataclass(slots=True, frozen=True)
-class StoredResponse:
-    """A stored response, wrapped so that a ``None`` result is distinct from a missing response."""
-
-    result: Any
-
-
-def find(table: Mapping[str, Mapping[str, Any]], key: str, request: int) -> StoredResponse | None:
-    """Return the response stored under ``key`` if it belongs to this request number."""
-    row = table.get(key)
-    return StoredResponse(_unpack(row["answer"])) if row is not None and row["request"] == request else None
-
-
 def build_row(request: int, result: Any, *, at: int) -> dict[str, Any]:
     """Build the table row that stores a response."""
     return {"request": request, "answer": _pack(result), "at": at}
@@ -76,14 +63,17 @@ def _pack(value: Any) -> Any:
         return {"of": name, "is": [_pack(getattr(value, field.name)) for field in fields(value)]}
     if isinstance(value, list):
         return [_pack(item) for item in value]
+    if isinstance(value, bytes):
+        return None  # A step's value is read again from its history.
     if value is None or isinstance(value, bool | int | str):
         return value
     raise TypeError(f"Cannot store a response of type {type(value).__name__} in the journal.")
 
 
-def _unpack(packed: Any) -> Any:
+def unpack(packed: Any) -> Any:
+    """Return the result that a row's ``answer`` holds."""
     if isinstance(packed, dict):
         record = _RECORDS[packed["of"]]
         names = (field.name for field in fields(record))
-        return record(**dict(zip(names, map(_unpack, packed["is"]), strict=True)))
-    return [_unpack(item) for item in packed] if isinstance(packed, list) else packed
+        return record(**dict(zip(names, map(unpack, packed["is"]), strict=True)))
+    return [unpack(item) for item in packed] if isinstance(packed, list) else packed

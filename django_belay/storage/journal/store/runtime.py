@@ -6,141 +6,162 @@ from datetime import datetime
 from typing import Any
 
 from django_belay.contract.job import JSON, NewJob
-from django_belay.storage.base import CronRow, Inserted, QueueRow
+from django_belay.storage.base import CronRow, Inserted, NodeRow, QueueRow
 
 from .insert import Inserter
+from .operations import Operations, atomic, locked
 from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
 
 
-def put_queue(txn: Transaction, name: str, opts: JSON) -> None:
-    """Save a queue's options without changing whether it's paused."""
-    txn.put("queues", name, {**_get_queue_row(txn, name), "opts": opts, "updated_at": txn.now_ms})
+class RuntimeOperations(Operations):
+    _nodes: dict[str, NodeRow]  # Heartbeats are not persisted.
 
+    @atomic("put_queue")
+    def put_queue(self, txn: Transaction, name: str, opts: JSON, *, now: datetime) -> None:
+        """Save a queue's options without changing whether it's paused."""
+        txn.put("queues", name, {**_get_queue_row(txn, name), "opts": opts, "updated_at": txn.now_ms})
 
-def delete_queue(txn: Transaction, name: str) -> bool:
-    """Delete a queue's options and pauses, and return whether it had any."""
-    row = txn.table_row("queues", name)
-    if row is None:
-        return False
-    txn.drop("queues", name)
-    return _is_configured(row)
+    @atomic("delete_queue")
+    def delete_queue(self, txn: Transaction, name: str) -> bool:
+        row = txn.table_row("queues", name)
+        if row is None:
+            return False
+        txn.drop("queues", name)
+        return _is_configured(row)
 
+    @locked
+    def list_queues(self, txn: Transaction) -> list[QueueRow]:
+        """Return the queues that have options or are paused, ordered by name."""
+        return [
+            QueueRow(
+                name=name,
+                opts={} if row["opts"] is None else row["opts"],
+                paused=row["paused"],
+                paused_nodes=tuple(row["paused_nodes"]),
+                updated_at=to_datetime(row["updated_at"]),
+            )
+            for name, row in txn.table("queues")
+            if _is_configured(row)
+        ]
 
-def list_queues(txn: Transaction) -> list[QueueRow]:
-    """Return the queues that have options or are paused, ordered by name."""
-    return [
-        QueueRow(
-            name=name,
-            opts={} if row["opts"] is None else row["opts"],
-            paused=row["paused"],
-            paused_nodes=tuple(row["paused_nodes"]),
-            updated_at=to_datetime(row["updated_at"]),
+    @atomic("pause_queue")
+    def pause_queue(self, txn: Transaction, name: str, *, node: str | None = None, now: datetime) -> None:
+        before = _get_queue_row(txn, name)
+        nodes = before["paused_nodes"] if node is None else sorted({*before["paused_nodes"], node})
+        paused = before["paused"] or node is None
+        txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.now_ms})
+
+    @atomic("resume_queue")
+    def resume_queue(self, txn: Transaction, name: str, *, node: str | None = None, now: datetime) -> None:
+        before = _get_queue_row(txn, name)
+        nodes = [other for other in before["paused_nodes"] if other != node]
+        paused = before["paused"] and node is not None
+        txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.now_ms})
+
+    @atomic("put_cron")
+    def put_cron(self, txn: Transaction, cron: CronRow, *, now: datetime) -> None:
+        """Create or replace a schedule."""
+        txn.put(
+            "crons",
+            cron.name,
+            {
+                "expression": cron.expression,
+                "kind": cron.kind,
+                "input": cron.input,
+                "opts": cron.opts,
+                "paused": cron.paused,
+                "timezone": cron.timezone,
+                "catch_up": cron.catch_up,
+                "updated_at": txn.now_ms,
+            },
         )
-        for name, row in txn.table("queues")
-        if _is_configured(row)
-    ]
+
+    @atomic("delete_cron")
+    def delete_cron(self, txn: Transaction, name: str) -> bool:
+        """Delete a schedule and return whether it existed."""
+        if txn.table_row("crons", name) is None:
+            return False
+        txn.drop("crons", name)
+        return True
+
+    @locked
+    def list_crons(self, txn: Transaction) -> list[CronRow]:
+        """Return the stored schedules, ordered by name."""
+        return [
+            CronRow(
+                name=name,
+                expression=row["expression"],
+                kind=row["kind"],
+                input=row["input"],
+                opts=row["opts"],
+                paused=row["paused"],
+                timezone=row["timezone"],
+                catch_up=row["catch_up"],
+                updated_at=to_datetime(row["updated_at"]),
+            )
+            for name, row in txn.table("crons")
+        ]
+
+    def pause_cron(self, name: str, *, now: datetime) -> bool:
+        return self._set_cron_paused(name, paused=True, now=now)
+
+    def resume_cron(self, name: str, *, now: datetime) -> bool:
+        return self._set_cron_paused(name, paused=False, now=now)
+
+    @atomic("pause_cron")
+    def _set_cron_paused(self, txn: Transaction, name: str, *, paused: bool, now: datetime) -> bool:
+        """Pause or resume a stored schedule, and return whether it exists."""
+        row = txn.table_row("crons", name)
+        if row is None:
+            return False
+        txn.put("crons", name, {**row, "paused": paused, "updated_at": txn.now_ms})
+        return True
+
+    @locked
+    def last_cron_slots(self, txn: Transaction) -> dict[str, datetime]:
+        """Return the latest fired slot of each schedule, from the ``slots`` table and from existing jobs."""
+        newest = {name: row["slot"] for name, row in txn.table("slots")}
+        for name, slot in txn.indexes.slots:
+            newest[name] = max(slot, newest.get(name, slot))
+        return {name: to_datetime(slot) for name, slot in newest.items()}
+
+    @atomic("fire_cron")
+    def fire_cron(self, txn: Transaction, job: NewJob, *, now: datetime) -> Inserted | None:
+        """Insert a schedule's job and record its slot, or return ``None`` if the slot already fired (§8.5).
+
+        If another job holds the unique key, the slot still counts as fired and that job is returned.
+        """
+        assert job.cron_name is not None
+        assert job.cron_slot is not None
+        slot = floor_ms(job.cron_slot)
+        before = txn.table_row("slots", job.cron_name)
+        if before is not None and before["slot"] >= slot:
+            return None
+        txn.put("slots", job.cron_name, {"slot": slot, "fired_at": txn.now_ms})
+        [inserted] = Inserter(txn).insert([job])
+        self.capacity.check_inserts(txn)
+        if inserted.duplicate and txn.indexes.slots.get((job.cron_name, slot)) == inserted.job_id:
+            return None
+        return inserted
+
+    def heartbeat(self, node: NodeRow) -> None:
+        self._nodes[node.incarnation] = node
+
+    def list_nodes(self) -> list[NodeRow]:
+        return sorted(self._nodes.values(), key=lambda node: (node.node, node.started_at, node.incarnation))
+
+    def prune_nodes(self, *, older_than: datetime) -> int:
+        old = [name for name, node in self._nodes.items() if node.beat_at < older_than]
+        for name in old:
+            self._nodes.pop(name, None)
+        return len(old)
 
 
 def _is_configured(row: dict[str, Any]) -> bool:
     return row["opts"] is not None or row["paused"] or bool(row["paused_nodes"])
 
 
-def pause_queue(txn: Transaction, name: str, node: str | None) -> None:
-    """Pause a queue on one node, or on all nodes if ``node`` is ``None``."""
-    before = _get_queue_row(txn, name)
-    nodes = before["paused_nodes"] if node is None else sorted({*before["paused_nodes"], node})
-    paused = before["paused"] or node is None
-    txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.now_ms})
-
-
-def resume_queue(txn: Transaction, name: str, node: str | None) -> None:
-    """Remove a queue's pause for one node, or its global pause if ``node`` is ``None``."""
-    before = _get_queue_row(txn, name)
-    nodes = [other for other in before["paused_nodes"] if other != node]
-    paused = before["paused"] and node is not None
-    txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.now_ms})
-
-
 def _get_queue_row(txn: Transaction, name: str) -> dict[str, Any]:
     row = txn.table_row("queues", name)
     return {"opts": None, "paused": False, "paused_nodes": []} if row is None else row
-
-
-def put_cron(txn: Transaction, cron: CronRow) -> None:
-    """Create or replace a schedule."""
-    txn.put(
-        "crons",
-        cron.name,
-        {
-            "expression": cron.expression,
-            "kind": cron.kind,
-            "input": cron.input,
-            "opts": cron.opts,
-            "paused": cron.paused,
-            "timezone": cron.timezone,
-            "catch_up": cron.catch_up,
-            "updated_at": txn.now_ms,
-        },
-    )
-
-
-def delete_cron(txn: Transaction, name: str) -> bool:
-    """Delete a schedule and return whether it existed."""
-    if txn.table_row("crons", name) is None:
-        return False
-    txn.drop("crons", name)
-    return True
-
-
-def list_crons(txn: Transaction) -> list[CronRow]:
-    """Return the stored schedules, ordered by name."""
-    return [
-        CronRow(
-            name=name,
-            expression=row["expression"],
-            kind=row["kind"],
-            input=row["input"],
-            opts=row["opts"],
-            paused=row["paused"],
-            timezone=row["timezone"],
-            catch_up=row["catch_up"],
-            updated_at=to_datetime(row["updated_at"]),
-        )
-        for name, row in txn.table("crons")
-    ]
-
-
-def set_cron_paused(txn: Transaction, name: str, *, paused: bool) -> bool:
-    """Pause or resume a stored schedule, and return whether it exists."""
-    row = txn.table_row("crons", name)
-    if row is None:
-        return False
-    txn.put("crons", name, {**row, "paused": paused, "updated_at": txn.now_ms})
-    return True
-
-
-def last_cron_slots(txn: Transaction) -> dict[str, datetime]:
-    """Return the latest fired slot of each schedule, from the ``slots`` table and from existing jobs."""
-    newest = {name: row["slot"] for name, row in txn.table("slots")}
-    for name, slot in txn.indexes.slots:
-        newest[name] = max(slot, newest.get(name, slot))
-    return {name: to_datetime(slot) for name, slot in newest.items()}
-
-
-def fire_cron(txn: Transaction, job: NewJob) -> Inserted | None:
-    """Insert a schedule's job and record its slot, or return ``None`` if the slot already fired (§8.5).
-
-    If another job holds the unique key, the slot still counts as fired and that job is returned.
-    """
-    assert job.cron_name is not None
-    assert job.cron_slot is not None
-    slot = floor_ms(job.cron_slot)
-    before = txn.table_row("slots", job.cron_name)
-    if before is not None and before["slot"] >= slot:
-        return None
-    txn.put("slots", job.cron_name, {"slot": slot, "fired_at": txn.now_ms})
-    [inserted] = Inserter(txn).insert([job])
-    if inserted.duplicate and txn.indexes.slots.get((job.cron_name, slot)) == inserted.job_id:
-        return None
-    return inserted

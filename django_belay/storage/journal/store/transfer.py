@@ -17,7 +17,7 @@ from django_belay.storage.transfer import (
 )
 from django_belay.utils.log import get_logger
 
-from . import runtime, transitions
+from . import transitions
 from .claims import rate_key
 from .ids import MAX_JOB_ID
 from .row import check_numbers, check_payloads, row_to_job
@@ -45,7 +45,7 @@ class JournalRows:
         if table in ("steps", "events"):
             return (key for key, _ in self._unpruned_rows(table))
         if table == "queues":
-            return iter(runtime.list_queues(self._begin()))
+            return iter(self._store.list_queues())
         return iter(self._memory.table(table))
 
     def count_running(self) -> int:
@@ -54,9 +54,6 @@ class JournalRows:
     def list_live_workers(self, *, since: datetime) -> list[str]:
         """Return an empty list, since no worker can be running while this process has exclusive access."""
         return []
-
-    def _begin(self, now: datetime | None = None, name: str = "read") -> Transaction:
-        return Transaction(self._memory, name, to_datetime(0) if now is None else now)
 
     def dump(self, table: str) -> Iterator[Row]:
         if table == "jobs":
@@ -80,10 +77,9 @@ class JournalRows:
         return ((key, row) for key, row in rows if self._memory.has(row["job_id"]))
 
     def _rows(self, table: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        queue_names = {row.name for row in runtime.list_queues(self._begin())}
-        return (
-            (key, row) for key, row in self._begin().table(table) if table != "queues" or key in queue_names
-        )
+        queue_names = {row.name for row in self._store.list_queues()}
+        rows = Transaction(self._memory, "read", to_datetime(0)).table(table)
+        return ((key, row) for key, row in rows if table != "queues" or key in queue_names)
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
         import_row = self._import_job if table == "jobs" else _make_importer(table)
