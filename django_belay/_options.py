@@ -10,10 +10,10 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
-from django_belay.conf._reader import as_seconds
 from django_belay.contract.json_value import check_json
 from django_belay.contract.money import Budget
 from django_belay.contract.parsing import hint_for
+from django_belay.contract.settings import as_delays, as_seconds
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.registry import Chunk, Isolation, JobOptions, Unique
 
@@ -89,10 +89,8 @@ def _check_seconds(label: str, value: object) -> float | None:
 def _check_backoff(label: str, value: Any) -> Any:
     if value is None or callable(value):
         return value
-    if isinstance(value, list | tuple) and value:
-        delays = [as_seconds(item) for item in value]
-        if all(delay is not None and delay >= 0 for delay in delays):
-            return tuple(delays)
+    if delays := as_delays(value):
+        return delays
     raise _invalid(label, "a list of delays in seconds or a function of the attempt number", value)
 
 

@@ -143,9 +143,7 @@ def _check_node(node: str | None) -> str | None:
 
 def _describe(name: str, row: QueueRow | None) -> QueueInfo:
     static = conf.served_queues(conf.get()).get(name)
-    base = QueueOpts(limit=conf.DEFAULT_LIMIT)
-    if static is not None:
-        base = QueueOpts(limit=static.limit, limits=static.limits)
+    base = QueueOpts(limit=conf.DEFAULT_LIMIT) if static is None else static.opts
     opts, problems = queue_opts.parse({} if row is None else row.opts)
     return QueueInfo(
         name=name,

@@ -246,7 +246,7 @@ def make_scheduler(storage: Storage, *, clock: Clock | None = None) -> Scheduler
         build=build_job,
         is_external=is_external,
         settings=get_settings_schedules(),
-        interval_s=conf.get().cron_interval,
+        interval_s=conf.get().cron_interval_s,
     )
 
 

@@ -22,7 +22,6 @@ from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay.checks._leftover_journal import check_leftover_journals
 from django_belay.conf import _default_journal
-from django_belay.conf._reader import Problem
 from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.inputs.returns import return_codec
 from django_belay.contract.masking import mask_secrets
@@ -41,7 +40,10 @@ MAX_KINDS_SHOWN = 3
 def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list[checks.CheckMessage]:
     """Run the checks that do not need a database connection."""
     config, problems = conf.read(getattr(settings, "BELAY", {}))
-    messages: list[checks.CheckMessage] = [_error(problem) for problem in problems]
+    messages: list[checks.CheckMessage] = [
+        checks.Error(f"{problem.path} {problem.message}.", hint=problem.hint, id=f"belay.{problem.code}")
+        for problem in problems
+    ]
     if config.backend == conf.POSTGRES:
         messages += _check_database(config.postgres.database)
         messages += _check_foreign_keys()
@@ -116,7 +118,7 @@ def _check_sqlite_transactions(config: conf.Settings) -> Iterator[checks.CheckMe
 
 
 def _check_undiscovered(config: conf.Settings) -> Iterator[checks.CheckMessage]:
-    loaded_by_worker = {path.rpartition(".")[0] for path in (*config.middleware, *config.meta)}
+    loaded_by_worker = {path.rpartition(".")[0] for path in (*config.middleware_paths, *config.meta_paths)}
     for module in discovery.find_undiscovered():
         if (error := discovery.import_errors.get(module)) is not None:
             reason = mask_secrets(f"importing it at startup raised {type(error).__name__}: {error}")
@@ -129,10 +131,6 @@ def _check_undiscovered(config: conf.Settings) -> Iterator[checks.CheckMessage]:
         yield checks.Warning(
             f"Workers cannot run the jobs defined in {module}: {reason}.", hint=hint, id="belay.W017"
         )
-
-
-def _error(problem: Problem) -> checks.Error:
-    return checks.Error(f"{problem.path} {problem.message}.", hint=problem.hint, id=f"belay.{problem.code}")
 
 
 def _check_database(alias: str) -> Iterator[checks.CheckMessage]:
@@ -213,9 +211,10 @@ def _check_journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckM
 
 
 def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
-    paths = [("MIDDLEWARE", path) for path in config.middleware] + [("META", path) for path in config.meta]
-    if config.clock is not None:
-        paths.append(("CLOCK", config.clock))
+    paths = [("MIDDLEWARE", path) for path in config.middleware_paths]
+    paths += [("META", path) for path in config.meta_paths]
+    if config.clock_path is not None:
+        paths.append(("CLOCK", config.clock_path))
     for key, path in paths:
         try:
             value = conf.import_callable(key, path)
@@ -315,14 +314,14 @@ def _check_chunk_queues(definitions: Iterable[JobDefinition]) -> Iterator[checks
 def _check_rate_resources(config: conf.Settings) -> Iterator[checks.CheckMessage]:
     """Report rate limits that share a resource but not a period, because they are counted separately."""
     first_by_resource: dict[str, tuple[str, int]] = {}
-    for queue in config.queues.values():
-        rate = queue.limits.rate
+    for queue, options in config.queues.items():
+        rate = options.limits.rate
         if rate is None or rate.resource is None:
             continue
-        name, period_s = first_by_resource.setdefault(rate.resource, (queue.name, rate.period_s))
+        name, period_s = first_by_resource.setdefault(rate.resource, (queue, rate.period_s))
         if rate.period_s != period_s:
             yield checks.Warning(
-                f"Queues {name!r} and {queue.name!r} limit the resource {rate.resource!r} over different "
+                f"Queues {name!r} and {queue!r} limit the resource {rate.resource!r} over different "
                 f"periods ({period_s} s and {rate.period_s} s), so their usage is counted separately.",
                 hint="Use the same period for all rate limits that share a resource.",
                 id="belay.W014",
@@ -340,7 +339,7 @@ def _check_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:
                 "SDK's defaults do not apply: set the queue in options. The input is not encrypted.",
                 id="belay.W004",
             )
-        elif isinstance(queue := cron.options.get("queue"), str):
+        elif isinstance(queue := cron.opts.get("queue"), str):
             yield from _check_queue_exists(f"schedule {cron.name!r}", queue, config)
 
 

@@ -5,27 +5,42 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from django_belay.conf._reader import Section
+from django_belay.contract.settings import Section, get_keys, setting
 
-KEYS = ("APP", "ISOLATION", "RERUN", "TASKS", "QUEUES", "BEAT", "HIGH_PRIORITY_FIRST")
 #: The default of ``MAX_INPUT_BYTES`` with the bridge, because brokers accept large messages.
 MAX_MESSAGE_BYTES = 8_000_000  # A journal record holds a job of up to 8 MiB.
 #: The default of ``SHUTDOWN_GRACE`` with the bridge, because an interrupted task does not run again.
 SHUTDOWN_GRACE_S = 3600.0
 
 
+def _read_app(section: Section, key: str, default: str) -> str:
+    if section.values.get(key) is None:
+        section.reject(key, "is missing", 'Use the path of your Celery app, such as "mysite.celery.app".')
+    return section.text(key, None) or default
+
+
+def _read_patterns(section: Section, key: str, default: tuple[str, ...]) -> tuple[str, ...]:
+    hint = "Use a list of names, which can contain * as a wildcard."
+    return section.names(key, default, hint=hint, kinds=(list, tuple, set))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CelerySettings:
     """The options of the Celery bridge. ``None`` derives a value from Celery's own configuration."""
 
-    app: str
-    isolation: Literal["process", "thread"] = "process"
-    rerun: bool | None = None
+    app: str = setting("", _read_app, key="APP")
+    isolation: Literal["process", "thread"] = setting(
+        "process", Section.choice, key="ISOLATION", allowed=("process", "thread")
+    )
+    rerun: bool | None = setting(None, Section.optional_flag, key="RERUN")
+    tasks: tuple[str, ...] = setting((), _read_patterns, key="TASKS")
+    queues: tuple[str, ...] = setting((), _read_patterns, key="QUEUES")
+    beat: bool = setting(True, Section.flag, key="BEAT")
+    high_priority_first: bool | None = setting(None, Section.optional_flag, key="HIGH_PRIORITY_FIRST")
     is_partial: bool = False
-    tasks: tuple[str, ...] = ()
-    queues: tuple[str, ...] = ()
-    beat: bool = True
-    high_priority_first: bool | None = None
+
+
+KEYS = get_keys(CelerySettings)
 
 
 def read_celery(root: Section) -> CelerySettings | None:
@@ -34,27 +49,6 @@ def read_celery(root: Section) -> CelerySettings | None:
         return None
     section = root.section("CELERY")
     section.reject_unknown_keys(KEYS)
-    if section.values.get("APP") is None:
-        section.reject("APP", "is missing", 'Use the path of your Celery app, such as "mysite.celery.app".')
-    app = section.optional_text("APP")
     is_partial = "TASKS" in section.values or "QUEUES" in section.values
-    settings = CelerySettings(
-        app=app or "",
-        isolation=section.choice("ISOLATION", "process", ("process", "thread")),
-        rerun=_read_optional_flag(section, "RERUN"),
-        is_partial=is_partial,
-        tasks=_read_patterns(section, "TASKS"),
-        queues=_read_patterns(section, "QUEUES"),
-        beat=section.flag("BEAT", not is_partial),
-        high_priority_first=_read_optional_flag(section, "HIGH_PRIORITY_FIRST"),
-    )
-    return settings if app else None
-
-
-def _read_optional_flag(section: Section, key: str) -> bool | None:
-    return None if section.values.get(key) is None else section.flag(key, False)
-
-
-def _read_patterns(section: Section, key: str) -> tuple[str, ...]:
-    hint = "Use a list of names, which can contain * as a wildcard."
-    return section.names(key, hint, kinds=(list, tuple, set))
+    settings = CelerySettings(**section.read(CelerySettings, beat=not is_partial), is_partial=is_partial)
+    return settings if settings.app else None

@@ -1,15 +1,24 @@
-"""The engine's options, which are built from the ``BELAY`` setting."""
+"""The table of the ``BELAY`` settings, and the options that a worker builds from them."""
+
+# ruff: noqa: RUF009 - setting() returns a dataclass field.
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from django_belay.contract import parsing
 from django_belay.contract.admission import Limits
 from django_belay.contract.encryption import Key
+from django_belay.contract.envelope import MAX_STEP_BYTES
 from django_belay.contract.job import JSON
+from django_belay.contract.json_value import MAX_DEPTH
+from django_belay.contract.notification import NotifyMode
+from django_belay.contract.queue_opts import QueueOpts
+from django_belay.contract.settings import Section, as_delays, as_seconds, setting
 from django_belay.contract.state import State
 
 if TYPE_CHECKING:
@@ -20,21 +29,120 @@ CallNext: TypeAlias = Callable[["JobContext"], Any]
 Middleware: TypeAlias = Callable[["JobContext", CallNext], Any]
 MetaSource: TypeAlias = Callable[[], Mapping[str, JSON]]
 
-DEFAULT_RETENTION: Mapping[State, timedelta | None] = {
+NOTIFY_MODES = ("auto", "always", "off")
+DEFAULT_RETENTION: Mapping[State, timedelta] = {
     "succeeded": timedelta(days=1),
     "failed": timedelta(days=7),
     "cancelled": timedelta(days=7),
 }
 
 
+def _read_retention(
+    root: Section, key: str, default: Mapping[State, timedelta]
+) -> dict[State, timedelta | None]:
+    section = root.section(key)
+    section.reject_unknown_keys(default)
+    retention: dict[State, timedelta | None] = {}
+    for state, period in default.items():
+        keep_forever = section.values.get(state, period) is None
+        retention[state] = (
+            None if keep_forever else timedelta(seconds=section.seconds(state, period.total_seconds()))
+        )
+    return retention
+
+
+def _read_backoff(root: Section, key: str, default: None) -> Backoff | None:
+    value: Backoff | None = root.parse(key, lambda text: text.split(","), default)
+    if value is None or callable(value):
+        return value
+    if (delays := as_delays(value, _parse_delay)) is None:
+        root.reject_value(key, value, "Use a list of delays in seconds, a callable, or None.")
+    return delays
+
+
+def _parse_delay(value: object) -> float | None:
+    with suppress(parsing.ParseError):
+        return as_seconds(parsing.parse_duration(value) if isinstance(value, str) else value)
+    return None
+
+
+def _read_encryption_keys(root: Section, key: str, default: tuple[Key, ...]) -> tuple[Key, ...]:
+    value = root.values.get(key, default)
+    if not isinstance(value, list | tuple):
+        root.reject(key, "must be a list", "List the keys, newest first.", code="E012")
+        return default
+    for index, secret in enumerate(value):
+        # Never include the secret in the message.
+        if not callable(secret) and not (isinstance(secret, bytes) and len(secret) == 32):
+            root.reject(
+                key, f"has a key at index {index} that is neither 32 bytes nor a callable",
+                "Generate keys with secrets.token_bytes(32). Keep them out of source code.", code="E012",
+            )  # fmt: skip
+            return default
+    return tuple(value)
+
+
+def _read_paths(root: Section, key: str, default: tuple[str, ...]) -> tuple[str, ...]:
+    return root.names(key, default, hint="Use a list of dotted paths.")
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class BaseSettings:
+    """The top-level settings, which both ``conf.Settings`` and ``WorkerOptions`` inherit.
+
+    Problems are reported in the order of the fields. Fields that end in ``_s`` are in seconds.
+    """
+
+    concurrency: int = setting(100, Section.integer, key="CONCURRENCY", maximum=10_000)
+    processes: int = setting(1, Section.integer, key="PROCESSES", maximum=1_000)
+    job_connections: int | None = setting(None, Section.integer, key="JOB_CONNECTIONS", maximum=10_000)
+    lease_ttl_s: float = setting(30.0, Section.seconds, key="LEASE_TTL", minimum=0.1)
+    busy_poll_s: float = setting(0.025, Section.seconds, key="BUSY_POLL", minimum=0.001)
+    idle_poll_s: float = setting(0.5, Section.seconds, key="IDLE_POLL", minimum=0.001)
+    sweep_interval_s: float = setting(5.0, Section.seconds, key="SWEEP_INTERVAL", minimum=0.1)
+    cron_interval_s: float = setting(20.0, Section.seconds, key="CRON_INTERVAL", minimum=0.1)
+    sync_interval_s: float = setting(5.0, Section.seconds, key="SYNC_INTERVAL", minimum=0.1)
+    shutdown_grace_s: float = setting(15.0, Section.seconds, key="SHUTDOWN_GRACE")
+    ack_retry_s: float = setting(900.0, Section.seconds, key="ACK_RETRY")
+    notify: NotifyMode = setting("auto", Section.choice, key="NOTIFY", allowed=NOTIFY_MODES)
+    retention: Mapping[State, timedelta | None] = setting(DEFAULT_RETENTION, _read_retention, key="RETENTION")
+    signal_ttl_s: float = setting(7 * 86_400.0, Section.seconds, key="SIGNAL_TTL", minimum=1.0)
+    max_input_bytes: int = setting(262_144, Section.integer, key="MAX_INPUT_BYTES")
+    max_step_bytes: int = setting(1_048_576, Section.integer, key="MAX_STEP_BYTES", maximum=MAX_STEP_BYTES)
+    # Waiting for a signal records its payload as a step, so the step size limit applies.
+    max_signal_bytes: int = setting(262_144, Section.integer, key="MAX_SIGNAL_BYTES", maximum=MAX_STEP_BYTES)
+    max_depth: int = setting(32, Section.integer, key="MAX_DEPTH", maximum=MAX_DEPTH)
+    strict_steps: bool = setting(False, Section.flag, key="STRICT_STEPS")
+    max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
+    backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")
+    encryption_keys: tuple[Key, ...] = setting((), _read_encryption_keys, key="ENCRYPTION_KEYS", secret=True)
+    middleware_paths: tuple[str, ...] = setting((), _read_paths, key="MIDDLEWARE")
+    meta_paths: tuple[str, ...] = setting((), _read_paths, key="META")
+    autodiscover: str = setting("jobs", Section.text, key="AUTODISCOVER")
+    clock_path: str | None = setting(None, Section.text, key="CLOCK")
+    node_name: str = setting("node", Section.text, key="NODE_NAME")
+    admin_replay: bool = setting(False, Section.flag, key="ADMIN_REPLAY")
+    patch_stdlib: bool = setting(True, Section.flag, key="PATCH_STDLIB")
+    max_timeout_grace_s: float = float("inf")
+
+    @property
+    def lease_ttl(self) -> timedelta:
+        return timedelta(seconds=self.lease_ttl_s)
+
+    @property
+    def signal_ttl(self) -> timedelta:
+        return timedelta(seconds=self.signal_ttl_s)
+
+
 @dataclass(slots=True, kw_only=True, frozen=True)
 class QueueOptions:
-    """The options of a queue that a worker serves.
+    """The options of a queue. A ``belay_queues`` row overrides those in ``QUEUES``.
 
     Attributes:
         limit: The maximum number of running jobs per process.
         min_limit: If set, concurrency adapts to the load between this value and ``limit``.
         limits: The limits that all workers share (§6).
+        notify: Overrides ``NOTIFY`` for this queue.
         is_fixed: Whether ``limit`` comes from the command line, so that ``belay_queues`` cannot override it.
         follows_concurrency: Whether ``--concurrency`` also sets ``limit``, as it does for ``celery worker``.
     """
@@ -42,54 +150,36 @@ class QueueOptions:
     limit: int = 10
     min_limit: int | None = None
     limits: Limits = field(default_factory=Limits)
+    notify: NotifyMode | None = None
     paused: bool = False
     is_fixed: bool = False
     follows_concurrency: bool = False
 
+    @property
+    def opts(self) -> QueueOpts:
+        """The options that a ``belay_queues`` row can override."""
+        return QueueOpts(limit=(self.min_limit or self.limit, self.limit), limits=self.limits)
+
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class WorkerOptions:
-    """A worker's options, already validated. Fields that end in ``_s`` are in seconds.
+class WorkerOptions(BaseSettings):
+    """The settings of a worker, with the callables imported and the command line applied.
 
     Attributes:
         serves_dynamic_queues: Whether to also serve queues that are defined only in ``belay_queues``.
-        concurrency: The maximum number of running jobs per process, across all queues.
-        backoff: The backoff of jobs that do not set their own. ``None`` selects the default backoff.
     """
 
     queues: Mapping[str, QueueOptions] = field(default_factory=lambda: {"default": QueueOptions()})
     serves_dynamic_queues: bool = True
-    concurrency: int = 100
-    processes: int = 1
-    lease_ttl: timedelta = timedelta(seconds=30)
-    busy_poll_s: float = 0.025
-    idle_poll_s: float = 0.5
-    sweep_interval_s: float = 5.0
-    cron_interval_s: float = 20.0
-    sync_interval_s: float = 5.0
-    shutdown_grace_s: float = 15.0
-    max_timeout_grace_s: float = float("inf")
-    ack_retry_s: float = 900.0
-    retention: Mapping[State, timedelta | None] = field(default_factory=lambda: dict(DEFAULT_RETENTION))
-    signal_ttl: timedelta = timedelta(days=7)
-    max_input_bytes: int = 262_144
-    max_depth: int = 32
-    max_step_bytes: int = 1_048_576
-    max_signal_bytes: int = 262_144
-    strict_steps: bool = False
-    max_attempts: int = 20
-    backoff: Backoff | None = None
     middleware: tuple[Middleware, ...] = ()
     meta_sources: tuple[MetaSource, ...] = ()
     new_argument_wait: timedelta = timedelta(hours=1)
     logs_every_job: bool = False
-    node_name: str = "node"
-    encryption_keys: tuple[Key, ...] = field(default=(), repr=False)
 
     @property
     def renew_interval_s(self) -> float:
         """Leases are renewed every third of their time to live (§6)."""
-        return self.lease_ttl.total_seconds() / 3
+        return self.lease_ttl_s / 3
 
     @property
     def timeout_grace_s(self) -> float:

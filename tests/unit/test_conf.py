@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
@@ -9,6 +10,7 @@ from django.test import override_settings
 
 from django_belay import conf
 from django_belay.contract.admission import Partition, Rate
+from django_belay.contract.settings import Section, get_keys, setting
 from django_belay.exceptions import ConfigurationError
 
 
@@ -20,11 +22,26 @@ def problems(**belay: object) -> dict[str, str]:
 def test_every_key_is_optional() -> None:
     config, errors = conf.read({})
     assert errors == []
-    assert config.lease_ttl == 30
-    assert config.queues["default"].limit == (10, 10)
+    assert config.lease_ttl_s == 30
+    assert config.queues["default"].opts.limit == (10, 10)
     assert config.retention == {
         "succeeded": timedelta(days=1), "failed": timedelta(days=7), "cancelled": timedelta(days=7),
     }  # fmt: skip
+
+
+def test_one_entry_declares_a_setting() -> None:
+    @dataclass
+    class Table:
+        size: int = setting(3, Section.integer, key="SIZE", maximum=9)
+        token: str = setting("none", Section.text, secret=True)
+        derived: bool = False
+
+    assert get_keys(Table) == ("SIZE", "token")
+    assert repr(Table()).endswith("Table(size=3, derived=False)")
+    assert Section.root({"SIZE": "9"}).read(Table) == {"size": 9, "token": "none"}
+    root = Section.root({"token": "", "SIZE": 10})
+    assert root.read(Table, size=5) == {"size": 5, "token": "none"}
+    assert [problem.path for problem in root.problems] == ['BELAY["SIZE"]', 'BELAY["token"]']
 
 
 def test_durations_are_seconds_or_timedeltas() -> None:
@@ -32,7 +49,7 @@ def test_durations_are_seconds_or_timedeltas() -> None:
         {"LEASE_TTL": timedelta(minutes=1), "IDLE_POLL": 1, "RETENTION": {"failed": None}}
     )
     assert errors == []
-    assert (config.lease_ttl, config.idle_poll, config.retention["failed"]) == (60.0, 1.0, None)
+    assert (config.lease_ttl_s, config.idle_poll_s, config.retention["failed"]) == (60.0, 1.0, None)
     assert config.retention["succeeded"] == timedelta(days=1)
 
 
@@ -66,10 +83,10 @@ def test_queues_take_a_number_or_options() -> None:
     }  # fmt: skip
     config, errors = conf.read({"QUEUES": {"mail": 5, "ai": options}})
     assert errors == []
-    assert config.queues["mail"].limit == (5, 5)
+    assert config.queues["mail"].opts.limit == (5, 5)
     assert "default" not in config.queues
     ai = config.queues["ai"]
-    assert (ai.limit, ai.limits.global_limit, ai.notify, ai.paused) == ((2, 20), 40, "off", True)
+    assert (ai.opts.limit, ai.limits.global_limit, ai.notify, ai.paused) == ((2, 20), 40, "off", True)
     assert ai.limits.partition == Partition(column="input", key="tenant")
     assert ai.limits.rate == Rate(allowed=2_000_000, period_s=60, estimate=3000, resource="llm")
 

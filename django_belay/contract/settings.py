@@ -1,5 +1,6 @@
-"""Typed access to nested settings.
+"""Declare and read nested settings.
 
+A table of settings is a dataclass with a ``setting()`` field for each key, and ``Section.read()`` reads it.
 An invalid value is recorded as a ``Problem`` and replaced by its default, so one pass finds every problem.
 Any scalar can also be a string, as it is when it comes from an environment variable.
 """
@@ -9,16 +10,40 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from django_belay.contract import parsing
 from django_belay.contract.masking import mask_secrets
 
 #: One year. A longer duration is probably in the wrong unit.
 MAX_SECONDS = 366 * 86_400.0
+
+DefaultT = TypeVar("DefaultT")
+
+
+def setting(
+    default: DefaultT, read: Callable[..., object], *, key: str = "", secret: bool = False, **limits: Any
+) -> DefaultT:
+    """Declare a setting as a field of a dataclass.
+
+    Args:
+        default: The value to use if the key is missing or invalid.
+        read: Parses and validates the value. It is called with the section, the key and the default.
+        key: The setting's key. Defaults to the name of the field.
+        secret: Whether to omit the value from ``repr()``.
+        **limits: More arguments for ``read``, such as ``minimum``.
+    """
+    metadata = {"key": key, "default": default, "read": partial(read, **limits)}
+    return field(default_factory=lambda: copy(default), repr=not secret, metadata=metadata)
+
+
+def get_keys(table: type) -> tuple[str, ...]:
+    """Return the keys of the settings that a dataclass declares."""
+    return tuple(entry.metadata["key"] or entry.name for entry in fields(table) if entry.metadata)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +73,17 @@ class Section:
         section = cls("BELAY", {})
         section.values = section._mapping("BELAY", values, code="E001")
         return section
+
+    def read(self, table: type, **defaults: Any) -> dict[str, Any]:
+        """Read a dataclass's settings in order, and return them by field. ``defaults`` replace its own."""
+        values = {}
+        for entry in fields(table):
+            if entry.metadata:
+                default = defaults.get(entry.name, entry.metadata["default"])
+                values[entry.name] = entry.metadata["read"](
+                    self, entry.metadata["key"] or entry.name, default
+                )
+        return values
 
     def key_path(self, key: object) -> str:
         """Return the full path of a key, such as ``BELAY["QUEUES"]["mail"]``."""
@@ -92,12 +128,8 @@ class Section:
             self.reject_value(key, value, str(error))
             return default
 
-    def integer(self, key: str, default: int, *, minimum: int = 1, maximum: int = 2**31 - 1) -> int:
-        value = self.optional_integer(key, minimum=minimum, maximum=maximum, default=default)
-        return default if value is None else value
-
-    def optional_integer(
-        self, key: str, *, minimum: int = 1, maximum: int = 2**31 - 1, default: int | None = None
+    def integer(
+        self, key: str, default: int | None, *, minimum: int = 1, maximum: int = 2**31 - 1
     ) -> int | None:
         """Read an integer. A key that ends in ``_bytes`` also accepts a size such as ``"8MB"``."""
         is_size = key.lower().endswith("_bytes")
@@ -125,6 +157,9 @@ class Section:
         self.reject_value(key, value, "Use True or False.")
         return default
 
+    def optional_flag(self, key: str, default: None) -> bool | None:
+        return default if self.values.get(key) is None else self.flag(key, False)
+
     def flag_or(self, key: str, default: bool, literal: str) -> Any:
         """Read a value that is either a boolean or the string ``literal``."""
         value = str(self.values.get(key, default))
@@ -142,23 +177,23 @@ class Section:
         self.reject_value(key, value, f"Use one of {', '.join(map(repr, allowed))}.")
         return default
 
-    def names(self, key: str, hint: str, *, kinds: tuple[type, ...] = (list, tuple)) -> tuple[str, ...]:
+    def names(
+        self, key: str, default: tuple[str, ...], *, hint: str, kinds: tuple[type, ...] = (list, tuple)
+    ) -> tuple[str, ...]:
         """Read a list of names, or a string that separates them with commas."""
-        value: Any = self.parse(key, lambda text: parsing.parse_list(text) if parsing.clean(text) else [], [])
+        value: Any = self.parse(
+            key, lambda text: parsing.parse_list(text) if parsing.clean(text) else [], default
+        )
         items: Any = value
         if isinstance(value, kinds) and all(isinstance(item, str) and parsing.clean(item) for item in items):
             return tuple(map(parsing.clean, items))
         self.reject_value(key, value, hint)
-        return ()
+        return default
 
-    def text(self, key: str, default: str) -> str:
-        value = self.optional_text(key, default)
-        return default if value is None else value
-
-    def optional_text(self, key: str, default: str | None = None) -> str | None:
+    def text(self, key: str, default: DefaultT) -> str | DefaultT:
         value = self.parse(key, parsing.clean, default)
         if value is None and default is None:
-            return None
+            return default
         if isinstance(value, str) and value and "\0" not in value:
             return value
         self.reject_value(key, value, "Use a non-empty string.")
@@ -172,3 +207,13 @@ def as_seconds(value: object) -> float | None:
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
     return float(value) if math.isfinite(value) else None
+
+
+def as_delays(
+    value: object, to_seconds: Callable[[Any], float | None] = as_seconds
+) -> tuple[float, ...] | None:
+    """Convert a non-empty list of non-negative durations to seconds. Return ``None`` for any other value."""
+    if not isinstance(value, list | tuple) or not value:
+        return None
+    delays = tuple(delay for delay in map(to_seconds, value) if delay is not None and delay >= 0)
+    return delays if len(delays) == len(value) else None
