@@ -30,9 +30,13 @@ EXIT_BROKEN_PIPE: Final = 141
 
 
 class PrintingCommand(ParsingCommand):
-    """A command that exits quietly when its output pipe is closed, as in ``belay_jobs list | head``."""
+    """A command that writes its result in the format that ``--format`` selects.
+
+    It exits quietly when its output pipe is closed, as in ``belay_jobs list | head``.
+    """
 
     def execute(self, *args: Any, **options: Any) -> str | None:
+        self.format: str = options.get("format", "text")
         try:
             try:
                 return super().execute(*args, **options)
@@ -42,6 +46,31 @@ class PrintingCommand(ParsingCommand):
             # Prevent a second BrokenPipeError when Python flushes the buffer at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), self.stdout.fileno())
             sys.exit(EXIT_BROKEN_PIPE)
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        with command_errors():
+            self.run(options)
+
+    def run(self, options: dict[str, Any]) -> None:
+        """Do the command's work. By default, call the method of the subcommand, such as ``_list()``."""
+        getattr(self, f"_{options['action']}")(options)
+
+    def write(self, text: str, data: Any) -> None:
+        """Write ``text`` in the text format, and ``data`` in the JSON formats."""
+        self.stdout.write(text if self.format == "text" else dump(data))
+
+    def write_items(
+        self,
+        name: str,
+        items: Sequence[Any],
+        *,
+        as_json: Callable[[Any], Any],
+        columns: Sequence[str],
+        row: Callable[[Any], Sequence[Any]],
+        **extra: Any,
+    ) -> None:
+        """Write items as a table, as JSON Lines, or as one JSON object that also has the ``extra`` keys."""
+        write_items(self.stdout, self.format, name, items, as_json=as_json, columns=columns, row=row, **extra)
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -12,7 +12,6 @@ from django_belay import approvals
 from django_belay.contract.parsing import clean, hint_for, parse_boolean
 from django_belay.exceptions import ConfigurationError
 from django_belay.management import arguments, output
-from django_belay.management.output import PrintingCommand
 
 
 def _parse_fields(texts: Sequence[str], form: type[BaseForm]) -> QueryDict:
@@ -47,7 +46,7 @@ def _get_field_names(approval: approvals.PendingApproval) -> list[str] | None:
         return None
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = "Lists, approves and rejects pending approval requests."
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -74,17 +73,8 @@ class Command(PrintingCommand):
                 help="A value for the form. Can be repeated.",
             )
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            if options["action"] == "list":
-                self._list(options)
-            else:
-                self._answer(options)
-
     def _list(self, options: dict[str, Any]) -> None:
-        output.write_items(
-            self.stdout,
-            options["format"],
+        self.write_items(
             "approvals",
             approvals.pending(options["id"]),
             as_json=lambda item: {**asdict(item), "fields": _get_field_names(item)},
@@ -95,7 +85,15 @@ class Command(PrintingCommand):
             ),
         )  # fmt: skip
 
-    def _answer(self, options: dict[str, Any]) -> None:
+    def _approve(self, options: dict[str, Any]) -> None:
+        self._answer(options, approvals.approve)
+        self.stdout.write("Approved.")
+
+    def _reject(self, options: dict[str, Any]) -> None:
+        self._answer(options, approvals.reject)
+        self.stdout.write("Rejected.")
+
+    def _answer(self, options: dict[str, Any], answer: Callable[..., object]) -> None:
         request_id, data = options["request"], None
         requests = [item for item in approvals.pending(options["id"]) if request_id in (None, item.id)]
         # Answer only the request whose form was read, even if the job has made another one since.
@@ -106,13 +104,4 @@ class Command(PrintingCommand):
             name = "" if request_id is None else f" {request_id!r}"
             hint = f" Choose from {', '.join(item.id for item in requests)}." if requests else ""
             raise CommandError(output.printable(f"Job {options['id']} has {which}{name}.{hint}"))
-        is_approval = options["action"] == "approve"
-        answer = approvals.approve if is_approval else approvals.reject
-        answer(
-            options["id"],
-            by=options["by"],
-            data=data,
-            comment=options["comment"],
-            request_id=request_id,
-        )
-        self.stdout.write("Approved." if is_approval else "Rejected.")
+        answer(options["id"], by=options["by"], data=data, comment=options["comment"], request_id=request_id)

@@ -15,7 +15,6 @@ from django_belay.contract.parsing import clean
 from django_belay.exceptions import BelayError
 from django_belay.handles import JobHandle
 from django_belay.management import arguments, job_options, output
-from django_belay.management.output import PrintingCommand
 from django_belay.schedules import Schedule
 
 Change: TypeAlias = Callable[[str], object]
@@ -28,7 +27,7 @@ COLUMNS = ("name", "expression", "time zone", "kind", "catch up", "source", "las
 _SETTINGS_ONLY = 'stands in BELAY["CRONS"] alone; remove it there, or pause it'
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = "Lists, creates, updates, pauses, resumes, deletes and runs cron schedules."
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -55,40 +54,20 @@ class Command(PrintingCommand):
         )
         output.add_format(next_parser)
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            getattr(self, f"_{options['action']}")(options)
-
     def _list(self, options: dict[str, Any]) -> None:
-        output.write_items(
-            self.stdout,
-            options["format"],
-            "schedules",
-            schedules.list(),
-            as_json=_as_json,
-            columns=COLUMNS,
-            row=_row,
-        )
+        self.write_items("schedules", schedules.list(), as_json=_as_json, columns=COLUMNS, row=_row)
 
     def _next(self, options: dict[str, Any]) -> None:
         schedule = schedules.get(options["name"] if _exists(options["name"]) else clean(options["name"]))
         slots = schedules.next_runs(schedule.name, count=options["limit"])
-        if options["format"] == "json":
-            data = {
-                "name": schedule.name,
-                "paused": schedule.paused,
-                "timezone": schedule.timezone,
-                "next": slots,
-            }
-            self.stdout.write(output.dump(data))
+        if self.format == "json":
+            data = {"name": schedule.name, "paused": schedule.paused, "timezone": schedule.timezone}
+            self.stdout.write(output.dump({**data, "next": slots}))
             return
-        if schedule.paused and options["format"] == "text":
+        if schedule.paused and self.format == "text":
             self.stdout.write(f"Schedule {schedule.name!r} is paused. If resumed, it will run at:")
         for slot in slots:
-            if options["format"] == "text":
-                self.stdout.write(_format_run(slot, schedule))
-            else:
-                self.stdout.write(output.dump({"next": slot, "timezone": schedule.timezone}))
+            self.write(_format_run(slot, schedule), {"next": slot, "timezone": schedule.timezone})
 
     def _put(self, options: dict[str, Any]) -> None:
         put = schedules.check if options["dry_run"] else schedules.put
@@ -102,11 +81,9 @@ class Command(PrintingCommand):
             paused=options["paused"],
             **job_options.get_job_options(self.stderr, options),
         )
-        if options["format"] == "text":
-            status = "would be saved" if options["dry_run"] else "saved"
-            self.stdout.write(f"Schedule {schedule.name!r} {status}. Next run: {_format_next_run(schedule)}")
-        else:
-            self.stdout.write(output.dump({"dry_run": options["dry_run"], "schedule": _as_json(schedule)}))
+        status = "would be saved" if options["dry_run"] else "saved"
+        text = f"Schedule {schedule.name!r} {status}. Next run: {_format_next_run(schedule)}"
+        self.write(text, {"dry_run": options["dry_run"], "schedule": _as_json(schedule)})
 
     def _pause(self, options: dict[str, Any]) -> None:
         self._change(options, schedules.pause, skip=lambda cron: "paused already" if cron.paused else None)

@@ -19,7 +19,6 @@ class Command(PrintingCommand):
         "JSON representation. Exits with status 1 if the value is invalid."
     )
     requires_system_checks: list[str] = []
-    requires_migrations_checks = False
 
     def add_arguments(self, parser: CommandParser) -> None:
         source = parser.add_mutually_exclusive_group()
@@ -29,17 +28,21 @@ class Command(PrintingCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         data = _read(options["file"], options["hex"])
+        encoding = "etf" if is_etf(data) else "json"
         try:
             value = decode(data)
         except EnvelopeError as error:
-            self._fail(data, error, as_json=options["format"] == "json")
-        report = _report(data, value)
-        self.stdout.write(dump(report) if options["format"] == "json" else _text(report))
-
-    def _fail(self, data: bytes, error: EnvelopeError, *, as_json: bool) -> None:
-        if as_json:
-            self.stdout.write(dump({"encoding": _encoding(data), "refused": str(error)}))
-        raise CommandError(_("Cannot decode the value: %(reason)s") % {"reason": error})
+            if self.format == "json":
+                self.stdout.write(dump({"encoding": encoding, "refused": str(error)}))
+            raise CommandError(_("Cannot decode the value: %(reason)s") % {"reason": error}) from error
+        if isinstance(value, Opaque):
+            details = {"reason": value.reason, "bytes": len(value.data), "hex": value.data.hex()}
+            text = _("Cannot show this %(bytes)d-byte value as JSON: %(reason)s\n%(hex)s") % details
+            self.write(text, {"encoding": encoding, "opaque": details})
+        elif self.format == "json":
+            self.stdout.write(dump({"encoding": encoding, "value": value}))
+        else:
+            self.stdout.write(dump(value, indent=2))
 
 
 def _read(file: str | None, hexadecimal: str | None) -> bytes:
@@ -63,20 +66,3 @@ def _from_hex(text: str) -> bytes:
         return bytes.fromhex(digits)
     except ValueError:
         raise CommandError(_("--hex must be pairs of hexadecimal digits, such as 836101.")) from None
-
-
-def _encoding(data: bytes) -> str:
-    return "etf" if is_etf(data) else "json"
-
-
-def _report(data: bytes, value: Any) -> dict[str, Any]:
-    if isinstance(value, Opaque):
-        details = {"reason": value.reason, "bytes": len(value.data), "hex": value.data.hex()}
-        return {"encoding": _encoding(data), "opaque": details}
-    return {"encoding": _encoding(data), "value": value}
-
-
-def _text(report: dict[str, Any]) -> str:
-    if "opaque" in report:
-        return str(_("Cannot show this %(bytes)d-byte value as JSON: %(reason)s\n%(hex)s") % report["opaque"])
-    return dump(report["value"], indent=2)

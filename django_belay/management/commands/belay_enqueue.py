@@ -7,10 +7,9 @@ from django.core.management.base import CommandParser
 
 from django_belay import client
 from django_belay.management import arguments, job_options, output
-from django_belay.management.output import PrintingCommand
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = "Enqueues a job and prints its id and state."
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -26,16 +25,13 @@ class Command(PrintingCommand):
         parser.add_argument("--foreign", action="store_true", help="Allow an unregistered job kind.")
         output.add_format(parser)
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            input = job_options.get_input(options)
-            overrides = job_options.get_job_options(self.stderr, options)
-            if options["run_after"] is not None:
-                overrides["run_after"] = arguments.get_timestamp(
-                    "--run-after", options["run_after"], unit=timedelta(seconds=1)
-                )
-            job = client.enqueue_job(options["kind"], input, foreign=options["foreign"], **overrides)
-        if options["format"] == "text":
-            self.stdout.write(f"{job.id} {job.state}{' duplicate' if job.duplicate else ''}")
-        else:
-            self.stdout.write(output.dump({"id": job.id, "state": job.state, "duplicate": job.duplicate}))
+    def run(self, options: dict[str, Any]) -> None:
+        input = job_options.get_input(options)
+        overrides = job_options.get_job_options(self.stderr, options)
+        if options["run_after"] is not None:
+            overrides["run_after"] = arguments.get_timestamp(
+                "--run-after", options["run_after"], unit=timedelta(seconds=1)
+            )
+        job = client.enqueue_job(options["kind"], input, foreign=options["foreign"], **overrides)
+        text = f"{job.id} {job.state}{' duplicate' if job.duplicate else ''}"
+        self.write(text, {"id": job.id, "state": job.state, "duplicate": job.duplicate})

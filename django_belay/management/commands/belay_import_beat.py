@@ -8,7 +8,6 @@ from django.db import DatabaseError
 
 from django_belay.contrib.celery import get_bridge
 from django_belay.management import output
-from django_belay.management.output import PrintingCommand
 
 #: The label of each action, in a dry run and with --apply.
 LABELS = {
@@ -20,7 +19,7 @@ LABELS = {
 }
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = "Imports django-celery-beat's periodic tasks as schedules. Changes nothing without --apply."
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -28,7 +27,7 @@ class Command(PrintingCommand):
             "--apply", action="store_true", help="Make the changes instead of only showing them."
         )
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def run(self, options: dict[str, Any]) -> None:
         if (bridge := get_bridge()) is None:
             raise CommandError('Set BELAY["CELERY"]["APP"] to the dotted path of your Celery app first.')
         if not bridge.settings.beat:
@@ -42,11 +41,10 @@ class Command(PrintingCommand):
 
         actions, lines = [], []
         try:
-            with output.command_errors():
-                for result in import_tasks(bridge.app, apply=options["apply"]):
-                    actions.append(result.action)
-                    label = LABELS[result.action][options["apply"]]
-                    lines += [f"{result.name}: {label}", *(f"  {detail}" for detail in result.details)]
+            for result in import_tasks(bridge.app, apply=options["apply"]):
+                actions.append(result.action)
+                label = LABELS[result.action][options["apply"]]
+                lines += [f"{result.name}: {label}", *(f"  {detail}" for detail in result.details)]
         except DatabaseError as error:
             raise CommandError(
                 f"Cannot read django-celery-beat's tables. Are they migrated? {error}"

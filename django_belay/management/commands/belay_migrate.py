@@ -4,13 +4,12 @@ import json
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
-from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
+from django.db import OperationalError, connections
 
 from django_belay import conf
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.parsing import clean
-from django_belay.exceptions import BelayError
-from django_belay.management.output import PrintingCommand, add_format, command_errors, to_command_error
+from django_belay.management.output import PrintingCommand, add_format, to_command_error
 
 
 class Command(PrintingCommand):
@@ -19,7 +18,6 @@ class Command(PrintingCommand):
         "safe to run repeatedly, while workers are running, and on a database migrated by another Belay SDK."
     )
     requires_system_checks = []
-    requires_migrations_checks = False
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
@@ -30,9 +28,9 @@ class Command(PrintingCommand):
         )
         add_format(parser, jsonl=False)
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with command_errors():
-            alias = options["database"] or _storage_alias()
+    def run(self, options: dict[str, Any]) -> None:
+        # On the journal backend, the PostgreSQL options have their defaults.
+        alias = options["database"] or conf.get().postgres.database
         if alias not in connections:
             raise CommandError(
                 mask_secrets(f"Unknown database {alias!r}. Use one of: {', '.join(connections)}.")
@@ -45,7 +43,7 @@ class Command(PrintingCommand):
         for step in steps or ():
             label = step.removeprefix("own ").replace("(invalid: again)", "(replaces an invalid index)")
             self.stdout.write(f"{verb} {label}")
-        if steps is not None and not steps:
+        if steps == []:
             self.stdout.write("The belay_* tables are up to date.")
 
     def _migrate(self, alias: str, *, plan: bool) -> list[str] | None:
@@ -59,11 +57,5 @@ class Command(PrintingCommand):
 
         try:
             return migrate_schema(connection, plan=plan)
-        except (BelayError, OperationalError) as error:
+        except OperationalError as error:
             raise to_command_error(error) from error
-
-
-def _storage_alias() -> str:
-    """Return the PostgreSQL backend's database alias, or the default alias on the journal backend."""
-    config = conf.get()
-    return config.postgres.database if config.backend == conf.POSTGRES else DEFAULT_DB_ALIAS

@@ -13,7 +13,6 @@ from django_belay.contract import queue_opts
 from django_belay.contract.parsing import parse_queue_option, suggest
 from django_belay.db import storage_for_client
 from django_belay.management import arguments, output
-from django_belay.management.output import PrintingCommand
 from django_belay.queues import QueueInfo
 
 COLUMNS = (
@@ -28,7 +27,7 @@ COLUMNS = (
 )
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = "Lists, configures, pauses and resumes queues. Workers apply changes without a restart."
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -78,23 +77,14 @@ class Command(PrintingCommand):
         output.add_format(parser)
         return parser
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            if options["action"] != "list":
-                existing = {info.name for info in queues.list()}
-                options["name"] = arguments.get_one_queue("QUEUE", options["name"], existing)
-            getattr(self, f"_{options['action']}")(options)
+    def run(self, options: dict[str, Any]) -> None:
+        if options["action"] != "list":
+            existing = {info.name for info in queues.list()}
+            options["name"] = arguments.get_one_queue("QUEUE", options["name"], existing)
+        super().run(options)
 
     def _list(self, options: dict[str, Any]) -> None:
-        output.write_items(
-            self.stdout,
-            options["format"],
-            "queues",
-            queues.list(),
-            as_json=_as_json,
-            columns=COLUMNS,
-            row=_row,
-        )
+        self.write_items("queues", queues.list(), as_json=_as_json, columns=COLUMNS, row=_row)
 
     def _put(self, options: dict[str, Any]) -> None:
         stored = queues.check(options["name"], _parse_options(options))
@@ -150,12 +140,10 @@ class Command(PrintingCommand):
     def _report(self, options: dict[str, Any], status: str, **extra: Any) -> None:
         name = options["name"]
         status = f"would be {status}" if options["dry_run"] else status
-        if options["format"] != "text":
-            self.stdout.write(output.dump({"queue": name, "what": status, **extra}))
-        elif "opts" in extra:
-            self.stdout.write(f"Overrides for queue {name!r} {status}: {output.dump(extra['opts'])}")
-        else:
-            self.stdout.write(f"Queue {name!r} {status}.")
+        text = f"Queue {name!r} {status}."
+        if "opts" in extra:
+            text = f"Overrides for queue {name!r} {status}: {output.dump(extra['opts'])}"
+        self.write(text, {"queue": name, "what": status, **extra})
 
 
 def _parse_options(options: dict[str, Any]) -> dict[str, Any]:

@@ -9,12 +9,11 @@ from django.core.management.base import CommandParser
 from django_belay import client
 from django_belay.engine.replay import Replay, display_text, replay_to_json
 from django_belay.management import arguments, output
-from django_belay.management.output import PrintingCommand
 
 EXIT_MISMATCH = 3
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = (
         "Replays a job's current code against its step history, without recording anything. Reports whether "
         "the code returns, raises or reaches an unrecorded step. Exits with status 3 if the code does not "
@@ -25,10 +24,9 @@ class Command(PrintingCommand):
         parser.add_argument("id", type=arguments.job_id, help="The ID of the job to replay.")
         output.add_format(parser, jsonl=False)
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            replay = client.replay(options["id"])
-        if options["format"] == "json":
+    def run(self, options: dict[str, Any]) -> None:
+        replay = client.replay(options["id"])
+        if self.format == "json":
             self.stdout.write(
                 json.dumps(json.loads(output.dump(replay_to_json(replay))), indent=2, ensure_ascii=False)
             )

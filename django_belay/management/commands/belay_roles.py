@@ -8,7 +8,6 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, ProgrammingError, transaction
 
 from django_belay.management import output
-from django_belay.management.output import PrintingCommand
 
 VIEWERS: Final = ("view_job", "view_queue", "view_cron")
 OPERATORS: Final = (
@@ -17,7 +16,7 @@ OPERATORS: Final = (
 )  # fmt: skip
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = (
         "Creates two groups for the admin, or adds their missing permissions. Viewers can see jobs, queues "
         "and schedules, but not payloads. Operators can also see payloads and use every action except "
@@ -37,31 +36,27 @@ class Command(PrintingCommand):
         try:
             with transaction.atomic():
                 for name, codenames in ((options["viewers"], VIEWERS), (options["operators"], OPERATORS)):
-                    self._update_group(name, codenames, options)
+                    self._update_group(name, codenames, dry_run=options["dry_run"])
         except (OperationalError, ProgrammingError) as error:  # A missing table on SQLite or PostgreSQL.
             reason = str(error).partition("\n")[0]
             raise CommandError(f"Database error: {reason}. Have you run 'manage.py migrate'?") from error
 
-    def _update_group(self, name: str, codenames: Sequence[str], options: dict[str, Any]) -> None:
+    def _update_group(self, name: str, codenames: Sequence[str], *, dry_run: bool) -> None:
         required = _get_permissions(codenames)
         group = Group.objects.filter(name=name).first()
         granted = set() if group is None else set(group.permissions.values_list("pk", flat=True))
         missing = [permission for permission in required if permission.pk not in granted]
-        if not options["dry_run"]:
+        if not dry_run:
             if group is None:
                 group = Group.objects.create(name=name)
             group.permissions.add(*missing)
-        self._report(name, [f"belay.{perm.codename}" for perm in missing], options)
-
-    def _report(self, name: str, added: list[str], options: dict[str, Any]) -> None:
-        if options["format"] != "text":
-            data = {"group": name, "added": added, "dry_run": options["dry_run"]}
-            self.stdout.write(output.dump(data))
-        elif added:
-            verb = "Would add" if options["dry_run"] else "Added"
-            self.stdout.write(f"{verb} permissions to group {name!r}: {', '.join(added)}")
-        else:
-            self.stdout.write(f"Group {name!r} is up to date.")
+        added = [f"belay.{permission.codename}" for permission in missing]
+        verb = "Would add" if dry_run else "Added"
+        text = f"{verb} permissions to group {name!r}: {', '.join(added)}"
+        self.write(
+            text if added else f"Group {name!r} is up to date.",
+            {"group": name, "added": added, "dry_run": dry_run},
+        )
 
 
 def _get_permissions(codenames: Sequence[str]) -> list[Permission]:

@@ -1,50 +1,47 @@
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
-from django_belay import client
+from django_belay import client, conf
 from django_belay.contract.job import Signal
+from django_belay.contract.parsing import parse_id, parse_name
+from django_belay.deferred import Deferred
 from django_belay.management import arguments, output
-from django_belay.management.delivery import add_payload, deliver, parse_target
-from django_belay.management.output import PrintingCommand
 
 COLUMNS = ("name", "sent", "payload")
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = "Sends, lists and clears the signals of a job, a workflow or a custom scope."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
         send_parser = actions.add_parser("send", help="Send a signal and wake the jobs waiting for it.")
-        self._add_target(send_parser)
-        send_parser.add_argument("name", type=arguments.name, help="The name of the signal.")
-        add_payload(send_parser)
         list_parser = actions.add_parser("list", help="List the signals stored for a target.")
-        self._add_target(list_parser)
         clear_parser = actions.add_parser("clear", help="Delete a stored signal.")
-        self._add_target(clear_parser)
-        clear_parser.add_argument("name", type=arguments.name, help="The name of the signal.")
+        for action in (send_parser, list_parser, clear_parser):
+            action.add_argument(
+                "target", metavar="TARGET", help="A job ID, wf:ID for a workflow, or any scope."
+            )
+        for action in (send_parser, clear_parser):
+            action.add_argument("name", type=arguments.name, help="The name of the signal.")
+        add_payload(send_parser)
         output.add_dry_run(clear_parser)
         for action in (send_parser, list_parser, clear_parser):
             output.add_format(action)
 
-    def _add_target(self, parser: CommandParser) -> None:
-        parser.add_argument("target", metavar="TARGET", help="A job ID, wf:ID for a workflow, or any scope.")
-
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            getattr(self, f"_{options['action']}")(parse_target(options["target"]), options)
+    def run(self, options: dict[str, Any]) -> None:
+        getattr(self, f"_{options['action']}")(_parse_target(options["target"]), options)
 
     def _send(self, target: int | str, options: dict[str, Any]) -> None:
-        deliver(self.stdout, options, lambda payload: client.signal(target, options["name"], payload))
+        deliver(self, options, lambda payload: client.signal(target, options["name"], payload))
 
     def _list(self, target: int | str, options: dict[str, Any]) -> None:
-        output.write_items(
-            self.stdout,
-            options["format"],
+        self.write_items(
             "signals",
             client.signals(target),
             as_json=_as_json,
@@ -61,16 +58,43 @@ class Command(PrintingCommand):
         if not exists:
             raise CommandError(f"No signal {name!r} is stored for target {target}.")
         status = "would be cleared" if options["dry_run"] else "cleared"
-        if options["format"] == "text":
-            self.stdout.write(f"Signal {name!r} for target {output.printable(target)} {status}.")
-        else:
-            self.stdout.write(output.dump({"target": target, "name": name, "what": status}))
+        text = f"Signal {name!r} for target {output.printable(target)} {status}."
+        self.write(text, {"target": target, "name": name, "what": status})
+
+
+def add_payload(parser: CommandParser) -> None:
+    parser.add_argument(
+        "payload",
+        nargs="?",
+        default="null",
+        metavar="JSON",
+        help="The payload as JSON. Use - to read standard input. Defaults to null.",
+    )
+
+
+def deliver(
+    command: output.PrintingCommand,
+    options: dict[str, Any],
+    send: Callable[[Any], list[int] | Deferred[list[int]]],
+    stored_message: str = "Signal stored. No job is currently waiting for it.",
+) -> None:
+    """Parse the payload argument, pass it to ``send``, and print the ids of the jobs that were woken."""
+    payload = arguments.get_json("payload", options["payload"], max_bytes=conf.get().max_signal_bytes)
+    result = send(payload)
+    woken = [] if isinstance(result, Deferred) else result
+    text = f"Signal sent. Jobs woken: {', '.join(map(str, woken))}" if woken else stored_message
+    command.write(text, {"woken": woken})
+
+
+def _parse_target(text: str) -> int | str:
+    """Return a numeric target as a job ID, and any other target as a scope name."""
+    target = arguments.parse("TARGET", parse_name, text)
+    if re.fullmatch(r"[0-9]{1,19}", target):
+        return arguments.parse("TARGET", parse_id, target)
+    if re.fullmatch(r"[0-9]+(\s*,\s*[0-9]+)+", target):
+        arguments.warn_ambiguous(f"TARGET takes one job ID. Using {target!r} as the name of a scope.")
+    return target
 
 
 def _as_json(signal: Signal) -> dict[str, Any]:
-    return {
-        "scope": signal.scope,
-        "name": signal.name,
-        "payload": signal.payload,
-        "inserted_at": signal.inserted_at,
-    }
+    return {name: getattr(signal, name) for name in ("scope", "name", "payload", "inserted_at")}

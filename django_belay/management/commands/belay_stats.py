@@ -11,7 +11,6 @@ from django_belay.engine.liveness import get_worker_status
 from django_belay.failures import stats_with_retrying
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
-from django_belay.management.output import PrintingCommand
 
 COLUMNS = (
     "queue",
@@ -27,7 +26,7 @@ COLUMNS = (
 )
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = (
         "Shows job counts by queue and state, recently seen worker processes, and storage statistics. A "
         "worker process is reported as stuck if it is alive but has stopped polling for jobs. In JSON, the "
@@ -38,17 +37,16 @@ class Command(PrintingCommand):
         arguments.add_list(parser, "--queue", help="Show job counts for this queue only.")
         output.add_format(parser)
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            names = arguments.get_queues(options["queue"])
-            arguments.warn_unknown_queues(self.stderr, names)
-            wait_for_index(0.5)
-            queues = [queue for queue in stats_with_retrying() if not names or queue["queue"] in names]
-            storage, now = storage_for_client().storage, conf.clock().now()
-            nodes = [(node, get_worker_status(node, now=now)) for node in storage.list_nodes()]
-            stats = storage.stats()
+    def run(self, options: dict[str, Any]) -> None:
+        names = arguments.get_queues(options["queue"])
+        arguments.warn_unknown_queues(self.stderr, names)
+        wait_for_index(0.5)
+        queues = [queue for queue in stats_with_retrying() if not names or queue["queue"] in names]
+        storage, now = storage_for_client().storage, conf.clock().now()
+        nodes = [(node, get_worker_status(node, now=now)) for node in storage.list_nodes()]
+        stats = storage.stats()
         is_journal = conf.get().journal is not None
-        if options["format"] == "json":
+        if self.format == "json":
             data = {
                 "queues": queues,
                 "nodes": [{**dataclasses.asdict(node), "standing": status} for node, status in nodes],
@@ -56,7 +54,7 @@ class Command(PrintingCommand):
                 "postgres": None if is_journal else stats,
             }
             self.stdout.write(output.dump(data))
-        elif options["format"] == "jsonl":
+        elif self.format == "jsonl":
             for queue in queues:
                 self.stdout.write(output.dump(queue))
         else:

@@ -6,11 +6,10 @@ from django.core.management.base import CommandParser
 
 from django_belay import client
 from django_belay.management import arguments, output
-from django_belay.management.delivery import add_payload, deliver
-from django_belay.management.output import PrintingCommand
+from django_belay.management.commands.belay_signal import add_payload, deliver
 
 
-class Command(PrintingCommand):
+class Command(output.PrintingCommand):
     help = (
         "Sends a job a value that it can read with ctx.steering(). The value is kept until it is replaced, "
         "or removed with \"belay_signal clear ID '$steer'\"."
@@ -21,11 +20,7 @@ class Command(PrintingCommand):
         add_payload(parser)
         output.add_format(parser)
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            deliver(
-                self.stdout,
-                options,
-                lambda payload: client.steer(options["id"], payload),
-                "Steering payload stored.",
-            )
+    def run(self, options: dict[str, Any]) -> None:
+        deliver(
+            self, options, lambda payload: client.steer(options["id"], payload), "Steering payload stored."
+        )

@@ -67,10 +67,7 @@ class Command(output.PrintingCommand):
             raise output.to_command_error(error) from error
         finally:
             storage.close()
-        is_text = flags["format"] == "text"
-        self.stdout.write(
-            f"Sweep finished. Rows changed: {changed}" if is_text else output.dump({"changed": changed})
-        )
+        self.write(f"Sweep finished. Rows changed: {changed}", {"changed": changed})
 
     def _loop(self, sweeper: Sweeper, interval_s: float) -> None:
         signals: list[int] = []

@@ -20,9 +20,8 @@ from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.rollups import StoringRecorder
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
-from django_belay.exceptions import BelayError
 from django_belay.management import arguments
-from django_belay.management.output import command_errors, to_command_error
+from django_belay.management.output import command_errors
 from django_belay.management.processes.hooks import supervisor_hooks
 from django_belay.management.processes.worker import Overrides
 from django_belay.management.worker_logging import configure_logging
@@ -105,14 +104,11 @@ class Command(arguments.ParsingCommand):
             reload=flags["reload"],
             alive_file=flags["alive_file"],
         )
-        try:
-            banner = startup_message(overrides.apply(conf.worker_options()))
+        with command_errors():
             log = self._log if flags["verbosity"] > 0 else lambda _text: None
-            log(banner)
+            log(startup_message(overrides.apply(conf.worker_options())))
             log(describe_kinds(limit=None if flags["verbosity"] > 1 else MAX_KINDS_SHOWN))
             code = supervise(overrides, plan, log=log)
-        except BelayError as error:
-            raise to_command_error(error) from error
         if code:
             sys.exit(code)
 
@@ -159,9 +155,7 @@ def describe_kinds(*, limit: int | None) -> str:
     return f"Job kinds: {', '.join(listed)}{rest}"
 
 
-def supervise(
-    overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[str], object] = lambda _text: None
-) -> int:
+def supervise(overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[str], object]) -> int:
     """Run the supervisor until it stops, and return the exit code."""
     set_up_service_process()
     configure_logging(overrides.verbosity)
