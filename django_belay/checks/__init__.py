@@ -6,12 +6,13 @@ Check ids are stable. E001 to E005, E008, E010 and E012 are detected by ``django
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
-from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks
 from django.db import connections, router
@@ -20,7 +21,6 @@ from django.db.models import ForeignObjectRel
 from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
-from django_belay.checks._leftover_journal import check_leftover_journals
 from django_belay.conf import _default_journal
 from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.inputs.returns import return_codec
@@ -34,10 +34,11 @@ from django_belay.registry import JobDefinition, registry
 
 DATABASE_PATH = 'BELAY["STORAGE"]["OPTIONS"]["database"]'
 MAX_KINDS_SHOWN = 3
+_UNFINISHED_SQL = "SELECT 1 FROM belay_jobs WHERE state NOT IN ('succeeded', 'failed', 'cancelled') LIMIT 1"
 
 
 @checks.register("belay")
-def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list[checks.CheckMessage]:
+def check_belay(**_: Any) -> list[checks.CheckMessage]:
     """Run the checks that do not need a database connection."""
     config, problems = conf.read(getattr(settings, "BELAY", {}))
     messages: list[checks.CheckMessage] = [
@@ -47,7 +48,7 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
     if config.backend == conf.POSTGRES:
         messages += _check_database(config.postgres.database)
         messages += _check_foreign_keys()
-        messages += check_leftover_journals()
+        messages += _check_leftover_journals()
     if config.journal is not None:
         messages += _check_journal(config.journal, is_default=config.is_default_journal)
     messages += _check_sqlite_transactions(config)
@@ -55,8 +56,8 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
     for definition in registry:
         messages += _check_job(definition, config)
     messages += _check_steps()
-    messages += _check_job_queues(registry, config)
-    messages += _check_chunk_queues(registry)
+    messages += _check_job_queues(config)
+    messages += _check_chunk_queues()
     messages += _check_rate_resources(config)
     messages += _check_schedules(config)
     if not problems:
@@ -65,23 +66,18 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
 
 
 @checks.register("belay", deploy=True)
-def check_belay_deployment(
-    app_configs: Sequence[AppConfig] | None = None, **_: Any
-) -> list[checks.CheckMessage]:
+def check_belay_deployment(**_: Any) -> list[checks.CheckMessage]:
     """Report the journal's durability risks for ``check --deploy``."""
     config, _problems = conf.read(getattr(settings, "BELAY", {}))
     if config.journal is None or not _default_journal.is_supported():
         return []
-    from django_belay.checks._journal import check_default_durability, check_enqueue_atomicity
+    from django_belay.checks._journal import check_deployment
 
-    messages = list(check_enqueue_atomicity(config.journal))
-    if config.is_default_journal:
-        messages += check_default_durability(config.journal)
-    return messages
+    return list(check_deployment(config.journal, is_default=config.is_default_journal))
 
 
 @checks.register(checks.Tags.urls)
-def check_discovery(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list[checks.CheckMessage]:
+def check_discovery(**_: Any) -> list[checks.CheckMessage]:
     """Report jobs that workers do not import. Not tagged "belay": workers must not load the URLconf."""
     if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str) and urlconf:
         import_module(urlconf)  # registers the jobs that views import; checks run in any order
@@ -149,29 +145,25 @@ def _check_database(alias: str) -> Iterator[checks.CheckMessage]:
             id="belay.E007",
         )
     if alias != "default":
-        yield from _check_non_default_database(alias)
+        yield checks.Warning(
+            f"{DATABASE_PATH} is {alias!r}, so enqueueing is not atomic with writes to other databases.",
+            hint="Use enqueue_on_commit() for jobs that depend on those writes, or silence this check.",
+            id="belay.W001",
+        )
+        yield from _check_routing(alias, "but jobs are stored in", id="belay.W002")
 
 
-def _check_non_default_database(alias: str) -> Iterator[checks.CheckMessage]:
-    yield checks.Warning(
-        f"{DATABASE_PATH} is {alias!r}, so enqueueing is not atomic with writes to other databases.",
-        hint="Use enqueue_on_commit() for jobs that depend on those writes, or silence this check.",
-        id="belay.W001",
-    )
+def _check_routing(alias: str, expected: str, *, id: str) -> Iterator[checks.CheckMessage]:
+    """Warn unless the models are read from ``alias``. ``expected`` introduces it in the message."""
     from django_belay.models import Job
 
-    if router.db_for_read(Job) != alias:
+    if (routed := router.db_for_read(Job)) != alias:
+        hint = f"Add {ROUTER!r} to the front of DATABASE_ROUTERS."
+        if ROUTER in settings.DATABASE_ROUTERS:
+            hint = f"Move {ROUTER!r} to the front of DATABASE_ROUTERS. An earlier router overrides it."
         yield checks.Warning(
-            f"Belay's models are routed to {router.db_for_read(Job)!r}, but jobs are stored in {alias!r}.",
-            hint=_router_hint(),
-            id="belay.W002",
+            f"Belay's models are routed to {routed!r}, {expected} {alias!r}.", hint=hint, id=id
         )
-
-
-def _router_hint() -> str:
-    if ROUTER in settings.DATABASE_ROUTERS:
-        return f"Move {ROUTER!r} to the front of DATABASE_ROUTERS. An earlier router overrides it."
-    return f"Add {ROUTER!r} to the front of DATABASE_ROUTERS."
 
 
 def _check_foreign_keys() -> Iterator[checks.CheckMessage]:
@@ -188,6 +180,36 @@ def _check_foreign_keys() -> Iterator[checks.CheckMessage]:
             )
 
 
+def _check_leftover_journals() -> Iterator[checks.CheckMessage]:
+    """Report jobs that stayed in a default journal when the project moved to PostgreSQL.
+
+    Look in the project's directory, because the settings no longer name the SQLite database.
+    """
+    for store in sorted(Path(getattr(settings, "BASE_DIR", "")).absolute().glob("*.belay/store")):
+        if _may_have_unfinished_jobs(store):
+            yield checks.Warning(
+                f"Jobs are stored in PostgreSQL, so unfinished jobs left in {store.parent} will not run.",
+                hint="To move them, run 'manage.py belay_journal export FILE' with the SQLite settings and "
+                "'manage.py belay_journal import FILE' with these. Then delete the directory.",
+                id="belay.W030",
+            )
+
+
+def _may_have_unfinished_jobs(store: Path) -> bool:
+    """Query the index, because opening the store is slow. A missing or outdated index proves nothing."""
+    import sqlite3  # A PostgreSQL project may run on a Python without it.
+
+    index = store.with_name("index.sqlite3")
+    try:
+        indexed = max(file.stat().st_mtime for file in (index, *index.parent.glob("index.sqlite3-wal")))
+        if any(segment.stat().st_mtime > indexed for segment in store.rglob("*.tay")):
+            return True
+        with closing(sqlite3.connect(f"{index.as_uri()}?mode=rw", uri=True)) as connection:
+            return connection.execute(_UNFINISHED_SQL).fetchone() is not None
+    except (OSError, sqlite3.Error):
+        return True
+
+
 def _check_journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
     """Check access to the inspection index. Only the models and the admin need it; workers do not."""
     alias = journal.index_database
@@ -200,14 +222,7 @@ def _check_journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckM
             hint='Remove that entry, or set the journal option "index_database" to an unused alias.',
             id="belay.W011",
         )
-    from django_belay.models import Job
-
-    if router.db_for_read(Job) != alias:
-        yield checks.Warning(
-            f"Belay's models are routed to {router.db_for_read(Job)!r}, not to the journal index {alias!r}.",
-            hint=_router_hint(),
-            id="belay.W012",
-        )
+    yield from _check_routing(alias, "not to the journal index", id="belay.W012")
 
 
 def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
@@ -265,19 +280,13 @@ def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[che
         )
 
 
-def _check_job_queues(
-    definitions: Iterable[JobDefinition], config: conf.Settings
-) -> Iterator[checks.CheckMessage]:
-    jobs = [definition for definition in definitions if not definition.is_celery_task]
+def _check_job_queues(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    jobs = [definition for definition in registry if not definition.is_celery_task]
     for queue, queue_jobs in sorted(_group_by_queue(jobs).items()):
         kinds = sorted(definition.kind for definition in queue_jobs)
-        if len(kinds) == 1:
-            yield from _check_queue_exists(f"job {kinds[0]!r}", queue, config)
-            continue
+        shown = ", ".join(map(repr, kinds[:MAX_KINDS_SHOWN]))
         more = f" and {len(kinds) - MAX_KINDS_SHOWN} more" if len(kinds) > MAX_KINDS_SHOWN else ""
-        yield from _check_queue_exists(
-            f"jobs {', '.join(map(repr, kinds[:MAX_KINDS_SHOWN]))}{more}", queue, config
-        )
+        yield from _check_queue_exists(f"{'job' if len(kinds) == 1 else 'jobs'} {shown}{more}", queue, config)
 
 
 def _group_by_queue(definitions: Iterable[JobDefinition]) -> dict[str, list[JobDefinition]]:
@@ -298,9 +307,9 @@ def _check_queue_exists(used_by: str, queue: str, config: conf.Settings) -> Iter
         )
 
 
-def _check_chunk_queues(definitions: Iterable[JobDefinition]) -> Iterator[checks.CheckMessage]:
+def _check_chunk_queues() -> Iterator[checks.CheckMessage]:
     """Report chunk jobs that share a queue. Other jobs would be delayed while a chunk fills."""
-    for queue, queue_jobs in _group_by_queue(definitions).items():
+    for queue, queue_jobs in _group_by_queue(registry).items():
         chunked = [definition for definition in queue_jobs if definition.options.chunk is not None]
         if chunked and len(queue_jobs) > 1:
             kinds = ", ".join(sorted(definition.kind for definition in queue_jobs))
@@ -354,19 +363,15 @@ def _check_schedule_value(
 ) -> Iterator[checks.CheckMessage]:
     try:
         validate()
+        return
     except (InvalidInput, PayloadTooLarge) as error:
-        yield _schedule_error(
-            name, "input", error, "Set input to a dictionary of the job's keyword arguments."
-        )
+        key, message, hint = "input", str(error), "Set input to a dictionary of the job's keyword arguments."
     except InvalidCron as error:
-        yield _schedule_error(name, key, error, "Correct the value, or remove the schedule.")
+        message, hint = str(error), "Correct the value, or remove the schedule."
     except BelayError:
-        pass  # Reported by the job's own checks, for example a missing encryption key.
+        return  # Reported by the job's own checks, for example a missing encryption key.
     except Exception as error:  # Raised by a callable job option, such as unique=.
-        yield _schedule_error(name, "input", error, "Correct the input or the job's callable options.")
-
-
-def _schedule_error(name: str, key: str, error: Exception, hint: str) -> checks.Error:
-    message = str(error) if isinstance(error, BelayError) else f"{type(error).__name__}: {error}"
+        key, message = "input", f"{type(error).__name__}: {error}"
+        hint = "Correct the input or the job's callable options."
     message = message.removeprefix(f"{key}: ")
-    return checks.Error(f'BELAY["CRONS"]["{name}"]["{key}"]: {message}', hint=hint, id="belay.E011")
+    yield checks.Error(f'BELAY["CRONS"]["{name}"]["{key}"]: {message}', hint=hint, id="belay.E011")

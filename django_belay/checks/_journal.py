@@ -51,19 +51,15 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
         )
 
 
-def check_enqueue_atomicity(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
-    """Warn that enqueueing on the journal is not atomic with the caller's transaction."""
+def check_deployment(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
+    """Warn that enqueueing is not atomic, and about a default journal on a file system that may lose jobs."""
     yield checks.Warning(
         f"Jobs enqueued inside atomic() on {journal.transaction_alias!r} are written to the journal after "
         "the commit. If the process crashes in between, the data is committed but the jobs are lost.",
         hint="Schedule a job that enqueues missing jobs, use the PostgreSQL backend, or silence this check.",
         id="belay.W008",
     )
-
-
-def check_default_durability(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
-    """Report a default journal on a file system that may lose jobs."""
-    error = _default_journal.durability_error(journal.directory)
+    error = _default_journal.durability_error(journal.directory) if is_default else None
     if error is None or error.refusal not in ("filesystem_not_durable", "filesystem_not_validated"):
         return
     if error.refusal == "filesystem_not_durable":
