@@ -109,8 +109,7 @@ class Schedule:
 
 def get(name: str) -> Schedule:
     """Return the schedule with the given name."""
-    entries = _Schedules.read()
-    return entries.describe(entries.find(name), _last_slots())
+    return _Schedules.read().get(name)
 
 
 def next_runs(name: str, *, count: int = 5, after: datetime | None = None) -> Sequence[datetime]:
@@ -164,9 +163,7 @@ def put(
         InvalidInput: The input does not match the job's signature or cannot be stored.
         PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
     """
-    row = _build_row(
-        name, expression, kind, input, timezone=timezone, catch_up=catch_up, paused=paused, options=options
-    )
+    row = _build_row(name, expression, kind, input, timezone, catch_up, paused, options)
     existing = _Schedules.read().rows.get(name)
     if existing is None or _comparable(existing) != _comparable(row):
         _storage().put_cron(row, now=_now())
@@ -185,11 +182,9 @@ def check(
     **options: Any,
 ) -> Schedule:
     """Validate the arguments as ``put()`` does, and return the schedule without storing it."""
-    row = _build_row(
-        name, expression, kind, input, timezone=timezone, catch_up=catch_up, paused=paused, options=options
-    )
-    entries = _Schedules.read().with_row(row)
-    return entries.describe(entries.find(name), _last_slots())
+    row = _build_row(name, expression, kind, input, timezone, catch_up, paused, options)
+    entries = _Schedules.read()
+    return _Schedules(entries.settings, {**entries.rows, name: row}).get(name)
 
 
 def pause(name: str) -> Schedule:
@@ -259,9 +254,6 @@ class _Schedules:
     def read(cls) -> _Schedules:
         return cls(get_settings_schedules(), {row.name: row for row in _storage().list_crons()})
 
-    def with_row(self, row: CronRow) -> _Schedules:
-        return _Schedules(self.settings, {**self.rows, row.name: row})
-
     @property
     def merged(self) -> dict[str, CronRow]:
         return merge_entries(self.settings, self.rows.values())
@@ -274,6 +266,9 @@ class _Schedules:
         suggestions = " or ".join(map(repr, matches))
         hint = f"Did you mean {suggestions}?" if matches else "Run 'belay_cron list' to see all schedules."
         raise InvalidCron(f"Unknown schedule {name!r:.80}. {hint}")
+
+    def get(self, name: str) -> Schedule:
+        return self.describe(self.find(name), _storage().last_cron_slots())
 
     def describe(self, entry: CronRow, last_slots: Mapping[str, datetime]) -> Schedule:
         problem, next_run = _evaluate(entry)
@@ -326,7 +321,6 @@ def _build_row(
     expression: str | timedelta,
     kind: str | JobFunction[..., Any],
     input: Mapping[str, Any] | None,
-    *,
     timezone: str | None,
     catch_up: CatchUp | None,
     paused: bool | None,
@@ -398,29 +392,21 @@ def _as_json(value: JSON) -> JSON:
 def _set_paused(name: str, *, paused: bool) -> Schedule:
     entries = _Schedules.read()
     entry = entries.find(name)
-    if entry.paused != paused:
-        _write_paused(entries, entry, paused=paused)
-    return get(name)
-
-
-def _write_paused(entries: _Schedules, entry: CronRow, *, paused: bool) -> None:
+    if entry.paused == paused:
+        return get(name)
     storage, now = _storage(), _now()
-    if entry.name in entries.rows:
+    if name in entries.rows:
         change = storage.pause_cron if paused else storage.resume_cron
         if not change(entry.name, now=now):
             raise InvalidCron(f"Schedule {entry.name!r:.80} was deleted while it was being updated.")
-        return
-    # None keeps the time zone and catch-up policy from the settings.
-    row = replace(_as_stored(entry), paused=paused, timezone=None, catch_up=None)
-    storage.put_cron(row, now=now)
+    else:
+        # None keeps the time zone and catch-up policy from the settings.
+        storage.put_cron(replace(_as_stored(entry), paused=paused, timezone=None, catch_up=None), now=now)
+    return get(name)
 
 
 def _storage() -> Storage:
     return storage_for_client().storage
-
-
-def _last_slots() -> Mapping[str, datetime]:
-    return _storage().last_cron_slots()
 
 
 def _now() -> datetime:
@@ -430,7 +416,7 @@ def _now() -> datetime:
 # Defined last because it shadows the builtin.
 def list() -> Sequence[Schedule]:
     """Return all schedules, including invalid ones, ordered by name."""
-    entries, last_slots = _Schedules.read(), _last_slots()
+    entries, last_slots = _Schedules.read(), _storage().last_cron_slots()
     return tuple(entries.describe(entry, last_slots) for _, entry in sorted(entries.merged.items()))
 
 
