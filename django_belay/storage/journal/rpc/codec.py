@@ -227,7 +227,7 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
         (index, codec.decode) for index, codec in enumerate(codecs) if codec.decode and not codec.plain
     ]
     plain = [(index, codec.plain) for index, codec in enumerate(codecs) if codec.plain]
-    get_values = attrgetter(*names)
+    get_values = attrgetter(*names) if names else lambda value: ()
     is_single = len(names) == 1
     is_positional = not any(field.kw_only for field in fields(cls))
 
