@@ -12,7 +12,6 @@ import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
-from typing import Protocol
 
 from asgiref.sync import sync_to_async
 
@@ -28,30 +27,31 @@ REGISTRATION_TTL_S = 60.0
 READ_TIMEOUT_S = 5.0
 
 
-class Flag(Protocol):
-    """An event that makes a waiter poll immediately."""
+class _Waiter:
+    """A caller that is waiting for a job. After ``after_s`` seconds, notifications can end a sleep early."""
 
-    def set(self) -> None:
-        """Set the event. This is safe to call from any thread."""
-
-
-class Waiter(Protocol):
-    """A caller that is waiting for a job to finish."""
-
-    job_id: int
-
-    @property
-    def wakeup(self) -> Flag: ...
-
-
-class ResultWaiter:
-    """Sleeps between polls of a job. After ``after_s`` seconds, notifications can end a sleep early."""
+    #: Set, from any thread, when the job may have finished.
+    wakeup: threading.Event | _LoopFlag
 
     def __init__(self, job_id: int, *, after_s: float) -> None:
         self.job_id = job_id
-        self.wakeup = threading.Event()  # Set when the job may have finished.
         self._listen_at = time.monotonic() + after_s
         self._register_at: float | None = None
+
+    @releasing_connections()
+    def _register(self) -> None:
+        now = conf.clock().now()
+        until = now + timedelta(seconds=REGISTRATION_TTL_S)
+        storage_for_client().storage.register_waiter(self.job_id, until=until, now=now)
+        self._register_at = time.monotonic() + REGISTRATION_TTL_S / 2
+
+
+class ResultWaiter(_Waiter):
+    """Sleeps between polls of a job."""
+
+    def __init__(self, job_id: int, *, after_s: float) -> None:
+        super().__init__(job_id, after_s=after_s)
+        self.wakeup: threading.Event = threading.Event()
 
     def __enter__(self) -> ResultWaiter:
         return self
@@ -75,19 +75,13 @@ class ResultWaiter:
             _shared_listener.wait(self, timeout_s)
             self.wakeup.clear()
 
-    def _register(self) -> None:
-        _register(self.job_id)
-        self._register_at = time.monotonic() + REGISTRATION_TTL_S / 2
 
-
-class AsyncResultWaiter:
+class AsyncResultWaiter(_Waiter):
     """Async variant of ``ResultWaiter``. It does not occupy a thread while sleeping."""
 
     def __init__(self, job_id: int, *, after_s: float) -> None:
-        self.job_id = job_id
-        self.wakeup = _LoopFlag()
-        self._listen_at = time.monotonic() + after_s
-        self._register_at: float | None = None
+        super().__init__(job_id, after_s=after_s)
+        self.wakeup: _LoopFlag = _LoopFlag()
 
     async def __aenter__(self) -> AsyncResultWaiter:
         return self
@@ -104,8 +98,7 @@ class AsyncResultWaiter:
             self._register_at = now
         if self._register_at is not None and now >= self._register_at:
             # Return without sleeping, because the job may have finished before the registration.
-            await sync_to_async(_register)(self.job_id)
-            self._register_at = time.monotonic() + REGISTRATION_TTL_S / 2
+            await sync_to_async(self._register)()
             return
         await self.wakeup.wait(timeout_s)
 
@@ -128,13 +121,6 @@ class _LoopFlag:
 
 
 @releasing_connections()
-def _register(job_id: int) -> None:
-    now = conf.clock().now()
-    until = now + timedelta(seconds=REGISTRATION_TTL_S)
-    storage_for_client().storage.register_waiter(job_id, until=until, now=now)
-
-
-@releasing_connections()
 def _may_register() -> bool:
     """Return whether notifications are enabled and no open transaction would hide a registration."""
     client = storage_for_client()
@@ -146,17 +132,17 @@ class _SharedListener:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()  # Guards _waiters and _listener.
-        self._waiters: list[Waiter] = []
+        self._waiters: list[_Waiter] = []
         self._listener: Listener | None = None
         self._reading = threading.Lock()
 
-    def join(self, waiter: Waiter) -> None:
+    def join(self, waiter: _Waiter) -> None:
         with self._lock:
             if self._listener is None:
                 self._listener = storage_for_client().storage.listener()
             self._waiters.append(waiter)
 
-    def leave(self, waiter: Waiter) -> None:
+    def leave(self, waiter: _Waiter) -> None:
         with self._lock:
             self._waiters.remove(waiter)
             is_last = not self._waiters
@@ -201,17 +187,11 @@ class _SharedListener:
                 if waiter.job_id in finished_ids:
                     waiter.wakeup.set()
 
-    def _hand_over(self, reader: Waiter) -> None:
+    def _hand_over(self, reader: _Waiter) -> None:
         """Wake another waiting thread to take over reading, since the current reader may not return."""
         with self._lock:
-            successor = next(
-                (
-                    waiter
-                    for waiter in self._waiters
-                    if waiter is not reader and isinstance(waiter, ResultWaiter)
-                ),
-                None,
-            )
+            others = (waiter for waiter in self._waiters if waiter is not reader)
+            successor = next((waiter for waiter in others if isinstance(waiter, ResultWaiter)), None)
         if successor is not None:
             successor.wakeup.set()
 

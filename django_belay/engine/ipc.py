@@ -109,19 +109,11 @@ class Channel:
     def receive(self) -> list[Message]:
         """Block until at least one message has arrived, and return all complete messages."""
         while True:
-            self._read()
-            if messages := self._pop_messages():
+            if messages := self.receive_some():
                 return messages
 
     def receive_some(self) -> list[Message]:
         """Read once from a readable socket and return the complete messages, if any."""
-        self._read()
-        return self._pop_messages()
-
-    def close(self) -> None:
-        self._socket.close()
-
-    def _read(self) -> None:
         try:
             data = self._socket.recv(_READ_BYTES)
         except OSError as error:
@@ -129,8 +121,6 @@ class Channel:
         if not data:
             raise ChannelClosed("The peer closed the connection.")
         self._buffer += data
-
-    def _pop_messages(self) -> list[Message]:
         messages, start = [], 0
         while len(self._buffer) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer, start)
@@ -141,3 +131,6 @@ class Channel:
             start = end
         del self._buffer[:start]
         return messages
+
+    def close(self) -> None:
+        self._socket.close()

@@ -37,7 +37,6 @@ class Loop:
         self._wake = wake
         self._max_delay_s = max_delay_s
         self._stopping = threading.Event()
-        self._is_down = False
         self._thread = threading.Thread(target=self._run, name=f"belay-{name}", daemon=True)
 
     def start(self) -> None:
@@ -60,27 +59,21 @@ class Loop:
 
     def _run(self) -> None:
         backoff = ExponentialBackoff(min(0.1, self._max_delay_s), self._max_delay_s)
-        delay_s = 0.0
+        delay_s, is_down = 0.0, False
         while not (self._stopping.wait(delay_s) if delay_s else self._stopping.is_set()):
             try:
                 self._callback()
             except Unavailable as error:
-                self._log_outage(error)
+                if not is_down:
+                    is_down = True
+                    self._log.warning("Storage is unavailable; the %s loop will retry: %s", self.name, error)
                 delay_s = backoff.next_s()
             except BaseException:  # User code, such as a schedule's callable, may raise SystemExit.
                 self._log.exception("Unexpected error in the %s loop; retrying.", self.name)
                 delay_s = backoff.next_s()
             else:
-                self._log_recovery()
+                if is_down:
+                    is_down = False
+                    self._log.warning("Storage is available again; the %s loop has resumed.", self.name)
                 backoff.reset()
                 delay_s = self._interval_s() if callable(self._interval_s) else self._interval_s
-
-    def _log_outage(self, error: Unavailable) -> None:
-        if not self._is_down:
-            self._is_down = True
-            self._log.warning("Storage is unavailable; the %s loop will retry: %s", self.name, error)
-
-    def _log_recovery(self) -> None:
-        if self._is_down:
-            self._is_down = False
-            self._log.warning("Storage is available again; the %s loop has resumed.", self.name)

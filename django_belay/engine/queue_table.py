@@ -75,7 +75,7 @@ class QueueTable:
         state = QueueState(served=served, paused=frozenset(paused))
         changed = state != self.state
         self.state = state
-        self._forget_deleted(by_name)
+        self._reported = {name: problems for name, problems in self._reported.items() if name in by_name}
         return changed
 
     def _merge(self, name: str, row: QueueRow | None) -> QueueOptions:
@@ -103,10 +103,6 @@ class QueueTable:
                 "; ".join(problems),
                 extra={"belay_queue": name},
             )
-
-    def _forget_deleted(self, by_name: Mapping[str, QueueRow]) -> None:
-        for name in [name for name in self._reported if name not in by_name]:
-            del self._reported[name]
 
 
 def is_paused(row: QueueRow, node: str) -> bool:

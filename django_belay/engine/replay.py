@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, Literal, NoReturn, TypeAlias, cast
 
 from django_belay.contract import envelope
@@ -156,13 +156,9 @@ def replay(job: Job, services: Services) -> Replay:
     if stopper.blocked is not None:
         _block(result, stopper.blocked)
     # Mask secrets as in stored errors, because both texts are displayed.
-    result.error, result.trace = _mask(result.error), _mask(result.trace)
+    result.error, result.trace = (text and mask_secrets(text) for text in (result.error, result.trace))
     _compare(result, job, steps)
     return result
-
-
-def _mask(text: str | None) -> str | None:
-    return None if text is None else mask_secrets(text)
 
 
 def _perform(result: Replay, code: Callable[[], Any], steps: ReplaySteps, storage: _ReadOnlyStorage) -> None:
@@ -311,9 +307,6 @@ def _describe_unrecorded(name: str) -> Blocked:
 class _Stop(Interrupt):
     """Raised inside the job's code to stop a replay."""
 
-    def __init__(self, blocked: Blocked) -> None:
-        super().__init__(str(blocked))
-
 
 class _Stopper:
     """Stops a replay and remembers the first stopping point, in case the job's code catches the interrupt."""
@@ -324,7 +317,7 @@ class _Stopper:
     def stop(self, blocked: Blocked) -> NoReturn:
         if self.blocked is None:
             self.blocked = blocked
-        raise _Stop(blocked)
+        raise _Stop(str(blocked))
 
 
 class _ReadOnlyStorage:
@@ -378,7 +371,6 @@ class _ReadOnlyStorage:
 
 def replay_to_json(result: Replay) -> Mapping[str, JSON]:
     """Convert a replay to JSON data."""
-    blocked = result.blocked
     return {
         "job_id": result.job_id,
         "kind": result.kind,
@@ -387,9 +379,7 @@ def replay_to_json(result: Replay) -> Mapping[str, JSON]:
         "agrees": result.agrees,
         "value": result.value,
         "matches": result.matches,
-        "blocked": None
-        if blocked is None
-        else {"on": blocked.on, "name": blocked.name, "detail": blocked.detail},
+        "blocked": None if result.blocked is None else asdict(result.blocked),
         "error": result.error,
         "trace": result.trace,
         "read": result.read,

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import sys
 import time
+import traceback
 from asyncio import CancelledError
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,7 +19,6 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried, Succeeded
 from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.execution.outcomes import build_error_entry, classify_exception, is_expected
-from django_belay.engine.execution.tracebacks import drop_tracebacks
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import (
@@ -82,7 +83,7 @@ class Finisher:
             for result in results:
                 _unreported.pop(id(result), None)
             if not is_kept:
-                drop_tracebacks((result.error for result in results), keep=_unreported.values())
+                _drop_tracebacks((result.error for result in results), keep=_unreported.values())
 
     def _finish(self, run: Run, results: Sequence[AttemptResult], started: float) -> list[Ack]:
         run.end()
@@ -162,11 +163,11 @@ class Finisher:
         if result.error is None:
             call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
             return
-        traceback = result.error.__traceback__
+        original = result.error.__traceback__
         try:
             raise result.error
         except BaseException:  # Receivers read the job's exception from sys.exception().
-            result.error.__traceback__ = traceback
+            result.error.__traceback__ = original
             call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
 
 
@@ -237,3 +238,30 @@ def _summarize_error(job: Job, outcome: Retried | Failed) -> str:
         return str(outcome.error.get("type", "unknown error"))
     first, *_ = format_error_entry(outcome.error).splitlines() or ["unknown error"]
     return clean_text(first, max_bytes=300)
+
+
+def _drop_tracebacks(errors: Iterable[BaseException | None], *, keep: Iterable[BaseException]) -> None:
+    """Remove the tracebacks of exceptions, including chained and grouped ones, and clear their frames.
+
+    This frees a run's local variables without waiting for the garbage collector. A frame that holds its own
+    exception, in a variable, a future or a task, forms a reference cycle. An exception that the job caught
+    earlier can hold the same frames through a cycle of its own.
+    """
+    related = _find_related(errors)
+    for key in related and related.keys() - _find_related(keep).keys():
+        for frame, _line in traceback.walk_tb(related[key].__traceback__):
+            # Only finished frames are tracked. Clearing a suspended one would close its coroutine.
+            if gc.is_tracked(frame):
+                frame.clear()
+                frame.f_locals  # noqa: B018 - Before Python 3.13, this refreshes a copy of the variables.
+        BaseException.with_traceback(related[key], None)
+
+
+def _find_related(errors: Iterable[BaseException | None]) -> dict[int, BaseException]:
+    pending, found = list(errors), {}
+    while pending:
+        if (error := pending.pop()) is not None and id(error) not in found:
+            found[id(error)] = error
+            pending += error.__cause__, error.__context__
+            pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return found

@@ -1,22 +1,33 @@
-"""Build the ``on_failure`` job that is enqueued when a job fails."""
+"""Build the ``on_failure`` job that is enqueued when a job fails.
+
+Any sweeper reclaims any expired lease, but ``on_failure`` is defined in code that it may not have yet.
+A sweeper that fails a job without a follow-up therefore records the failure as a signal in a reserved
+scope. A sweeper that has the option enqueues the follow-up; other records expire after ``SIGNAL_TTL``.
+"""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 from django_belay.contract.error_entry import named_entry
-from django_belay.contract.job import JSON, NewJob
+from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.names import ON_FAILURE_SCOPE
 from django_belay.contract.outcome import Failed
 from django_belay.engine.rows import RowBuilder
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
-from django_belay.exceptions import BelayError, Unavailable
+from django_belay.exceptions import BelayError, JobNotFound, NotSupportedByProfile, Unavailable
 from django_belay.storage.base import Ack, inherit_meta
 
+# If the reclaiming sweeper knew the kind, the option only applies when it was being deployed at the time.
+DEPLOYMENT_WINDOW = timedelta(hours=1)
 
-def get_on_failure(services: Services, kind: str) -> str | None:
+
+def _get_on_failure(services: Services, kind: str) -> str | None:
     """Return a kind's ``on_failure`` option, or ``None`` if it is unset or the kind is not registered."""
     definition = services.registry.find(kind)
     return None if definition is None else definition.options.on_failure
@@ -26,7 +37,7 @@ def build_follow_ups(
     services: Services, job_id: int, kind: str, meta: JSON = None, *, error: str
 ) -> tuple[NewJob, ...]:
     """Return the ``on_failure`` job for a failed job, or an empty tuple if none can be built."""
-    if (on_failure := get_on_failure(services, kind)) is None:
+    if (on_failure := _get_on_failure(services, kind)) is None:
         return ()
     try:
         return tuple(inherit_meta([_build_follow_up(services, job_id, kind, on_failure, error)], meta))
@@ -87,3 +98,37 @@ def _load_follow_ups(services: Services, job_id: int, *, error: str) -> tuple[Ne
     except BelayError:  # The ack must be written even if the row is missing or unreadable.
         return ()
     return build_follow_ups(services, job_id, job.kind, job.meta, error=error)
+
+
+def defer_failure(services: Services, job: Job) -> None:
+    """Record that a reclaimed job failed, unless this process has already enqueued its ``on_failure`` job."""
+    if _get_on_failure(services, job.kind) is not None:
+        return
+    payload = {"id": job.id, "kind": job.kind, "attempt": job.attempt, "known": job.kind in services.registry}
+    with suppress(NotSupportedByProfile):
+        services.storage.write_signal(
+            ON_FAILURE_SCOPE, f"{job.id}:{job.attempt}", payload, now=services.clock.now()
+        )
+
+
+def enqueue_deferred(services: Services) -> int:
+    """Handle the recorded failures whose kinds have ``on_failure`` here, and return their number."""
+    handled = 0
+    for record in services.storage.list_signals(ON_FAILURE_SCOPE):
+        if _get_on_failure(services, record.payload["kind"]) is not None:
+            with suppress(JobNotFound):
+                _enqueue(services, record)
+            handled += services.storage.clear_signal(ON_FAILURE_SCOPE, record.name)
+    return handled
+
+
+def _enqueue(services: Services, record: Signal) -> None:
+    job, now = services.storage.get_job(record.payload["id"]), services.clock.now()
+    if (job.state, job.attempt) != ("failed", record.payload["attempt"]):
+        return  # The job has been retried.
+    if record.payload["known"] and now - (job.finished_at or now) > DEPLOYMENT_WINDOW:
+        return
+    for new in build_follow_ups(services, job.id, job.kind, job.meta, error="lease_expired"):
+        # Another sweeper may insert the same follow-up after this one has finished.
+        unique = replace(new, unique_key=f"{new.unique_key}:{job.attempt}", unique_mode="always")
+        services.storage.insert_jobs([unique], now=now)

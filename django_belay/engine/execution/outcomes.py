@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from django_belay.contract.backoff import retry_delay
@@ -157,7 +157,9 @@ def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:
     """Return the delay before the next attempt, using the default if ``backoff`` is unset or raises."""
     if backoff is not None:
         try:
-            return _as_delay(_evaluate_backoff(backoff, job.attempt))
+            if isinstance(backoff, Sequence):
+                return _as_delay(backoff[min(max(job.attempt, 1), len(backoff)) - 1])
+            return _as_delay(backoff(job.attempt))
         except BaseException as error:  # A callable backoff is user code and can raise anything.
             worker_log.warning(
                 "Could not compute the backoff for job %s (%s: %s); using the default.",
@@ -172,13 +174,6 @@ def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:
 def default_delay(attempt: int) -> timedelta:
     """Return the default backoff delay for an attempt, including jitter."""
     return retry_delay(attempt, jitter=random.random())  # noqa: S311 - not used for security
-
-
-def _evaluate_backoff(backoff: Backoff, attempt: int) -> float | timedelta:
-    if isinstance(backoff, Sequence):
-        return backoff[min(max(attempt, 1), len(backoff)) - 1]
-    function: Callable[[int], float | timedelta] = backoff
-    return function(attempt)
 
 
 def _as_delay(value: float | timedelta) -> timedelta:

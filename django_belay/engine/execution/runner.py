@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextvars import Context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -16,15 +17,16 @@ from django_belay.contract.batch import decode_arguments
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.erasure import check_input_not_erased
 from django_belay.contract.error_entry import named_entry
+from django_belay.contract.inputs import ModelArguments
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Failed, Snoozed
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
+from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.context.current import CurrentJob
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.decided_run import DecidedRun
-from django_belay.engine.execution.chunk_runner import ChunkRunner
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.execution.outcomes import build_error_entry, park_to_outcome
@@ -32,7 +34,7 @@ from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
-from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, Snooze
+from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
 from django_belay.registry import JobDefinition
 from django_belay.storage.base import Ack
 
@@ -46,7 +48,6 @@ class Runner:
     def __init__(self, services: Services, submit: Submit = lambda acks, wait: ()) -> None:
         self._services = services
         self.finisher = Finisher(services, submit)
-        self._chunks = ChunkRunner(self, services)
         self._call = with_middleware(self._call_function, services.options.middleware)
 
     def prepare(self, job: Job, *, claimed_at: datetime) -> Run | Ack:
@@ -96,7 +97,7 @@ class Runner:
                 results = [AttemptResult(member, error=run.error) for member in run.members]
                 return self.finisher.finish(run, results, started=run.started)
             if isinstance(run, ChunkRun):
-                return self._chunks.execute(run)
+                return self._run_chunk(run)
             context = JobContext(run, self._services)
             return self.start_or_park(run, context) or self._run_and_finish(run, context)
 
@@ -152,7 +153,7 @@ class Runner:
     def _call_function(self, context: JobContext) -> Any:
         definition = context._run.definition
         arguments = (context,) if definition.takes_context else ()
-        function = partial(definition.function, *arguments, **self.decode_input(context._run))
+        function = partial(definition.function, *arguments, **self._decode_input(context._run))
         return CurrentJob(context).call(function)
 
     async def call_async(self, context: JobContext, async_context: AsyncJobContext) -> Any:
@@ -162,12 +163,61 @@ class Runner:
         def call(_context: JobContext) -> Any:
             run.check()  # The attempt may have been stopped while middleware ran in a thread.
             arguments = (async_context,) if run.definition.takes_context else ()
-            function = partial(run.definition.function, *arguments, **self.decode_input(run))
+            function = partial(run.definition.function, *arguments, **self._decode_input(run))
             return CurrentJob(context, async_context).call_async(function)
 
         return await call_async_job(call, self._services.options.middleware, context)
 
-    def decode_input(self, run: Run) -> dict[str, Any]:
+    def _run_chunk(self, run: ChunkRun) -> list[Ack]:
+        """Call a chunk's function once, and return the acks of the jobs that still hold their leases (§6)."""
+        members = [member for member in run.members if not member.is_interrupted]
+        for member in members:
+            call_hook(self._services.hooks.job_started, JobContext(member, self._services))
+        started = time.perf_counter()
+        # An invalid input fails only its own job.
+        outcomes = {member: self._decode_item(member) for member in members}
+        valid = [
+            (member, outcome.value) for member, outcome in outcomes.items() if isinstance(outcome, Result)
+        ]
+        if valid:
+            outcomes.update(zip((member for member, _ in valid), self._call_chunk(run, valid), strict=True))
+        results = [_member_result(member, outcome) for member, outcome in outcomes.items()]
+        return self.finisher.finish(run, results, started=started)
+
+    def _decode_item(self, member: Run) -> ItemOutcome:
+        try:
+            definition = member.definition
+            fields = self._decode_input(member)
+            if isinstance(fields, ModelArguments):
+                return Result(fields.item)
+            return Result(fields if definition.item_type is None else definition.item_type(**fields))
+        except (Exception, Snooze) as error:
+            return error
+
+    def _call_chunk(self, run: ChunkRun, valid: Sequence[tuple[Run, Any]]) -> list[ItemOutcome]:
+        context = ChunkContext(run, [member.job for member, _ in valid], self._services)
+        try:
+            returned = self._call_chunk_function(run, context, [value for _, value in valid])
+            run.end()
+            return context.endings(returned)
+        except BaseException as error:
+            run.end()
+            return context.endings_after(error)
+
+    def _call_chunk_function(self, run: ChunkRun, context: ChunkContext, items: list[Any]) -> Any:
+        arguments = (context, items) if run.definition.takes_context else (items,)
+        call = with_middleware(
+            lambda _context: run.definition.function(*arguments), self._services.options.middleware
+        )
+        try:
+            run.begin()
+            # Middleware receives the ChunkContext in place of a JobContext.
+            return call(context)  # type: ignore[arg-type]
+        finally:
+            run.end()
+            run.exit_if_forked()
+
+    def _decode_input(self, run: Run) -> dict[str, Any]:
         """Decrypt a job's input and convert it to keyword arguments."""
         check_input_not_erased(run.job.id, run.job.input)
         try:
@@ -188,6 +238,15 @@ class Runner:
             extra=job_log_fields(job),
         )
         return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=now + delay))
+
+
+def _member_result(member: Run, outcome: ItemOutcome) -> AttemptResult:
+    member.end()
+    if member.is_interrupted:
+        return AttemptResult(member, error=LeaseLost())
+    if isinstance(outcome, BaseException):
+        return AttemptResult(member, error=outcome)
+    return AttemptResult(member, outcome.value)
 
 
 def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> None:

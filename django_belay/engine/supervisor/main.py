@@ -26,8 +26,13 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.programs import kill_programs
 from django_belay.engine.queue_table import rows_to_json
 from django_belay.engine.services import Services
-from django_belay.engine.supervisor.autoreload import SourceWatcher
-from django_belay.engine.supervisor.process_pool import CannotStart, PoolMember, ProcessPool, Spawn
+from django_belay.engine.supervisor.process_pool import (
+    CannotStart,
+    PoolMember,
+    ProcessPool,
+    SourceWatcher,
+    Spawn,
+)
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.engine.supervisor.sweeper import Sweeper
@@ -335,10 +340,12 @@ class Supervisor:
         self._touch_alive_file()
         self._orphans.reap(keep=(member.process.pid for member in self._pool.members))
         for key, _ in self._selector.select(timeout_s):
-            if key.data is None:
-                _drain(self._wake_in)
+            if key.data is not None:
+                self._receive_from(key.data)
                 continue
-            self._receive_from(key.data)
+            with contextlib.suppress(BlockingIOError):
+                while self._wake_in.recv(4096):
+                    pass
 
     def _receive_from(self, member: PoolMember) -> None:
         try:
@@ -354,13 +361,11 @@ class Supervisor:
             case {"t": "held", "r": leased_by, "j": entries}:
                 self._leases.add(member.number, leased_by, entries)
             case {"t": "done", "j": pairs}:
-                self._leases.remove((job_id, leased_by) for job_id, leased_by in pairs)
+                self._leases.remove(map(tuple, pairs))
             case {"t": "late", "j": pairs}:
-                self._leases.limit(
-                    ((job_id, leased_by) for job_id, leased_by in pairs), duration_s=self._options.ack_retry_s
-                )
+                self._leases.limit(map(tuple, pairs), duration_s=self._options.ack_retry_s)
             case {"t": "extend", "j": pairs, "s": seconds}:
-                self._leases.limit(((job_id, leased_by) for job_id, leased_by in pairs), duration_s=seconds)
+                self._leases.limit(map(tuple, pairs), duration_s=seconds)
             case {"t": "status"}:
                 member.status = message
                 member.claimed_at = self._services.clock.now()
@@ -441,14 +446,13 @@ class Supervisor:
                 self._services.storage.heartbeat(self._node_row(member))
 
     def _node_row(self, member: PoolMember) -> NodeRow:
-        counts: dict[str, Any] = {
-            key: member.status[key] for key in ("running", "free", "stuck", "ran") if key in member.status
-        }
         stats: dict[str, Any] = {
             "pid": member.process.pid,
             "state": member.state,
             "queues": {name: queue.limit for name, queue in self._services.queues.served.items()},
-            **counts,
+            **{
+                key: member.status[key] for key in ("running", "free", "stuck", "ran") if key in member.status
+            },
         }
         now = self._services.clock.now()
         return NodeRow(
@@ -549,11 +553,3 @@ def format_stop_message(running: int, grace_s: float) -> str:
         return "Stopping. No jobs are running."
     jobs = format_count(running, "job")
     return f"Stopping. Waiting up to {grace_s:g} s for {jobs} to finish. Press Ctrl-C again to stop now."
-
-
-def _drain(wake: socket.socket) -> None:
-    try:
-        while wake.recv(4096):
-            pass
-    except BlockingIOError:
-        pass

@@ -13,15 +13,12 @@ from functools import partial
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Retried
-from django_belay.engine.clock import Clock
-from django_belay.engine.execution.deferred_failures import defer_failure, enqueue_deferred
-from django_belay.engine.execution.on_failure import build_follow_ups
+from django_belay.engine.execution.on_failure import build_follow_ups, defer_failure, enqueue_deferred
 from django_belay.engine.execution.outcomes import default_delay
-from django_belay.engine.options import WorkerOptions
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome, call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import Unavailable
-from django_belay.storage.base import Applied, Reclaimed, Storage
+from django_belay.storage.base import Applied, Reclaimed
 
 RECLAIM_BATCH = 200
 MAX_RECLAIM_BATCHES = 20
@@ -41,9 +38,9 @@ class Sweeper:
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        self._storage: Storage = services.storage
-        self._clock: Clock = services.clock
-        self._options: WorkerOptions = services.options
+        self._storage = services.storage
+        self._clock = services.clock
+        self._options = services.options
         self._prune_at = 0.0
         self._warn_at = 0.0  # Zero while the clock is not skewed.
         self._had_outage = False
@@ -226,23 +223,19 @@ class Sweeper:
 
     def _prune(self, now: datetime) -> int:
         storage, options = self._storage, self._options
-        return (
-            self._try(
-                "prune jobs",
-                lambda: self._in_batches(
-                    lambda limit: storage.prune_jobs(options.retention, now=now, limit=limit)
-                ),
-            )
-            + self._try(
-                "prune signals",
-                lambda: self._in_batches(
-                    lambda limit: storage.prune_signals(older_than=now - options.signal_ttl, limit=limit)
-                ),
-            )
-            + self._try("prune rate counters", lambda: storage.prune_rate(older_than=now - RATE_TTL))
-            + self._try("prune heartbeats", lambda: storage.prune_nodes(older_than=now - NODE_TTL))
-            + self._try("prune history", lambda: self._services.rollups.prune(now))
-        )
+
+        def prune_jobs(limit: int) -> int:
+            return storage.prune_jobs(options.retention, now=now, limit=limit)
+
+        def prune_signals(limit: int) -> int:
+            return storage.prune_signals(older_than=now - options.signal_ttl, limit=limit)
+
+        changed = self._try("prune jobs", lambda: self._in_batches(prune_jobs))
+        changed += self._try("prune signals", lambda: self._in_batches(prune_signals))
+        changed += self._try("prune rate counters", lambda: storage.prune_rate(older_than=now - RATE_TTL))
+        changed += self._try("prune heartbeats", lambda: storage.prune_nodes(older_than=now - NODE_TTL))
+        changed += self._try("prune history", lambda: self._services.rollups.prune(now))
+        return changed
 
     def _in_batches(self, prune: Callable[[int], int]) -> int:
         """Prune for up to ``MAX_PRUNE_S`` and return the row count. The next sweep prunes the rest."""

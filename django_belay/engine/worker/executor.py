@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from queue import SimpleQueue
 
 from django_belay.contract.error_entry import named_entry
-from django_belay.contract.job import Lease, LeaseKey
+from django_belay.contract.job import LeaseKey
 from django_belay.contract.outcome import Failed
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
@@ -24,7 +24,7 @@ from django_belay.engine.worker.isolated_executor import IsolatedExecutor
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import Slots
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
-from django_belay.exceptions import Shutdown, Timeout
+from django_belay.exceptions import Timeout
 from django_belay.storage.base import Ack
 
 # An event loop that is unresponsive for this long is considered blocked.
@@ -63,7 +63,9 @@ class Executor:
         self._active: dict[LeaseKey, Run] = {}
         self.isolation: IsolatedExecutor | None = None  # If None, isolated jobs run in threads.
         self._async_runs: dict[LeaseKey, AsyncRun] = {}
-        self._async = AsyncExecutor(services, runner, on_finished=self._on_finished, on_error=self._on_error)
+        self.event_loop = AsyncExecutor(
+            services, runner, on_finished=self._on_finished, on_error=self._on_error
+        )
         self._abandoned: set[Run] = set()  # Each still occupies a thread.
         watchdog.on_abandoned = self._finish_abandoned
 
@@ -76,7 +78,7 @@ class Executor:
             self._watchdog.add(run, timeout_s)
         if isinstance(run, AsyncRun):
             self._async_runs[run.lease.key] = run
-            self._async.add(run)
+            self.event_loop.add(run)
         else:
             self._queued.append(run)
 
@@ -85,7 +87,8 @@ class Executor:
         self._wake_thread()
         with self._threads_lock:
             try:
-                self._async.start_queued()  # First, so that a shortage of threads does not hold up async jobs.
+                # First, so that a shortage of threads does not hold up async jobs.
+                self.event_loop.start_queued()
                 while len(self._threads) < self._threads_needed():
                     self._add_thread()
             except (RuntimeError, OSError) as error:  # A system limit was reached.
@@ -116,20 +119,17 @@ class Executor:
         """Return whether all remaining runs wait for an event loop that an abandoned job blocks."""
         return (
             0 < len(self._async_runs) == len(self._active)
-            and self._async.blocked_s() > BLOCKED_S
+            and self.event_loop.blocked_s() > BLOCKED_S
             and any(isinstance(run, AsyncRun) for run in self._watchdog.stuck_runs())
         )
-
-    def blocked_s(self) -> float:
-        """Return the seconds for which the event loop has been unresponsive."""
-        return self._async.blocked_s()
-
-    def format_event_loop_stack(self) -> str:
-        return self._async.format_stack()
 
     def active(self) -> list[Run]:
         """Return the unfinished runs."""
         return list(self._active.values())
+
+    def isolated(self) -> list[IsolatedRun]:
+        """Return the unfinished runs of isolated jobs."""
+        return [run for run in self.active() if isinstance(run, IsolatedRun)]
 
     def interrupt(self, lease: LeaseKey, reason: Interruption) -> None:
         """Interrupt the job with this lease if it is still running."""
@@ -144,21 +144,11 @@ class Executor:
                 if chunk.is_interrupted:
                     self._watchdog.add(chunk, RESEND_S)
 
-    def kill_isolated(self) -> None:
-        """Kill the processes of isolated jobs that ignored the first shutdown interrupt."""
-        for run in self.active():
-            if isinstance(run, IsolatedRun):
-                run.interrupt(Shutdown)
-
-    def has_isolated(self) -> bool:
-        """Return whether any isolated job is still running."""
-        return any(isinstance(run, IsolatedRun) for run in self.active())
-
     def stop_threads(self) -> None:
         """Make each thread exit as soon as it is idle."""
         for _ in self._threads:
             self._wakeups.put(False)
-        self._async.stop()
+        self.event_loop.stop()
 
     def join(self, timeout_s: float) -> bool:
         """Wait for the threads and return whether they have all exited."""
@@ -166,7 +156,7 @@ class Executor:
             thread.join(timeout_s)
             if thread.is_alive():
                 return False
-        return self._async.join()
+        return self.event_loop.join()
 
     def _add_thread(self) -> None:
         # Use daemon threads, so that a hung job cannot keep a stopping process alive.
@@ -208,7 +198,11 @@ class Executor:
         return True
 
     def _on_error(self, run: Run, error: BaseException) -> list[Ack]:
-        acks = [self._engine_failure(lease, run, error) for lease in run.leases]
+        reason, acks = f"the engine failed: {type(error).__name__}", []
+        for lease in run.leases:
+            self._services.rollups.count_failure(run.job, is_final=True)
+            entry = named_entry(reason, attempt=run.job.attempt, at=self._services.clock.now())
+            acks.append(Ack(lease=lease, outcome=Failed(error=entry)))
         self._acks.submit(acks, wait=False)
         return acks
 
@@ -222,12 +216,3 @@ class Executor:
             acked = {ack.lease.job_id for ack in acks}
             self._leases.release([lease for lease in run.leases if lease.job_id not in acked])
         self._slots.release(run.job.queue)
-
-    def _engine_failure(self, lease: Lease, run: Run, error: BaseException) -> Ack:
-        self._services.rollups.count_failure(run.job, is_final=True)
-        entry = named_entry(
-            f"the engine failed: {type(error).__name__}",
-            attempt=run.job.attempt,
-            at=self._services.clock.now(),
-        )
-        return Ack(lease=lease, outcome=Failed(error=entry))

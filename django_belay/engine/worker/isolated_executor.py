@@ -290,25 +290,20 @@ class _ForkServerClient:
 
     def _read(self) -> None:
         data = b""
-        try:
+        with contextlib.suppress(OSError):
             while chunk := self._control.recv(4096):
                 data += chunk
                 while len(data) >= RESPONSE.size:
                     token, status = RESPONSE.unpack_from(data)
                     data = data[RESPONSE.size :]
-                    self._record_exit(token, status)
-        except OSError:
-            pass
+                    with self._changed:
+                        self._statuses[token] = status
+                        self._changed.notify_all()
         with self._changed:
             self.is_gone = True
             self._changed.notify_all()
         self._process.wait()
         worker_log.warning("The fork server exited; it will be restarted for the next isolated job.")
-
-    def _record_exit(self, token: int, status: int) -> None:
-        with self._changed:
-            self._statuses[token] = status
-            self._changed.notify_all()
 
 
 def _describe_death(status: int | None) -> str:

@@ -3,29 +3,18 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterable, Sequence
 
 from django_belay.contract.job import Lease, LeaseKey
-
-
-class Publisher(Protocol):
-    """Reports a worker process's leases to the supervisor, which renews them."""
-
-    def held(self, leased_by: str, entries: Sequence[tuple[int, int, float | None]]) -> None:
-        """Report the leases of one claim round as ``(job id, attempt, seconds to renew for)``."""
-        ...
-
-    def done(self, leases: Sequence[Lease]) -> None: ...
-
-    def late(self, leases: Sequence[Lease]) -> None: ...
+from django_belay.engine.ipc import Message
+from django_belay.engine.run import Run
 
 
 class LeaseTracker:
-    """The leases that a worker process currently holds."""
+    """The leases that a worker process holds. ``send`` reports them to the supervisor, which renews them."""
 
-    def __init__(self, publisher: Publisher) -> None:
-        self._publisher = publisher
+    def __init__(self, send: Callable[[Message], None]) -> None:
+        self._send = send
         self._lock = threading.Lock()
         self._held: dict[LeaseKey, Lease] = {}
 
@@ -36,23 +25,24 @@ class LeaseTracker:
             for lease, renew_for_s in leases:
                 self._held[lease.key] = lease
                 entries.append((lease.job_id, lease.attempt, renew_for_s))
-        self._publisher.held(leased_by, entries)
+        self._send({"t": "held", "r": leased_by, "j": entries})
 
     def release(self, leases: Sequence[Lease]) -> None:
         """Stop tracking and renewing these leases."""
         with self._lock:
             for lease in leases:
                 self._held.pop(lease.key, None)
-        self._publisher.done(leases)
+        self._send({"t": "done", "j": [lease.key for lease in leases]})
 
     def delay(self, leases: Sequence[Lease]) -> None:
         """Report leases whose acks are delayed, so that they are renewed only for the ack retry period."""
         if leases:
-            self._publisher.late(leases)
+            self._send({"t": "late", "j": [lease.key for lease in leases]})
+
+    def extend(self, run: Run, seconds: float) -> None:
+        """Have a run's leases renewed for ``seconds`` more, because its timeout has moved."""
+        self._send({"t": "extend", "j": [lease.key for lease in run.leases], "s": seconds})
 
     def all(self) -> list[Lease]:
         with self._lock:
             return list(self._held.values())
-
-    def __len__(self) -> int:
-        return len(self._held)

@@ -9,18 +9,16 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django_belay.contract.job import Lease, LeaseKey
+from django_belay.contract.job import LeaseKey
 from django_belay.engine import rollups
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
 from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
-from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, lease_log, worker_log
 from django_belay.engine.worker.acks import AckWriter
@@ -48,36 +46,6 @@ def new_incarnation(node_name: str) -> str:
     return f"{node}:{os.getpid()}-{secrets.token_hex(4)}"
 
 
-@dataclass(slots=True)
-class _SupervisorLink:
-    """Sends messages to the supervisor, and discards them once the supervisor is gone."""
-
-    channel: Channel
-    on_closed: Callable[[], None]
-    is_closed: bool = False
-
-    def send(self, message: Message) -> None:
-        if self.is_closed:
-            return
-        try:
-            self.channel.send(message)
-        except ChannelClosed:
-            self.is_closed = True
-            self.on_closed()
-
-    def held(self, leased_by: str, entries: Sequence[tuple[int, int, float | None]]) -> None:
-        self.send({"t": "held", "r": leased_by, "j": entries})
-
-    def done(self, leases: Sequence[Lease]) -> None:
-        self.send({"t": "done", "j": [lease.key for lease in leases]})
-
-    def late(self, leases: Sequence[Lease]) -> None:
-        self.send({"t": "late", "j": [lease.key for lease in leases]})
-
-    def extend(self, run: Run, seconds: float) -> None:
-        self.send({"t": "extend", "j": [lease.key for lease in run.leases], "s": seconds})
-
-
 class WorkerProcess:
     """A process that claims, runs and acks jobs under a supervisor."""
 
@@ -93,7 +61,6 @@ class WorkerProcess:
         self._services = services
         self._options = services.options
         self._channel = channel
-        self._link = _SupervisorLink(channel, self._supervisor_gone)
         self._stop = threading.Event()
         self._deadline = math.inf
         self._once = once
@@ -106,8 +73,8 @@ class WorkerProcess:
 
         self.slots = Slots()
         self.watchdog = Watchdog(grace_s=self._options.timeout_grace_s)
-        self.watchdog.on_postponed = self._link.extend
-        self.leases = LeaseTracker(self._link)
+        self.leases = LeaseTracker(self._send)
+        self.watchdog.on_postponed = self.leases.extend
         self.acks = AckWriter(
             services.storage,
             services.clock,
@@ -151,7 +118,7 @@ class WorkerProcess:
             loop.start()
         if self.executor.isolation is not None:
             self.executor.isolation.start_early()
-        self._link.send({"t": "ready", "incarnation": self.incarnation})
+        self._send({"t": "ready", "incarnation": self.incarnation})
         self._claim_loop.start()
         while not self._stop.wait(1.0):
             self._check_loops()
@@ -170,7 +137,7 @@ class WorkerProcess:
 
     def leave(self, grace_s: float | None) -> None:
         """Notify the supervisor and shut down, for example after this process receives a signal."""
-        self._link.send({"t": "leaving"})
+        self._send({"t": "leaving"})
         self.stop(grace_s)
 
     def _claim(self) -> None:
@@ -201,7 +168,7 @@ class WorkerProcess:
             worker_log.warning("Storage is unavailable; no jobs were claimed: %s", error)
             is_down = True
         self.producer.start_due(all_=True)
-        self._link.send({"t": "leaving", "down": is_down})
+        self._send({"t": "leaving", "down": is_down})
         self.stop(None)
 
     def _apply_queues(self, rows: Sequence[QueueRow], *, from_supervisor: bool) -> None:
@@ -214,15 +181,14 @@ class WorkerProcess:
                 self.slots.poke()
 
     def _send_status(self) -> None:
-        stuck = self.watchdog.stuck
         max_blocked_s = max(self._options.timeout_grace_s, BLOCKED_WARNING_S)
-        self._link.send(
+        self._send(
             {
                 "t": "status",
                 "running": self.slots.total,
                 "free": self._options.concurrency - self.slots.total,
-                "stuck": stuck,
-                "blocked": self.executor.blocked_s() > max_blocked_s,
+                "stuck": self.watchdog.stuck,
+                "blocked": self.executor.event_loop.blocked_s() > max_blocked_s,
                 "ran": self.slots.finished,
                 "pending": self.acks.pending,
                 "idle": self.producer.is_idle,
@@ -230,11 +196,11 @@ class WorkerProcess:
         )
 
     def _check_event_loop(self) -> None:
-        is_blocked = self.executor.blocked_s() > BLOCKED_WARNING_S
+        is_blocked = self.executor.event_loop.blocked_s() > BLOCKED_WARNING_S
         if is_blocked and not self._was_blocked:
             worker_log.error(
                 "A job is blocking the event loop, which stalls all async jobs in this process:\n%s",
-                Verbatim(self.executor.format_event_loop_stack()),
+                Verbatim(self.executor.event_loop.format_stack()),
             )
         self._was_blocked = is_blocked
 
@@ -248,13 +214,20 @@ class WorkerProcess:
                 )
                 raise SystemExit(1)
 
+    def _send(self, message: Message) -> None:
+        """Send a message to the supervisor, or discard it if the supervisor is gone."""
+        if self._is_orphan.locked():
+            return
+        try:
+            self._channel.send(message)
+        except ChannelClosed:
+            self._supervisor_gone()
+
     def _receive(self) -> None:
         try:
             messages = self._channel.receive()
         except ChannelClosed:
-            if not self._link.is_closed:
-                self._link.is_closed = True
-                self._supervisor_gone()
+            self._supervisor_gone()
             self._receive_loop.stop()
             return
         for message in messages:
@@ -309,8 +282,9 @@ class WorkerProcess:
             for run in self.executor.active():
                 run.interrupt(Shutdown)
             self._wait(lambda: not self.executor.active(), CLEANUP_S)
-            self.executor.kill_isolated()
-            self._wait(lambda: not self.executor.has_isolated(), CLEANUP_S)
+            for run in self.executor.isolated():
+                run.interrupt(Shutdown)  # A second interrupt kills the process.
+            self._wait(lambda: not self.executor.isolated(), CLEANUP_S)
         self._flush_rollups()
         self._release_jobs()
         self.executor.stop_threads()

@@ -278,7 +278,7 @@ def test_briefly_busy_event_loop_is_not_reported(
 ) -> None:
     """Otherwise, a process with no shutdown grace period would be replaced repeatedly."""
     worker = make_child(lambda: None, shutdown_grace_s=0.0)
-    monkeypatch.setattr(worker.process.executor, "blocked_s", lambda: 0.1)
+    monkeypatch.setattr(worker.process.executor.event_loop, "blocked_s", lambda: 0.1)
     worker.start()
     status = eventually(lambda: [message for message in worker.messages if message["t"] == "status"])[0]
     assert not status["blocked"]
