@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+import typing
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
@@ -14,11 +16,11 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay import conf
-from django_belay._api.chunk_items import inspect_chunk_function
 from django_belay._api.enqueue import JobBuilder, insert_many, insert_one
 from django_belay._options import OF_THE_CODE, OF_THE_ROW, check_name, merge_options
-from django_belay.contract.inputs import InputCodec
-from django_belay.contract.inputs.signatures import read_signature
+from django_belay.contract.inputs import InputCodec, ModelInputCodec
+from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
+from django_belay.contract.pydantic_models import is_model
 from django_belay.db import CallersTransaction
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError
@@ -265,22 +267,80 @@ def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunc
     merged = merge_options(JobOptions(), overrides, where=where, allowed=(*OF_THE_ROW, *OF_THE_CODE))
     if merged.chunk is not None and merged.is_isolated:
         raise ConfigurationError(f"{where}: chunk cannot be combined with process isolation.")
-    items = (
-        inspect_chunk_function(function, where=where, context=CONTEXT) if merged.chunk is not None else None
-    )
-    codec = items.codec if items else InputCodec.for_function(function, skip_first=CONTEXT)
+    codec, item_type, takes_context = _inspect_inputs(function, merged, where)
     definition = JobDefinition(
         kind=_default_kind(function) if kind is None else check_name(f"{where}: kind", kind),
         function=function,
         codec=codec,
         options=merged,
         aliases=aliases,
-        takes_context=items.takes_context if items else codec.takes_context,
+        takes_context=takes_context,
         is_async=inspect.iscoroutinefunction(function),
-        item_type=items.item_type if items else None,
+        item_type=item_type,
     )
     registry.register(definition)
     return JobFunction(definition)
+
+
+def _inspect_inputs(
+    function: Callable[..., Any], options: JobOptions, where: str
+) -> tuple[InputCodec, type | None, bool]:
+    """Return a function's input codec, the dataclass of its chunk items, and whether it takes the context.
+
+    A chunk function must be synchronous and take ``(ctx, items)`` or ``(items)``.
+    If ``items`` is a list of a dataclass or Pydantic model, each job takes that class's fields as arguments.
+    Without an annotation, or with a list of dictionaries, a job takes any keyword arguments.
+    """
+    if options.chunk is None:
+        codec = InputCodec.for_function(function, skip_first=CONTEXT)
+        return codec, None, codec.takes_context
+    if inspect.iscoroutinefunction(function):
+        raise ConfigurationError(f"{where}: a chunk function cannot be async.")
+    names = list(read_signature(function).parameters)
+    takes_context = bool(names) and names[0] == CONTEXT
+    if len(names) != 1 + takes_context:
+        raise ConfigurationError(
+            f"{where}: a chunk function must take (ctx, items) or (items), got ({', '.join(names)}). "
+            "Declare the arguments of each job in a dataclass, as in items: list[Page]."
+        )
+    item_type = _item_type(function, names[-1], where)
+    if item_type is None:
+        return InputCodec.for_function(_anything), None, takes_context
+    if is_model(item_type):
+        return ModelInputCodec(item_type), None, takes_context
+    codec = InputCodec.for_function(item_type.__init__, skip_first="self")  # type: ignore[misc]
+    return codec, item_type, takes_context
+
+
+def _item_type(function: Callable[..., Any], name: str, where: str) -> type | None:
+    parameter = read_signature(function).parameters[name]
+    if parameter.annotation is parameter.empty:
+        return None
+    try:
+        annotation = resolve_annotation(function, parameter)
+    except (NameError, TypeError) as error:
+        raise ConfigurationError(
+            f"{where}: the annotation of {name!r} cannot be resolved: {error}. "
+            "Define the item class above the function, and import types at module level."
+        ) from error
+    type_args = typing.get_args(annotation)
+    if typing.get_origin(annotation) in (list, Sequence) and len(type_args) == 1:
+        if dataclasses.is_dataclass(type_args[0]) and isinstance(type_args[0], type):
+            return type_args[0]
+        if is_model(type_args[0]) and not type_args[0].__pydantic_root_model__:
+            return typing.cast(type, type_args[0])
+        if (typing.get_origin(type_args[0]) or type_args[0]) in (dict, Any):
+            return None
+    elif annotation is list:
+        return None
+    raise ConfigurationError(
+        f"{where}: {name!r} must be a list of a dataclass, of a Pydantic model with named fields, "
+        f"or list[dict[str, Any]], got {annotation!r}."
+    )
+
+
+def _anything(**fields: Any) -> None:
+    """Provide the signature for chunk jobs that accept any keyword arguments."""
 
 
 def _check_aliases(value: object) -> tuple[str, ...]:

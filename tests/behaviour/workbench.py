@@ -9,14 +9,13 @@ from datetime import datetime
 from inspect import iscoroutinefunction
 from typing import Any
 
-from django_belay._api.chunk_items import inspect_chunk_function
-from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import Job, NewJob
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import Hooks
+from django_belay.jobs import _inspect_inputs
 from django_belay.registry import JobDefinition, JobOptions, Registry
 from django_belay.storage.base import Ack, AckResult, ClaimRound, Demand, Storage
 from django_belay.testing.clock import SimClock
@@ -44,18 +43,16 @@ class Workbench:
         self.runner = Runner(self.services)
 
     def define(self, function: Callable[..., Any], kind: str = "k", **options: Any) -> None:
-        is_chunk = options.get("chunk") is not None
-        items = inspect_chunk_function(function, where=kind, context="ctx") if is_chunk else None
-        codec = items.codec if items else InputCodec.for_function(function)
+        codec, item_type, takes_context = _inspect_inputs(function, JobOptions(**options), kind)
         self.services.registry.register(
             JobDefinition(
                 kind=kind,
                 function=function,
                 codec=codec,
                 options=JobOptions(**options),
-                takes_context=items.takes_context if items else codec.takes_context,
+                takes_context=takes_context,
                 is_async=iscoroutinefunction(function),
-                item_type=items.item_type if items else None,
+                item_type=item_type,
             )
         )
 
