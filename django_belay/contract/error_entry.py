@@ -10,7 +10,7 @@ import math
 import re
 import sys
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
@@ -50,12 +50,14 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
     4 KiB of the traceback. Likely secrets are masked in both.
     """
     kind = _type_name(error)
+    message = _try_format("message", lambda: str(error))
+    trace = _try_format("traceback", lambda: "".join(traceback.format_exception(error, limit=-_MAX_FRAMES)))
     return {
-        "error": mask_and_truncate(_safe_message(error) or kind, max_bytes=ERROR_BYTES),
+        "error": mask_and_truncate(message or kind, max_bytes=ERROR_BYTES),
         "attempt": attempt,
         "type": kind,
         "at": iso(at),
-        "traceback": mask_and_truncate(_safe_traceback(error), max_bytes=TRACEBACK_BYTES, keep_end=True),
+        "traceback": mask_and_truncate(trace, max_bytes=TRACEBACK_BYTES, keep_end=True),
         **_location_field(error),
         **step_field(error),
     }
@@ -187,18 +189,11 @@ def _type_name(error: BaseException) -> str:
     return clean_text(STORED_CLASS_PATHS.get(path, path), max_bytes=256)
 
 
-def _safe_message(error: BaseException) -> str:
+def _try_format(part: str, format: Callable[[], str]) -> str:
     try:
-        return str(error)
-    except BaseException as format_error:  # A custom __str__() can even raise SystemExit.
-        return f"(the message raised {type(format_error).__name__})"
-
-
-def _safe_traceback(error: BaseException) -> str:
-    try:
-        return "".join(traceback.format_exception(error, limit=-_MAX_FRAMES))
-    except BaseException as format_error:
-        return f"(the traceback raised {type(format_error).__name__})"
+        return format()
+    except BaseException as error:  # A custom __str__() can even raise SystemExit.
+        return f"(the {part} raised {type(error).__name__})"
 
 
 def _safe_repr(value: object) -> str:

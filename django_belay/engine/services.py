@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, field
-from types import TracebackType
 
 from django_belay.engine.clock import Clock
 from django_belay.engine.options import WorkerOptions
@@ -35,9 +34,7 @@ class WriteGate:
                 raise Shutdown
             self._active_writes += 1
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         with self._lock:
             self._active_writes -= 1
             if self._is_closed:

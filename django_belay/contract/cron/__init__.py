@@ -245,7 +245,4 @@ def _is_fixed(texts: list[str], values: list[frozenset[int]]) -> bool:
 
 _REPR = reprlib.Repr()
 _REPR.maxstring = _REPR.maxother = 80
-
-
-def _short_repr(value: object) -> str:
-    return _REPR.repr(value)
+_short_repr = _REPR.repr

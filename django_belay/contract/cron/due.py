@@ -45,18 +45,8 @@ def due_slots(
             break
         if slot > on_time_since:
             on_time.append(slot)
-        elif len(missed) < _max_missed(catch_up, has_on_time=bool(on_time)):
+        elif len(missed) < {"all": MAX_CAUGHT_UP, "latest": 0 if on_time else 1, "none": 0}[catch_up]:
             missed.append(slot)
         else:
             break
     return [*reversed(missed), *reversed(on_time)]
-
-
-def _max_missed(catch_up: CatchUp, *, has_on_time: bool) -> int:
-    match catch_up:
-        case "all":
-            return MAX_CAUGHT_UP
-        case "none":
-            return 0
-        case "latest":
-            return 0 if has_on_time else 1

@@ -26,7 +26,6 @@ from django_belay.engine.context.async_context import AsyncJobContext, call_sync
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.context.current import CurrentJob
 from django_belay.engine.context.sync_context import JobContext
-from django_belay.engine.decided_run import DecidedRun
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.execution.outcomes import build_error_entry, park_to_outcome
@@ -35,11 +34,33 @@ from django_belay.engine.run import Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
-from django_belay.registry import JobDefinition
+from django_belay.registry import JobDefinition, JobOptions
 from django_belay.storage.base import Ack
 
 EXPIRED = "expired"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class DecidedRun(Run):
+    """A substitute run that records an exception as the outcome, without running job code.
+
+    The other run was cancelled before it started, lost its process, or was abandoned.
+    """
+
+    __slots__ = ("error", "members", "original", "started")
+
+    def __init__(self, original: Run, error: BaseException, *, duration_s: float = 0.0) -> None:
+        # Default options: this run needs only a thread, and has no timeout.
+        definition = replace(original.definition, options=JobOptions())
+        super().__init__(original.job, definition, claimed_at=original.claimed_at)
+        self.original = original
+        self.members = original.members if isinstance(original, ChunkRun) else [original]
+        self.error = error
+        self.started = time.perf_counter() - duration_s
+
+    @property
+    def leases(self) -> Sequence[Lease]:
+        return self.original.leases
 
 
 class Runner:

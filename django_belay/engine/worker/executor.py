@@ -12,8 +12,7 @@ from django_belay.contract.job import LeaseKey
 from django_belay.contract.outcome import Failed
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.decided_run import DecidedRun
-from django_belay.engine.execution.runner import Runner
+from django_belay.engine.execution.runner import DecidedRun, Runner
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services

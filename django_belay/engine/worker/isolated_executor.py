@@ -23,8 +23,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from django_belay.contract.job import Job
-from django_belay.engine.decided_run import DecidedRun
-from django_belay.engine.execution.runner import Runner
+from django_belay.engine.execution.runner import DecidedRun, Runner
 from django_belay.engine.ipc import Channel
 from django_belay.engine.isolation import IsolatedRun, ProcessDied
 from django_belay.engine.launcher import describe_exit
