@@ -12,6 +12,9 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules, import_string
 from django.utils.translation import gettext_lazy as _
 
+from django_belay._compat.django import prepend_router
+from django_belay.databases import ROUTER
+
 
 class BelayConfig(AppConfig):
     """Registers the system checks and imports each app's jobs, without querying the database."""
@@ -34,7 +37,7 @@ class BelayConfig(AppConfig):
         # read() never raises. The system checks report invalid settings.
         config, _problems = conf.read(getattr(settings, "BELAY", {}))
         if config.journal is not None:
-            routers.install()
+            prepend_router(routers.BelayRouter(), ROUTER)
         discovery.track_startup()
         if config.autodiscover:
             autodiscover_modules(config.autodiscover)

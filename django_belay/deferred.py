@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable
 from typing import Any, Generic, Self, TypeVar
 
 from django.db import connections, transaction
 
+from django_belay._compat.django import is_test_block, list_commit_callbacks, prioritize_last_callback
 from django_belay.exceptions import ConfigurationError, StillDeferred
 from django_belay.utils.log import get_logger
 
@@ -100,16 +100,16 @@ class JoiningDeferred(Deferred[T]):
         deferred = super().until_commit(work, using=using, description=description)
         connection = transaction.get_connection(using)
         # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
-        if connection.in_atomic_block and not connection.atomic_blocks[0]._from_testcase:
-            _prioritize_last(connection.run_on_commit)
+        if connection.in_atomic_block and not is_test_block(connection, 0):
+            prioritize_last_callback(connection, _is_joining)
         return deferred
 
 
-def _prioritize_last(callbacks: list[Any]) -> None:
-    """Move the last callback behind the other ``JoiningDeferred`` callbacks at the front of the list."""
-    last = callbacks.pop()
-    callbacks.insert(bisect_left(callbacks, True, key=_is_ordinary_callback), last)
+def list_pending_writes(connection: Any, *, outside: str | None = "") -> list[JoiningDeferred[Any]]:
+    """Return the writes that wait for the commit, in order, except those inside the savepoint ``outside``."""
+    callbacks: list[Any] = list_commit_callbacks(connection, outside=outside)
+    return [item.__self__ for item in callbacks if _is_joining(item) and not item.__self__.is_done]
 
 
-def _is_ordinary_callback(callback: tuple[Any, ...]) -> bool:
-    return not isinstance(getattr(callback[1], "__self__", None), JoiningDeferred)
+def _is_joining(callback: object) -> bool:
+    return isinstance(getattr(callback, "__self__", None), JoiningDeferred)

@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
 from django_belay import client, conf
+from django_belay._compat.django import replace_internal_writes
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
@@ -36,7 +37,7 @@ class ReadOnlyQuerySet(models.QuerySet[Any]):
         raise _read_only_error(self.model)
 
     create = get_or_create = update_or_create = update = delete = _reject_write
-    bulk_create = bulk_update = _update = _raw_delete = _insert = _reject_write
+    bulk_create = bulk_update = _reject_write
     acreate = aget_or_create = aupdate_or_create = aupdate = adelete = _reject_write
     abulk_create = abulk_update = _reject_write
 
@@ -56,6 +57,9 @@ class ReadOnlyQuerySet(models.QuerySet[Any]):
 
     def _within_datetime_range(self, field_name: str) -> ReadOnlyQuerySet:
         return self.filter(**{f"{field_name}__range": (EARLIEST, LATEST)})
+
+
+replace_internal_writes(ReadOnlyQuerySet, ReadOnlyQuerySet.update)
 
 
 class ReadOnlyModel(models.Model):

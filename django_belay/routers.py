@@ -8,11 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.conf import settings
-from django.db import router
-
 from django_belay import conf
-from django_belay.databases import ROUTER
 from django_belay.inspection.connection import index_connection
 
 LABEL = "belay"
@@ -39,14 +35,6 @@ class BelayRouter:
     def _alias(self) -> str:
         config = conf.get_for_checks()
         return config.postgres.database if config.journal is None else index_connection(config.journal).alias
-
-
-def install() -> None:
-    """Put the router before the project's routers, unless the project lists it."""
-    if not any(isinstance(installed, BelayRouter) for installed in router.routers):
-        router.routers.insert(0, BelayRouter())
-        # Django rebuilds the list from the setting when an override_settings() block exits.
-        settings.DATABASE_ROUTERS = [ROUTER, *settings.DATABASE_ROUTERS]
 
 
 def index_alias() -> str | None:

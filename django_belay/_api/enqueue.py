@@ -10,9 +10,10 @@ from typing import Any
 
 from django_belay import conf
 from django_belay._api.unique_keys import derive_key
+from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.db import Insertion, storage_for_client
+from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.engine.rows import Decode, RowBuilder, wrap_insert
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput
@@ -109,6 +110,8 @@ def insert_many(
             send_job_enqueued(jobs, inserted)
         else:
             then(inserted)
+        for hook in after_insert_hooks:
+            hook()
 
     if not (sources := conf.meta_sources()):
         return insert(jobs, now=now, then=after_insert)
@@ -120,7 +123,7 @@ def insert_many(
 
 def send_job_enqueued(jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> None:
     """Send ``job_enqueued`` for the newly inserted rows, once per kind and queue."""
-    if not job_enqueued.receivers:
+    if not has_receivers(job_enqueued):
         return
     pairs = [(job, result.job_id) for job, result in zip(jobs, inserted, strict=True) if not result.duplicate]
     for kind, queue in Counter((job.kind, job.queue) for job, _ in pairs):

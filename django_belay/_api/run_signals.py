@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from django_belay import signals
 from django_belay._api.enqueue import send_job_enqueued
+from django_belay._compat.django import has_receivers
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
 from django_belay.contract.state import State
@@ -26,8 +27,8 @@ def signal_hooks() -> Hooks:
     return Hooks(
         job_started=_started,
         job_finished=_finished,
-        wants_start=lambda: bool(signals.job_started.receivers),
-        wants_outcome=lambda kind: kind in task_listeners or bool(signals.job_finished.receivers),
+        wants_start=lambda: has_receivers(signals.job_started),
+        wants_outcome=lambda kind: kind in task_listeners or has_receivers(signals.job_finished),
         lease_lost=_lease_lost,
         jobs_enqueued=send_job_enqueued,
         find_transaction=find_callers_transaction,
@@ -35,7 +36,7 @@ def signal_hooks() -> Hooks:
 
 
 def _started(context: JobContext) -> None:
-    if signals.job_started.receivers:
+    if has_receivers(signals.job_started):
         signals.job_started.send_robust(sender=context.kind, job=context.job)
 
 
@@ -60,7 +61,7 @@ def _finished(job: Job, stored: StoredOutcome | None, duration_s: float) -> None
 
 def has_outcome_receivers() -> bool:
     """Return whether the outcome of any kind is reported in this process."""
-    return bool(signals.job_finished.receivers or task_listeners)
+    return has_receivers(signals.job_finished) or bool(task_listeners)
 
 
 def send_cancellations(job_ids: Sequence[int]) -> None:

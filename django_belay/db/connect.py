@@ -13,6 +13,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import load_backend
 from psycopg.conninfo import conninfo_to_dict
 
+from django_belay._compat.django import extend_connection_params
+
 
 def open_connection(alias: str, defaults: Mapping[str, Any], **overrides: Any) -> psycopg.Connection[Any]:
     """Open a connection as Django would, but outside its pool. The caller must close it.
@@ -28,10 +30,8 @@ def open_connection(alias: str, defaults: Mapping[str, Any], **overrides: Any) -
     settings["AUTOCOMMIT"] = True
     settings["OPTIONS"] = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
     wrapper = load_backend(settings["ENGINE"]).DatabaseWrapper(settings, alias)
-    get_params = wrapper.get_connection_params
     # The names of statements prepared during setup would collide with those that the storage prepares.
-    overrides["prepare_threshold"] = None
-    wrapper.get_connection_params = lambda: {**defaults, **get_params(), **overrides}
+    extend_connection_params(wrapper, defaults, {**overrides, "prepare_threshold": None})
     with _installed(wrapper):
         try:
             wrapper.connect()

@@ -8,22 +8,23 @@ are lost.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, Protocol, cast
+from pathlib import Path
+from typing import Any, Protocol, Self, cast
 
 from django.core.signals import setting_changed
 
-from django_belay import conf
+from django_belay import conf, db
 from django_belay.conf import _default_journal
 from django_belay.contract.job import NewJob
 from django_belay.contract.workflow_graph import duplicate_workflow_error
-from django_belay.db import temporary_journal
+from django_belay.db import journal_connection
 from django_belay.db.client_storage import InsertCallback, Insertion
 from django_belay.db.database_tie import DatabaseTie, TiedStore
 from django_belay.db.transactions import CallersTransaction
-from django_belay.deferred import JoiningDeferred
+from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.journal.rollups import JournalRollups
@@ -61,13 +62,12 @@ class _DeferredInsert(JoiningDeferred[list[Inserted]]):
 class JournalClient:
     """The ``ClientStorage`` implementation for the journal backend."""
 
-    def __init__(self, get_storage: Callable[[], JournalStorage], session: CallersTransaction) -> None:
-        self._get_storage = get_storage
-        self.session = session
+    def __init__(self) -> None:
+        self.session = CallersTransaction(_options().transaction_alias)
 
     @property
     def storage(self) -> JournalStorage:
-        return self._get_storage()
+        return _shared_store()
 
     def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs now, or after the commit if the caller has a transaction open."""
@@ -76,7 +76,7 @@ class JournalClient:
             results = self.storage.insert_jobs(jobs, now=now)
             then(results)
             return Insertion(results)
-        return self._insert_on_commit(
+        return self._insert_reserved(
             jobs,
             lambda ids: self.storage.insert_reserved(jobs, ids, now=now),
             now=now,
@@ -93,14 +93,11 @@ class JournalClient:
         def insert(ids: Sequence[int]) -> list[Inserted]:
             return self.storage.insert_members(jobs, ids, workflow_id=workflow_id, now=now)
 
-        if not self.session.is_in_callers_transaction():
-            results = insert(self.storage.reserve_ids(len(jobs), now=now))
-            then(results)
-            return Insertion(results)
-        check_workflow_size(jobs, workflow_id=workflow_id, now=now)
-        if self.storage.workflow_states(workflow_id):
-            raise duplicate_workflow_error(workflow_id)
-        return self._insert_on_commit(
+        if self.session.is_in_callers_transaction():
+            check_workflow_size(jobs, workflow_id=workflow_id, now=now)
+            if self.storage.workflow_states(workflow_id):
+                raise duplicate_workflow_error(workflow_id)
+        return self._insert_reserved(
             jobs, insert, now=now, then=then, description=f"enqueueing workflow {workflow_id!r}"
         )
 
@@ -115,13 +112,9 @@ class JournalClient:
         def insert(ids: Sequence[int]) -> list[Inserted]:
             return [self.storage.insert_fork(job, ids[0], steps, now=now)]
 
-        if self.session.is_in_callers_transaction():
-            return self._insert_on_commit(jobs, insert, now=now, then=then, description=f"forking {job.kind}")
-        results = insert(self.storage.reserve_ids(1, now=now))
-        then(results)
-        return Insertion(results)
+        return self._insert_reserved(jobs, insert, now=now, then=then, description=f"forking {job.kind}")
 
-    def _insert_on_commit(
+    def _insert_reserved(
         self,
         jobs: Sequence[NewJob],
         insert: Callable[[Sequence[int]], list[Inserted]],
@@ -130,6 +123,7 @@ class JournalClient:
         then: InsertCallback,
         description: str,
     ) -> Insertion:
+        """Reserve ids, and pass them to ``insert`` now or after the caller's commit."""
         ids = self.storage.reserve_ids(len(jobs), now=now)
         results = [
             Inserted(job_id=job_id, state=job.state, duplicate=None)
@@ -141,36 +135,30 @@ class JournalClient:
             then(results)
             return results
 
+        if db.after_insert_hooks or not self.session.is_in_callers_transaction():
+            return Insertion(work())
         deferred = _DeferredInsert.until_commit(work, using=self.session.alias, description=description)
         deferred.job_ids = frozenset(ids)
         return Insertion(results, deferred)
 
     def is_uncommitted(self, job_id: int) -> bool:
         """Return whether the job's insert is waiting for the caller's commit."""
-        pending = _pending_writes(self.session)
+        pending = list_pending_writes(self.session.connection)
         return any(isinstance(write, _DeferredInsert) and job_id in write.job_ids for write in pending)
 
     def is_test_only(self, job_id: int) -> bool:
-        """Return whether a ``TestCase`` is using the temporary journal, which workers cannot see."""
-        return temporary_journal.is_active() and self.session.is_in_tests_transaction()
+        return False
 
-    def apply_test_writes(self) -> None:
+    def catch_up(self) -> Self:
         """Apply the deferred writes of ``atomic()`` blocks that have exited inside a ``TestCase``.
 
-        The test's transaction never commits, but on PostgreSQL the test would see these writes.
+        Its transaction never commits, but on PostgreSQL the test would see these writes.
         """
-        connection = self.session.connection
-        if connection.run_on_commit and not self.session.is_in_callers_transaction():
-            for deferred in _pending_writes(self.session):
-                self._get_storage()  # The temporary journal first saves the writes of setUpTestData().
+        if self.session.is_in_tests_transaction():
+            for deferred in list_pending_writes(self.session.connection):
+                self.storage  # noqa: B018 - the temporary journal first saves the writes of setUpTestData()
                 deferred.run()
-
-
-def _pending_writes(session: CallersTransaction) -> list[JoiningDeferred[Any]]:
-    """Return the writes that are waiting for this thread's commit, in order, except those rolled back."""
-    callbacks: list[Any] = session.connection.run_on_commit
-    owners = [getattr(callback[1], "__self__", None) for callback in callbacks]
-    return [owner for owner in owners if isinstance(owner, JoiningDeferred) and not owner.is_done]
+        return self
 
 
 def _describe_jobs(jobs: Sequence[NewJob]) -> str:
@@ -178,60 +166,42 @@ def _describe_jobs(jobs: Sequence[NewJob]) -> str:
 
 
 def storage_for_client() -> JournalClient:
-    """Return the client for the configured journal, or for the temporary journal during tests."""
-    client = _client_storage()
-    client.apply_test_writes()
-    return client
+    return JournalClient().catch_up()
 
 
 def storage_for_worker(*, pool_size: int, application_name: str) -> Storage:
     """Return a storage that connects to the journal owner. The caller must close it."""
-    if temporary_journal.is_active():
-        storage: Storage = temporary_journal.borrow_store()
-        return storage
-    from django_belay.db import journal_connection
-
     remote: Storage = journal_connection.remote_store(
         _options(), connections=pool_size, after_s=journal_connection.SUPERVISOR_TAKEOVER_S
     )
-    tie = _tie()
+    tie = database_tie()
     return remote if tie is None else cast(Storage, TiedStore(remote, tie))
 
 
 @contextmanager
 def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
     """Yield a storage that owns the journal, or that connects to the current owner if there is one."""
-    if temporary_journal.is_active():
-        raise ConfigurationError(
-            "Cannot start a worker in this test, because other processes cannot access the test's temporary "
-            "journal. Run the jobs with django_belay.testing.drain() instead."
-        )
-    from django_belay.db import journal_connection
-
-    store: Any = journal_connection.SupervisedStore(_options())
-    try:
-        if tie := _tie():
-            tie.check(store)
-        yield store
-    finally:
-        store.close()
+    with closing(journal_connection.SupervisedStore(_options())) as store:
+        if tie := database_tie():
+            tie.check(cast(Storage, store))
+        yield cast(Storage, store)
 
 
 def check_database() -> None:
     """Raise ``Unavailable`` if the default journal has unfinished jobs of another database."""
-    if not temporary_journal.is_active() and (tie := _tie()):
+    if tie := db.journal_provider().database_tie():
         tie.check(_shared_store())
 
 
 def adopt_database(*, discard_jobs: bool) -> int:
     """Tie the default journal to the current database, and return the number of jobs cancelled."""
-    if temporary_journal.is_active() or not (tie := _tie()):
+    if not (tie := db.journal_provider().database_tie()):
         raise ConfigurationError("Only the default journal of a SQLite project is tied to a database.")
     return tie.adopt(_shared_store(), discard_jobs=discard_jobs)
 
 
 @lru_cache(maxsize=1)
-def _tie() -> DatabaseTie | None:
+def database_tie() -> DatabaseTie | None:
     config = conf.get()
     directory = config.journal.directory if config.journal else ""
     database = _default_journal.database_of(directory, is_default=config.is_default_journal)
@@ -239,32 +209,20 @@ def _tie() -> DatabaseTie | None:
 
 
 def rollup_store(_storage: Storage) -> JournalRollups:
-    is_temporary = temporary_journal.is_active()
-    return JournalRollups(temporary_journal.directory() if is_temporary else _options().directory)
+    return JournalRollups(_options().directory)
 
 
-@lru_cache(maxsize=1)
-def _client_storage() -> JournalClient:
-    return JournalClient(_find_storage, CallersTransaction(_options().transaction_alias))
-
-
-def _find_storage() -> JournalStorage:
-    return temporary_journal.store() if temporary_journal.is_active() else _shared_store()
+def index_path(configured: Path) -> Path:
+    return configured
 
 
 @lru_cache(maxsize=1)
 def _shared_store() -> JournalStorage:
     """Return the store that all threads of this process share."""
-    from django_belay.db import journal_connection
-
     options = _options()
-    can_start_owner = journal_connection.auto_serve_blocker(options) is None
-    store: JournalStorage = (
-        journal_connection.remote_store(options)
-        if can_start_owner
-        else cast(Any, journal_connection.OnDemandStore(options))
-    )
-    return store
+    if journal_connection.auto_serve_blocker(options) is None:
+        return journal_connection.remote_store(options)
+    return cast(JournalStorage, journal_connection.OnDemandStore(options))
 
 
 def _options() -> conf.JournalOptions:
@@ -276,8 +234,7 @@ def _options() -> conf.JournalOptions:
 def _clear_caches(*, setting: str, **_: Any) -> None:
     if setting not in ("BELAY", "DATABASES"):
         return
-    _client_storage.cache_clear()
-    _tie.cache_clear()
+    database_tie.cache_clear()
     if _shared_store.cache_info().currsize:
         _shared_store().close()
         _shared_store.cache_clear()

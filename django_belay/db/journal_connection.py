@@ -87,9 +87,7 @@ def open_owner(
 def try_serve(journal: JournalDirectory, options: conf.JournalOptions) -> Owner | None:
     """Become the journal owner and serve clients. Return ``None`` if another process is the owner."""
     try:
-        owner = open_owner(
-            journal, options, wait_s=LOCK_TIMEOUT_S
-        )  # a killed owner's writer may hold the lock
+        owner = open_owner(journal, options, wait_s=LOCK_TIMEOUT_S)
     except JournalLocked:
         return None
     try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from functools import cache, lru_cache, partial
 from inspect import ismethod
@@ -26,6 +26,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.postgresql.base import DatabaseWrapper
 
 from django_belay import conf
+from django_belay._compat.django import has_execute_wrappers, without_execute_wrappers
 from django_belay.contract.job import NewJob
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
@@ -73,11 +74,11 @@ class DjangoSession(CallersTransaction):
         self._pooled: WeakKeyDictionary[psycopg.Connection[Any], bool] = WeakKeyDictionary()
 
     def is_joined(self) -> bool:
-        with translate_errors(), _driver_errors():  # Django may have to connect first.
+        with _storage_errors():  # Django may have to connect first.
             return super().is_joined()
 
     def is_in_callers_transaction(self) -> bool:
-        with translate_errors(), _driver_errors():
+        with _storage_errors():
             return super().is_in_callers_transaction()
 
     def run(self, name: str, params: Params | None = None) -> Rows:
@@ -92,7 +93,7 @@ class DjangoSession(CallersTransaction):
                 register_adapters(cursor.cursor)
                 if (
                     params is not None
-                    and connection.execute_wrappers
+                    and has_execute_wrappers(connection)
                     and isinstance(cursor.cursor, psycopg.ClientCursor)
                 ):
                     # Wrappers such as django-pgtrigger's expect positional parameters, like the ORM's.
@@ -102,7 +103,7 @@ class DjangoSession(CallersTransaction):
                     cursor.execute(statement(name), params)
                 return _fetch(cursor)
         except (psycopg.Error, DjangoDatabaseError):
-            with translate_errors(), _driver_errors():
+            with _storage_errors():
                 raise
 
     def _can_prepare(self, connection: BaseDatabaseWrapper) -> bool:
@@ -116,7 +117,7 @@ class DjangoSession(CallersTransaction):
         if self._prepare != "always" and connection.settings_dict.get("DISABLE_SERVER_SIDE_CURSORS"):
             return False
         _open(connection)
-        if connection.execute_wrappers:  # checked last: a connection_created receiver may install one
+        if has_execute_wrappers(connection):  # checked last: a connection_created receiver may install one
             return False
         return self._prepare == "always" or not self._is_pooled(connection.connection)
 
@@ -133,7 +134,7 @@ class DjangoSession(CallersTransaction):
         return run_with_retries(self, lambda: self._run_pipeline(names, params))
 
     def _can_pipeline(self) -> bool:
-        with translate_errors(), _driver_errors():  # Django may have to connect first.
+        with _storage_errors():  # Django may have to connect first.
             return self._can_prepare(self.connection) and psycopg.capabilities.has_pipeline()
 
     def _run_pipeline(self, names: Sequence[str], params: Params) -> list[Rows]:
@@ -142,7 +143,7 @@ class DjangoSession(CallersTransaction):
         raw = connection.connection
         threshold, raw.prepare_threshold = raw.prepare_threshold, _threshold(*names)
         try:
-            with translate_errors(), _driver_errors():
+            with _storage_errors():
                 begin, *cursors = [_binding_cursor(connection) for _ in ("BEGIN", *names)]
                 with raw.pipeline():
                     begin.execute(_BEGIN)
@@ -161,7 +162,7 @@ class DjangoSession(CallersTransaction):
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
         in_transaction = self.is_joined()
-        with translate_errors(), _driver_errors(), transaction.atomic(using=self.alias, savepoint=False):
+        with _storage_errors(), transaction.atomic(using=self.alias, savepoint=False):
             if not in_transaction:
                 self._set_read_committed()
             yield self
@@ -169,12 +170,8 @@ class DjangoSession(CallersTransaction):
     def _set_read_committed(self) -> None:
         """Set the isolation level. This must be the first query, so skip wrappers and pooler detection."""
         connection = self.connection
-        wrappers, connection.execute_wrappers = connection.execute_wrappers, []
-        try:
-            with translate_errors(), _driver_errors(), connection.cursor() as cursor:
-                cursor.execute(statement("set_read_committed"))
-        finally:
-            connection.execute_wrappers = wrappers
+        with without_execute_wrappers(connection), _storage_errors(), connection.cursor() as cursor:
+            cursor.execute(statement("set_read_committed"))
 
     def pause(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -203,7 +200,7 @@ class _UncountedSession(DjangoSession):
 
     def _run(self, name: str, params: Params | None) -> Rows:
         connection = self.connection
-        with translate_errors(), _driver_errors(), driver_connection(connection).cursor() as cursor:
+        with _storage_errors(), driver_connection(connection).cursor() as cursor:
             register_adapters(cursor)
             cursor.execute(statement(name), params)
             return _fetch(cursor)
@@ -259,14 +256,15 @@ def _positional(name: str) -> tuple[str, list[str]]:
 
 
 @contextmanager
-def _driver_errors() -> Iterator[None]:
-    """Re-raise Django's database errors as the psycopg errors that they wrap."""
-    try:
-        yield
-    except DjangoDatabaseError as error:
-        if isinstance(error.__cause__, psycopg.Error):
-            raise error.__cause__ from None
-        raise  # Django's own, such as TransactionManagementError
+def _storage_errors() -> Iterator[None]:
+    """Translate psycopg's errors, including those that Django has wrapped in its own."""
+    with translate_errors():
+        try:
+            yield
+        except DjangoDatabaseError as error:
+            if isinstance(error.__cause__, psycopg.Error):
+                raise error.__cause__ from None
+            raise  # Django's own, such as TransactionManagementError
 
 
 class DjangoStore(PostgresStore):
@@ -383,22 +381,15 @@ def rollup_store(storage: PostgresStore) -> PostgresRollups:
     return PostgresRollups(storage.session)
 
 
-def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -> Storage:
+def storage_for_worker(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> Storage:
     """Open a pooled storage that the caller must close. The ``pool_size`` setting takes precedence."""
-    options = conf.get().postgres
-    session = worker_session(pool_size=pool_size, application_name=application_name)
-    return _postgres_store(session, options, coalesce=True)
+    session = worker_session(pool_size=pool_size, min_size=min_size, application_name=application_name)
+    return _postgres_store(session, coalesce=True)
 
 
-@contextmanager
-def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
-    """Yield a pooled storage that keeps one connection open, to renew leases on a full server."""
-    session = worker_session(pool_size=pool_size, min_size=1, application_name=application_name)
-    storage = _postgres_store(session, conf.get().postgres, coalesce=True)
-    try:
-        yield storage
-    finally:
-        storage.close()
+def storage_for_supervisor(*, pool_size: int, application_name: str) -> closing[Storage]:
+    """Open a pooled storage that keeps one connection open, to renew leases on a full server."""
+    return closing(storage_for_worker(pool_size=pool_size, min_size=1, application_name=application_name))
 
 
 def worker_session(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> PoolSession:
@@ -453,7 +444,7 @@ def _client_storage() -> PostgresClient:
     config = conf.get()
     postgres_connection(config.postgres.database)
     session = DjangoSession(config.postgres.database, prepare=config.postgres.prepare)
-    return PostgresClient(_postgres_store(session, config.postgres), session)
+    return PostgresClient(_postgres_store(session), session)
 
 
 def _clear_caches(*, setting: str, **_: Any) -> None:
@@ -471,7 +462,7 @@ def _check_schema_once(alias: str) -> None:
         return
     with _schema_check_lock:
         try:
-            _postgres_store(_UncountedSession(alias), conf.get().postgres).check_schema()
+            _postgres_store(_UncountedSession(alias)).check_schema()
         except SchemaMissing as error:
             if apps.is_installed("django_belay"):
                 raise
@@ -479,9 +470,8 @@ def _check_schema_once(alias: str) -> None:
         _checked_databases.add(database)
 
 
-def _postgres_store(
-    session: Session, options: conf.PostgresOptions, *, coalesce: bool = False
-) -> DjangoStore:
+def _postgres_store(session: Session, *, coalesce: bool = False) -> DjangoStore:
+    options = conf.get().postgres
     return DjangoStore(
         session,
         coalesce=coalesce,

@@ -9,27 +9,30 @@ from __future__ import annotations
 import atexit
 import os
 import shutil
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from threading import RLock
-from typing import Any
+from typing import Any, NoReturn
 
 from django.db import connections
 from django.db.models.signals import post_migrate
 
 from django_belay import conf
+from django_belay._compat.django import is_test_block, list_atomic_blocks
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb, loads
 from django_belay.db import temporary_directories
-from django_belay.deferred import JoiningDeferred
+from django_belay.db.journal import JournalClient
+from django_belay.deferred import list_pending_writes
+from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import Inserted
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index.direct import DirectIndex
+from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.store.store import JournalStore
 
 
@@ -76,7 +79,6 @@ class _Savepoint:
 
 class _TemporaryJournal:
     def __init__(self) -> None:
-        self.is_disabled = False
         self.detach()
 
     def detach(self) -> None:
@@ -101,15 +103,18 @@ class _TemporaryJournal:
 
     def _roll_back_exited_blocks(self) -> None:
         """Django sends no signal when a test finishes, so the next use of the journal rolls it back."""
-        while self._savepoints and (last := self._savepoints[-1]).block not in last.connection.atomic_blocks:
+        while self._savepoints:
+            last = self._savepoints[-1]
+            if any(block is last.block for block, _ in list_atomic_blocks(last.connection)):
+                break
             self._replace(self._savepoints.pop().copy)
 
     def _save_for_new_blocks(self) -> None:
         journal = conf.get().journal
         connection: Any = connections[journal.transaction_alias if journal else "default"]
         known = [savepoint.block for savepoint in self._savepoints]
-        for block, sid in zip(connection.atomic_blocks, [None, *connection.savepoint_ids], strict=False):
-            if block._from_testcase and block not in known:
+        for index, (block, sid) in enumerate(list_atomic_blocks(connection)):
+            if is_test_block(connection, index) and block not in known:
                 # An enclosing block is known if setUpTestData() used the journal.
                 copy = self._copy(connection, sid) if known else None
                 self._savepoints.append(_Savepoint(connection, block, copy))
@@ -118,9 +123,8 @@ class _TemporaryJournal:
         """Copy the journal, including the writes that were deferred before the savepoint ``sid``."""
         self._is_saving = True
         try:
-            for sids, callback, _robust in list(connection.run_on_commit):
-                if sid not in sids and isinstance(getattr(callback, "__self__", None), JoiningDeferred):
-                    callback()
+            for write in list_pending_writes(connection, outside=sid):
+                write.run()
         finally:
             self._is_saving = False
         if self._directory is None:
@@ -170,7 +174,7 @@ class _TemporaryJournal:
 
 
 class _BorrowedStore:
-    """A proxy for the temporary store that ignores ``close()``."""
+    """A proxy for the temporary store, for callers such as commands that close their storage."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(_journal.store(), name)
@@ -179,39 +183,56 @@ class _BorrowedStore:
         """Keep the store open for the rest of the test."""
 
 
-def borrow_store() -> Any:
-    """Return the temporary store for callers, such as commands, that close their storage afterward."""
-    return _BorrowedStore()
+class _TemporaryClient(JournalClient):
+    @property
+    def storage(self) -> JournalStore:
+        return _journal.store()
+
+    def is_test_only(self, job_id: int) -> bool:
+        return self.session.is_in_tests_transaction()
 
 
 _journal = _TemporaryJournal()
-store = _journal.store
-directory = _journal.directory
-index = _journal.index
-reset = _journal.reset
 finish_test = _journal.finish_test
+
+
+def storage_for_client() -> JournalClient:
+    return _TemporaryClient().catch_up()
+
+
+def storage_for_worker(**_: Any) -> Any:
+    return _BorrowedStore()
+
+
+def storage_for_supervisor(**_: Any) -> NoReturn:
+    raise ConfigurationError(
+        "Cannot start a worker in this test, because other processes cannot access the test's temporary "
+        "journal. Run the jobs with django_belay.testing.drain() instead."
+    )
+
+
+def rollup_store(_storage: object) -> JournalRollups:
+    return JournalRollups(_journal.directory())
+
+
+def index_path(_configured: Path) -> Path:
+    if conf.get_for_checks().journal is not None:
+        storage_for_client()  # Applies the writes of atomic() blocks that exited inside a TestCase.
+    return _journal.index()
+
+
+def database_tie() -> None:
+    """Return no tie, because the journal does not outlive the test database."""
 
 
 def _reset_on_flush(**arguments: Any) -> None:
     if "plan" not in arguments:  # migrate sends the same signal, with a plan
-        reset()
+        _journal.reset()
 
 
 post_migrate.connect(_reset_on_flush, dispatch_uid=__name__)
-atexit.register(reset)
+atexit.register(_journal.reset)
 os.register_at_fork(after_in_child=_journal.detach)
-
-
-def set_enabled(enabled: bool) -> None:
-    """Enable or disable the temporary journal. Disable it to share the configured one with real workers."""
-    _journal.is_disabled = not enabled
-
-
-def is_active() -> bool:
-    """Return whether Django's test environment is set up and the temporary journal is enabled."""
-    utils = sys.modules.get("django.test.utils")
-    is_testing = utils is not None and hasattr(getattr(utils, "_TestState", None), "saved_data")
-    return is_testing and not _journal.is_disabled
 
 
 def _open(root: Path) -> JournalStore:

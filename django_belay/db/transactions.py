@@ -5,6 +5,8 @@ from __future__ import annotations
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_belay._compat.django import is_test_block
+
 
 def find_callers_transaction() -> str | None:
     """Return the alias of a database on which this thread has an open transaction, or ``None``."""
@@ -34,11 +36,11 @@ class CallersTransaction:
 
         Like ``atomic(durable=True)``, this ignores the blocks that ``TestCase`` opens, which never commit.
         """
-        if not self.connection.in_atomic_block:
-            return not self.connection.get_autocommit()
-        blocks = self.connection.atomic_blocks
-        return not (blocks and blocks[-1]._from_testcase)  # type: ignore[attr-defined]
+        connection = self.connection
+        if connection.in_atomic_block:
+            return not is_test_block(connection, -1)
+        return not connection.get_autocommit()
 
     def is_in_tests_transaction(self) -> bool:
         """Return whether the only open transaction belongs to a ``TestCase``."""
-        return self.is_joined() and not self.is_in_callers_transaction()
+        return is_test_block(self.connection, -1)

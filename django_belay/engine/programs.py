@@ -7,8 +7,6 @@ identifies them after their parent has exited. A program in a session of its own
 
 from __future__ import annotations
 
-import ctypes
-import inspect
 import os
 import secrets
 import signal
@@ -21,6 +19,7 @@ from functools import partial, wraps
 from multiprocessing.process import BaseProcess
 from typing import TYPE_CHECKING, Any, cast
 
+from django_belay._compat import cpython
 from django_belay.engine.run import Resource, Run, active_run, current_run
 
 if TYPE_CHECKING:  # Imported on first use to save memory, because most jobs start no programs.
@@ -81,13 +80,12 @@ def track_programs() -> None:
     """Attribute programs started with ``subprocess``, ``multiprocessing`` or ``os.system()`` to their job."""
     popen_init, process_start, os_system = subprocess.Popen.__init__, BaseProcess.start, os.system
     executor_submit: Callable[..., Any] = ThreadPoolExecutor.submit
-    thread_context = vars(ThreadPoolExecutor).get("prepare_context")  # Python 3.14 and later.
 
     @wraps(popen_init)
     def init(self: Any, /, *args: Any, **kwargs: Any) -> None:
         programs = _current_programs()
         if programs and len(args) <= _ENV_POSITION and kwargs.get("env") is None:
-            inherited = _read_environment()
+            inherited = cpython.read_environment()
             # Popen searches the PATH of env if there is one, and otherwise that of os.environ.
             if inherited.get("PATH") == os.environ.get("PATH"):
                 kwargs["env"] = {**inherited, MARKER_VARIABLE: programs.marker}
@@ -97,15 +95,14 @@ def track_programs() -> None:
 
     @wraps(process_start)
     def start(self: BaseProcess) -> None:
-        module = getattr(getattr(self, "_target", None), "__module__", None)
+        in_executor = cpython.is_executor_process(self)
         process_start(self)
         if programs := _current_programs():
-            programs.add(self.pid, in_executor=module == "concurrent.futures.process")
+            programs.add(self.pid, in_executor=in_executor)
 
     @wraps(executor_submit)
     def submit(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        # An executor with its own worker context, such as InterpreterPoolExecutor, sends the call elsewhere.
-        if (run := active_run()) and inspect.getattr_static(self, "prepare_context", None) is thread_context:
+        if (run := active_run()) and cpython.runs_in_this_interpreter(self):
             function = partial(_call_in_run, run, function)
         return executor_submit(self, function, *args, **kwargs)
 
@@ -120,20 +117,9 @@ def track_programs() -> None:
         with shell:
             return os.waitpid(shell.pid, 0)[1]
 
-    system.__module__ = "os"  # Where pickle finds it.
-    subprocess.Popen.__init__ = init  # type: ignore[method-assign, assignment]
-    BaseProcess.start = start  # type: ignore[method-assign]
-    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign, assignment]
-    os.system = system
-
-
-def _read_environment() -> dict[str, str]:
-    """Return the environment that programs inherit. ``os.environ`` misses ``os.putenv()`` and native code."""
-    pointers: Any = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ")
-    # This runs no bytecode, so no other Python thread can change the array in the meantime.
-    entries = list(iter(iter(pointers).__next__, None)) if pointers else []
-    pairs = (os.fsdecode(entry).partition("=") for entry in entries)
-    return {name: value for name, equals, value in pairs if name and equals}
+    cpython.patch_program_starters(
+        popen_init=init, process_start=start, executor_submit=submit, system=system
+    )
 
 
 def _call_in_run(run: Run, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

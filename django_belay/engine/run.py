@@ -8,7 +8,6 @@ Outside job code, an interrupt stays pending until control next passes between t
 
 from __future__ import annotations
 
-import ctypes
 import os
 import threading
 import time
@@ -18,6 +17,7 @@ from contextvars import ContextVar
 from datetime import datetime
 from typing import Any
 
+from django_belay._compat.cpython import discard_sent_exception, raise_in_thread
 from django_belay.contract.job import Job, Lease, Step
 from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import LeaseLost, Shutdown, Timeout
@@ -25,26 +25,6 @@ from django_belay.registry import JobDefinition
 
 # The exceptions that another thread can send to a run. They must not require arguments.
 Interruption = type[Timeout] | type[LeaseLost] | type[Shutdown]
-
-_set_async_exc: Callable[..., int] = ctypes.pythonapi.PyThreadState_SetAsyncExc
-
-
-class _Discarded(BaseException):
-    """A harmless exception that replaces an undelivered interrupt."""
-
-
-def _discard_interrupt(thread_id: int) -> None:
-    """Discard an asynchronous exception that was sent to the calling thread but may not have arrived.
-
-    The exception is replaced rather than cleared, because CPython would otherwise keep checking for it. That
-    slows every call in the process, and on Python 3.11 it hangs calls traced by a debugger or coverage tool.
-    """
-    try:
-        _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(_Discarded))
-        while True:  # The exception arrives immediately.
-            pass
-    except _Discarded:
-        pass
 
 
 class Resource:
@@ -266,7 +246,7 @@ class Run:
 
     def _deliver(self, reason: Interruption) -> None:
         self._sent = True
-        _set_async_exc(ctypes.c_ulong(self._thread_id), ctypes.py_object(reason))
+        raise_in_thread(self._thread_id, reason)
 
     def _is_forked(self) -> bool:
         return os.getpid() != self._process_id
@@ -285,7 +265,7 @@ class Run:
             if self._sent:
                 # The exception may still be undelivered. Discard it and raise it synchronously later.
                 self._sent = False
-                _discard_interrupt(self._thread_id)
+                discard_sent_exception(self._thread_id)
 
 
 class _EngineCall:

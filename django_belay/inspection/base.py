@@ -13,14 +13,12 @@ from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import quote
 
-from django.db.backends.sqlite3 import base
+from django.db.backends.sqlite3 import base, creation, features, operations
 from django.db.utils import NotSupportedError
 
-from django_belay import conf
+from django_belay import db
+from django_belay._compat.django import NoTransactionsMixin, StoredInUtcMixin
 from django_belay.inspection.containment import json_contained, json_contains
-from django_belay.inspection.creation import DatabaseCreation
-from django_belay.inspection.features import DatabaseFeatures
-from django_belay.inspection.operations import DatabaseOperations
 from django_belay.storage.journal.index import statements
 
 # How long a query waits for the journal owner before it fails with "database is locked".
@@ -42,7 +40,41 @@ class ReadOnlySchemaEditor:
     def __exit__(self, *_: object) -> None: ...
 
 
-class DatabaseWrapper(base.DatabaseWrapper):
+class DatabaseCreation(creation.DatabaseCreation):
+    """Creates no test database. Tests read the temporary journal's index instead."""
+
+    def create_test_db(self, *_: Any, **__: Any) -> str:
+        return str(self.connection.settings_dict["NAME"])
+
+    def destroy_test_db(self, *_: Any, **__: Any) -> None:
+        self.connection.close()
+
+    def clone_test_db(self, *_: Any, **__: Any) -> None: ...
+
+    def setup_worker_connection(self, _worker_id: int) -> None: ...
+
+    def get_test_db_clone_settings(self, suffix: str) -> dict[str, Any]:
+        return dict(self.connection.settings_dict)
+
+    def serialize_db_to_string(self) -> str:
+        return "[]"
+
+    def deserialize_db_from_string(self, data: str) -> None: ...
+
+
+class DatabaseFeatures(features.DatabaseFeatures):
+    """Declares features that Django would otherwise detect, in some cases by creating a table."""
+
+    supports_transactions = True  # so that TestCase treats the index like any other database
+    can_introspect_json_field = False
+    has_json_object_function = True
+
+
+class DatabaseOperations(StoredInUtcMixin, operations.DatabaseOperations):
+    """The index stores timestamps in UTC regardless of ``USE_TZ``."""
+
+
+class DatabaseWrapper(NoTransactionsMixin, base.DatabaseWrapper):
     """A connection to the index, or to an empty in-memory database if the index does not exist yet."""
 
     creation_class = DatabaseCreation
@@ -59,13 +91,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     @property
     def path(self) -> Path:
         """The path of the index file. During tests, this is the temporary journal's index."""
-        from django_belay.db import storage_for_client, temporary_journal
-
-        if not temporary_journal.is_active():
-            return Path(self.settings_dict["NAME"])
-        if conf.get_for_checks().journal is not None:
-            storage_for_client()  # applies the writes of atomic() blocks that exited inside a TestCase
-        return temporary_journal.index()
+        return db.journal_provider().index_path(Path(self.settings_dict["NAME"]))
 
     def get_connection_params(self) -> dict[str, Any]:
         params: dict[str, Any] = super().get_connection_params()
@@ -104,18 +130,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
                 self.connection = self.get_new_connection(self.get_connection_params())
         super().ensure_connection()
 
-    def _close(self) -> None:
-        super()._close()  # type: ignore[misc]
+    def close(self) -> None:
+        super().close()
         while self._stale_connections:
             self._stale_connections.pop().close()
-
-    def _start_transaction_under_autocommit(self) -> None:
-        """Skip BEGIN, so that each query sees the latest data."""
-
-    def _savepoint(self, sid: str) -> None:
-        """Skip savepoints, because the connection is read-only."""
-
-    _savepoint_rollback = _savepoint_commit = _savepoint
 
 
 def _get_inode(path: Path) -> int | None:

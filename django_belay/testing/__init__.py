@@ -7,10 +7,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django_belay.testing._assertions import assert_enqueued, assert_not_enqueued
     from django_belay.testing._case import BelayTestMixin
-    from django_belay.testing._crons import Crons
-    from django_belay.testing._drain import DrainedRun, DrainReport, adrain, drain
-    from django_belay.testing._inline import run_inline
-    from django_belay.testing._time import override_belay, simulated_time
+    from django_belay.testing._drain import DrainedRun, DrainReport, adrain, drain, run_inline
+    from django_belay.testing._time import Crons, override_belay, simulated_time
     from django_belay.testing.clock import SimClock
 
 __all__ = [
@@ -31,7 +29,7 @@ __all__ = [
 # Imported on first use, because pytest loads the plugin before Django's settings are configured.
 _LAZY = {
     "BelayTestMixin": "_case",
-    "Crons": "_crons",
+    "Crons": "_time",
     "DrainReport": "_drain",
     "DrainedRun": "_drain",
     "SimClock": "clock",
@@ -40,7 +38,7 @@ _LAZY = {
     "assert_not_enqueued": "_assertions",
     "drain": "_drain",
     "override_belay": "_time",
-    "run_inline": "_inline",
+    "run_inline": "_drain",
     "simulated_time": "_time",
 }
 

@@ -13,11 +13,9 @@ from django.db import connections
 from django_belay.handles import JobHandle
 from django_belay.routers import index_alias
 from django_belay.testing._assertions import assert_enqueued, assert_not_enqueued
-from django_belay.testing._crons import Crons
-from django_belay.testing._drain import DrainReport, drain
+from django_belay.testing._drain import DrainReport, drain, run_inline
 from django_belay.testing._flush import flush_job_tables
-from django_belay.testing._inline import run_inline
-from django_belay.testing._time import simulated_time
+from django_belay.testing._time import Crons, simulated_time
 from django_belay.testing.clock import SimClock
 
 

@@ -17,7 +17,7 @@ from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried
 from django_belay.contract.state import State
-from django_belay.db import storage_for_client
+from django_belay.db import after_insert_hooks, storage_for_client
 from django_belay.engine.clock import Clock
 from django_belay.engine.context.steps import find_foreign_step
 from django_belay.engine.context.sync_context import JobContext
@@ -116,8 +116,13 @@ def drain(
         ConfigurationError: ``drain()`` was called from a job that it is running.
         RuntimeError: 10,000 attempts have run and there is no ``limit``.
     """
-    with _prevent_nesting():
+    if _thread.is_draining:
+        raise ConfigurationError("drain() cannot be called from a job. Call it from the test instead.")
+    _thread.is_draining = True
+    try:
         return _Drain(queue, limit=limit, raise_failures=raise_failures).run(with_scheduled=with_scheduled)
+    finally:
+        _thread.is_draining = False
 
 
 async def adrain(
@@ -133,23 +138,34 @@ async def adrain(
     )
 
 
-_thread = threading.local()
-
-
-def is_draining() -> bool:
-    """Return whether the current thread is inside ``drain()``."""
-    return getattr(_thread, "is_draining", False)
-
-
 @contextmanager
-def _prevent_nesting() -> Iterator[None]:
-    if is_draining():
-        raise ConfigurationError("drain() cannot be called from a job. Call it from the test instead.")
-    _thread.is_draining = True
+def run_inline(*, raise_failures: bool = True) -> Iterator[None]:
+    """Return a context manager in which every enqueue calls ``drain()`` before it returns.
+
+    Jobs are serialized, stored, claimed and acked as in production, but run in the caller's transaction. On
+    the journal backend, a rollback undoes a job's database changes but not the job itself. Jobs enqueued by
+    a job run after it. Future jobs and retries stay in the queue.
+
+    Args:
+        raise_failures: Whether ``enqueue()`` raises the exception of a failed attempt.
+    """
+
+    def run_due_jobs() -> None:
+        if not _thread.is_draining:
+            drain(raise_failures=raise_failures)
+
+    after_insert_hooks.append(run_due_jobs)
     try:
         yield
     finally:
-        _thread.is_draining = False
+        after_insert_hooks.remove(run_due_jobs)
+
+
+class _ThreadState(threading.local):
+    is_draining = False
+
+
+_thread = _ThreadState()
 
 
 class _Drain:

@@ -14,7 +14,12 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import TransactionManagementError
 
-from django_belay.db import CallersTransaction
+from django_belay._compat.django import (
+    has_open_block,
+    is_test_block,
+    list_commit_callbacks,
+    pop_commit_callbacks,
+)
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.testing")
@@ -23,11 +28,8 @@ logger = get_logger("django_belay.testing")
 @contextmanager
 def emulate_autocommit() -> Iterator[None]:
     """Wrap a job in a savepoint in each open transaction, then run its ``on_commit()`` callbacks."""
-    savepoints = [
-        _JobSavepoint(connection)
-        for connection in connections.all(initialized_only=True)
-        if _in_transaction(connection)
-    ]
+    opened = filter(has_open_block, connections.all(initialized_only=True))
+    savepoints = [_JobSavepoint(connection) for connection in opened]
     try:
         yield
     except BaseException:
@@ -50,37 +52,29 @@ class _JobSavepoint:
         self._connection = connection
         self.alias = connection.alias
         self._savepoint: str = connection.savepoint() or ""  # None only outside of atomic blocks
-        self._first_callback = len(connection.run_on_commit)
+        self._first_callback = len(list_commit_callbacks(connection))
 
     def close(self) -> bool:
         """Release or roll back the savepoint, and return whether it was rolled back."""
         connection = self._connection
         if not connection.in_atomic_block:
             return False  # The job closed the connection, which ended the transaction.
+        # The test's own callbacks are left for captureOnCommitCallbacks().
+        callbacks = pop_commit_callbacks(connection, self._first_callback)
         if _is_aborted(connection):
-            connection.needs_rollback = False
+            connection.set_rollback(False)
             connection.savepoint_rollback(self._savepoint)
-            del connection.run_on_commit[self._first_callback :]
+            list(callbacks)  # Discards them.
             return True
         connection.savepoint_commit(self._savepoint)
-        if not CallersTransaction(self.alias).is_in_callers_transaction():
-            self._run_callbacks()
+        if is_test_block(connection, -1):
+            for callback, is_robust in callbacks:
+                _call(callback, is_robust)
         return False
-
-    def _run_callbacks(self) -> None:
-        """Run the job's callbacks, leaving the test's own for ``captureOnCommitCallbacks()``."""
-        callbacks: list[Any] = self._connection.run_on_commit
-        while len(callbacks) > self._first_callback:
-            _, callback, is_robust = callbacks.pop(self._first_callback)
-            _call(callback, is_robust)
-
-
-def _in_transaction(connection: BaseDatabaseWrapper) -> bool:
-    return connection.in_atomic_block and not connection.closed_in_transaction
 
 
 def _is_aborted(connection: BaseDatabaseWrapper) -> bool:
-    if connection.needs_rollback:
+    if connection.get_rollback():
         return True
     if connection.vendor != "postgresql" or connection.connection is None:
         return False

@@ -1,4 +1,4 @@
-"""Simulate time and override ``BELAY`` settings in tests."""
+"""Simulate time, run schedules and override ``BELAY`` settings in tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from typing import Any, TypeVar
 from django.conf import settings
 from django.test import override_settings
 
+from django_belay import schedules
+from django_belay.db import storage_for_client
+from django_belay.engine.clock import SystemClock
 from django_belay.exceptions import ConfigurationError
+from django_belay.handles import JobHandle
 from django_belay.testing.clock import SimClock
 
 _TestClass = TypeVar("_TestClass", bound=type)
@@ -71,7 +75,20 @@ def current_clock() -> SimClock:
 
 
 def _real_now() -> datetime:
-    from django_belay.engine.clock import SystemClock
-
     now = SystemClock().now()
     return now + timedelta(microseconds=-now.microsecond % 1000)  # The journal stores whole milliseconds.
+
+
+class Crons:
+    """A scheduler that a test triggers manually, for both stored schedules and those in the settings.
+
+    Create it before advancing the clock, because it ignores earlier slots.
+    """
+
+    def __init__(self) -> None:
+        self._scheduler = schedules.make_scheduler(storage_for_client().storage)
+        self._scheduler.fire_due()
+
+    def fire(self) -> list[JobHandle]:
+        """Enqueue the jobs that have become due, subject to ``catch_up``, and return their handles."""
+        return [JobHandle.of_inserted(fired.inserted) for fired in self._scheduler.fire_due()]

@@ -48,10 +48,6 @@ def _is_django_ready() -> bool:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    allow_index(items)
-
-
-def allow_index(items: list[pytest.Item]) -> None:
     """Give tests with database access permission to query the journal's index database too."""
     alias = _index_alias()
     if alias is None:

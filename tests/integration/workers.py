@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 from django.conf import settings
 from django.db import connections
 from django.test import override_settings
 
-from django_belay.db import temporary_journal
 from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from tests.prerequisites import ROOT
@@ -212,12 +212,13 @@ def journal_site(path: Path) -> Iterator[dict[str, Any]]:
     directory = path / "belay"
     options = {**belay["STORAGE"]["OPTIONS"], "directory": str(directory)}
     storage = {"STORAGE": {**belay["STORAGE"], "OPTIONS": options}}
-    with override_settings(BELAY={**belay, **storage}):
-        temporary_journal.set_enabled(False)
+    with (
+        override_settings(BELAY={**belay, **storage}),
+        mock.patch("django_belay.db.is_test_run", return_value=False),
+    ):
         try:
             yield storage
         finally:
-            temporary_journal.set_enabled(True)
             stop_owner(directory)
 
 

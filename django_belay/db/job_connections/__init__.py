@@ -17,6 +17,7 @@ from django.core.cache import caches
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 
 from django_belay import conf
+from django_belay._compat.django import clear_query_log, watch_new_connections
 from django_belay.db.job_connections.binding import Binding
 from django_belay.db.job_connections.budget import Budget, django_pool_size
 from django_belay.engine.run import Run
@@ -37,8 +38,7 @@ class JobConnections:
         self._logs_budget = logs_budget
         self._thread = threading.local()
         self._pools: dict[str, Any] = {}
-        self._create_connection = connections.create_connection
-        connections.create_connection = self._create  # type: ignore[method-assign]
+        watch_new_connections(self._bind)
         for connection in connections.all(initialized_only=True):
             connection.close()
             self._bind(connection)
@@ -55,7 +55,7 @@ class JobConnections:
         connection: Any
         self._thread.may_be_connected, is_connected = True, False  # Closing may raise.
         for connection in connections.all(initialized_only=True):
-            connection.queries_log.clear()
+            clear_query_log(connection)
             if connection.in_atomic_block:
                 # Closing rolls back, but Django would keep this object in its atomic block.
                 del connections[connection.alias]
@@ -84,9 +84,6 @@ class JobConnections:
             return
         with self._pools[DEFAULT_DB_ALIAS].budget.reserve(CONNECTIONS_PER_PROCESS, run, timeout_s) as granted:
             yield granted
-
-    def _create(self, alias: str) -> Any:
-        return self._bind(self._create_connection(alias))
 
     def _bind(self, connection: Any) -> Any:
         if connection.vendor != "postgresql":

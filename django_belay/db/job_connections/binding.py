@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from django_belay._compat.django import break_open_block, intercept_cursors
 from django_belay.engine.run import Resource, Run, active_run
 
 
@@ -16,11 +17,9 @@ class Binding:
         self.connection = connection
         self.run: Run | None = None
         self.cursors = 0
-        self._ensure_connection = connection.ensure_connection
-        connection.ensure_connection = self._bind_and_connect
+        self._ensure_connection = intercept_cursors(connection, self._bind_and_connect)
 
     def _bind_and_connect(self) -> None:
-        # Django calls ensure_connection() for every cursor.
         self.cursors += 1
         run = active_run()
         if run is not None:
@@ -44,7 +43,7 @@ class Binding:
     def revoke(self, driver_connection: Any) -> None:
         """Release the locks of an abandoned attempt, from another thread."""
         if self.connection.vendor == "sqlite":
-            self.connection.needs_rollback = self.connection.in_atomic_block
+            break_open_block(self.connection)
             driver_connection.rollback()
 
 

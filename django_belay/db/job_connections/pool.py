@@ -19,6 +19,7 @@ from typing import Any
 import psycopg
 from psycopg import pq, sql
 
+from django_belay._compat.psycopg import count_handlers
 from django_belay.db.job_connections.budget import Budget
 from django_belay.engine.loop import Loop
 from django_belay.storage.postgres.pooler import is_pooled
@@ -234,5 +235,4 @@ def _wait_readable(socket: int) -> bool:
 
 def _client_state(connection: psycopg.Connection[Any]) -> tuple[Any, ...]:
     """Return the attributes that a job can change on the client side, where a reset does not reach."""
-    handlers = len(connection._notice_handlers) + len(connection._notify_handlers)
-    return connection.read_only, connection.deferrable, connection.row_factory, handlers
+    return connection.read_only, connection.deferrable, connection.row_factory, count_handlers(connection)

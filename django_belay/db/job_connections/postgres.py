@@ -18,6 +18,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg_pool import PoolTimeout
 
+from django_belay._compat.django import InterceptedConnection, configure_session, count_server_side_cursors
 from django_belay.db.job_connections.binding import Binding
 from django_belay.db.job_connections.pool import Pool, ServerFull, Session, finish_reset, start_reset
 from django_belay.db.job_connections.transactions import JobTransactions
@@ -51,10 +52,13 @@ class PostgresBinding(Binding):
         self._named_cursors = 0
         # Keeps the job's thread from closing the connection while another thread cancels or revokes it.
         self._lock = threading.RLock()
-        self._django_close, connection._close = connection._close, self._close
-        connection.Database = _Driver(connection.Database, self._connect_driver)
-        self._django_connect, connection.connect = connection.connect, self._connect
-        self._django_open, connection.get_new_connection = connection.get_new_connection, self._open
+        self._django = InterceptedConnection(
+            connection,
+            connect=self._connect,
+            open=self._open,
+            close=self._close,
+            connect_driver=self._connect_driver,
+        )
 
     def _bind_and_connect(self) -> None:
         super()._bind_and_connect()
@@ -89,7 +93,7 @@ class PostgresBinding(Binding):
 
     def _connect(self) -> None:
         if self._is_forked() or not self._is_job_thread():
-            self._django_connect()
+            self._django.connect()
             return
         run = active_run()
         with run.uninterrupted() if run else nullcontext():
@@ -107,10 +111,10 @@ class PostgresBinding(Binding):
         bindings = [item for item in list(run.resources) if isinstance(item, PostgresBinding)] if run else []
         self._pool.budget.acquire(run, wait=not any(binding._is_counted for binding in bindings))
         self._is_counted = self._is_connecting = True
-        self._named_cursors = self.connection._named_cursor_idx
+        self._named_cursors = count_server_side_cursors(self.connection)
         try:
             with run.timeout_paused() if run and self.connection.pool else nullcontext():
-                self._django_connect()
+                self._django.connect()
             if self._pool.is_direct is None:  # Django's pool or a custom backend opened it.
                 self._pool.inspect(self.connection.connection)
         except BaseException as error:
@@ -133,7 +137,7 @@ class PostgresBinding(Binding):
         """Skip connections in Django's pool that the server has closed, as after a restart, or are stale."""
         django_pool, skipped = self.connection.pool, 0
         while True:
-            opened = self._django_open(params)
+            opened = self._django.open(params)
             if not django_pool:
                 return opened
             # Once all of them are replaced, a read-only session means that the database is read-only.
@@ -163,7 +167,7 @@ class PostgresBinding(Binding):
                 if self._is_counted and self.connection.pool:
                     self._reset_for_django_pool(self.connection.connection)
                 if not (session and self._keep(session)):
-                    self._django_close()
+                    self._django.close()
             finally:
                 self._release_budget()
         self._transactions.end()
@@ -184,7 +188,7 @@ class PostgresBinding(Binding):
             not (self.run and self.run.is_interrupted)
             and self.connection.connection.pgconn.transaction_status == TransactionStatus.IDLE
             # An unfinished QuerySet.iterator() sends CLOSE whenever it is garbage collected.
-            and self.connection._named_cursor_idx == self._named_cursors
+            and count_server_side_cursors(self.connection) == self._named_cursors
         )
 
     def _reset_for_django_pool(self, driver_connection: Any) -> None:
@@ -197,7 +201,7 @@ class PostgresBinding(Binding):
             ):
                 with suppress(psycopg.Error):
                     driver_connection.autocommit = True
-                    self.connection._configure_connection(driver_connection)
+                    configure_session(self.connection, driver_connection)
                     return
         driver_connection.close()
 
@@ -209,14 +213,3 @@ class PostgresBinding(Binding):
 
     def _is_forked(self) -> bool:
         return os.getpid() != self._pool.process_id
-
-
-class _Driver:
-    """A proxy for the driver module that replaces ``connect()``."""
-
-    def __init__(self, module: Any, connect: Callable[..., Any]) -> None:
-        self._module = module
-        self.connect = connect
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._module, name)

@@ -14,6 +14,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from django_belay import conf
+from django_belay._compat.django import keep_execute_wrapper, last_savepoint_number
 from django_belay.db.job_connections.admission import Admission
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run, active_run
@@ -108,15 +109,14 @@ class JobTransactions:
         if _WRITE.search(statement(name)):
             if not self._writes:
                 [(self._transaction_id,)] = cursor.execute(statement("read_transaction_id"), prepare=False)
-            self._writes.append(_Write(name, params, rows, self._connection.savepoint_state))
+            self._writes.append(_Write(name, params, rows, last_savepoint_number(self._connection)))
         return rows
 
     def update(self, *, expects_query: bool) -> None:
         """Notice that a transaction has ended, and admit the one that the next query would begin."""
         if not self._is_pooled() or not self._is_idle():
             return
-        if self._execute not in (wrappers := self._connection.execute_wrappers):
-            wrappers.insert(0, self._execute)  # Not last, because execute_wrapper() removes the last one.
+        keep_execute_wrapper(self._connection, self._execute)
         self.end()
         raw, run = self._connection.connection, active_run()
         # A job that holds a server connection does not wait for a second one: two such jobs could deadlock.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import ref
 
+from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.step_history import Header, join_path
 from django_belay.engine.context.blocks import block
 
@@ -127,5 +128,5 @@ current_frame: ContextVar[Frame | None] = ContextVar("belay_frame", default=None
 
 def get_caller() -> object:
     """Return the running asyncio task or, outside an event loop, the thread."""
-    loop = asyncio._get_running_loop()  # Unlike get_running_loop(), this avoids the cost of an exception.
+    loop = find_running_loop()
     return threading.current_thread() if loop is None else asyncio.current_task(loop)

@@ -9,20 +9,22 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from contextvars import Context
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, cast
 
+from django_belay._compat.cpython import allow_another_thread
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.context.blocking import BlockingCalls
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
-from django_belay.engine.run import current_run
+from django_belay.engine.run import Resource, Run, active_run, current_run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import worker_log
-from django_belay.engine.worker.default_executor import DefaultExecutor
+from django_belay.engine.telemetry import Hooks, call_hook, worker_log
 from django_belay.storage.base import Ack
 
 MAX_BLOCKING_THREADS = 8
@@ -47,7 +49,7 @@ class AsyncExecutor:
         self._blocking = BlockingCalls(
             min(services.options.concurrency, MAX_BLOCKING_THREADS), services.hooks
         )
-        self._default_executor = DefaultExecutor(services.hooks)
+        self._default_executor = _DefaultExecutor(services.hooks)
         self._queued: deque[AsyncRun] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -175,3 +177,47 @@ def _forget_cancellations() -> None:
     task = asyncio.current_task()
     while task is not None and task.cancelling():
         task.uncancel()
+
+
+class _DefaultExecutor(ThreadPoolExecutor):
+    """Runs ``asyncio.to_thread()`` calls, tracks them per attempt, and releases their connections."""
+
+    def __init__(self, hooks: Hooks) -> None:
+        super().__init__(thread_name_prefix="asyncio")
+        self._hooks = hooks
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        def call() -> Any:
+            try:
+                return function(*args, **kwargs)
+            finally:
+                call_hook(self._hooks.after_job)
+
+        future = super().submit(call)
+        if run := active_run():
+            futures = self._get_futures(run)
+            futures.add(future)
+            future.add_done_callback(futures.discard)
+        return future
+
+    async def wait_for(self, run: Run) -> None:
+        """Wait for the calls of an attempt. Cancelling its task does not stop them."""
+        await asyncio.gather(*map(asyncio.wrap_future, list(self._get_futures(run))), return_exceptions=True)
+
+    def add_thread(self) -> None:
+        allow_another_thread(self)
+        super().submit(lambda: None)  # Starts the thread.
+
+    def _get_futures(self, run: Run) -> set[Future[Any]]:
+        return cast(_Calls, run.resources.setdefault(self, _Calls(self))).futures
+
+
+@dataclass
+class _Calls(Resource):
+    executor: _DefaultExecutor
+    futures: set[Future[Any]] = field(default_factory=set)
+
+    def revoke(self) -> None:
+        """Start replacements for threads that are stuck in an abandoned attempt."""
+        for _ in range(len(self.futures)):
+            self.executor.add_thread()

@@ -22,6 +22,8 @@ import weakref
 from collections.abc import Iterable
 from typing import Any, Final
 
+from django_belay._compat.cpython import list_exit_finalizers
+
 REQUEST: Final = struct.Struct("!cQ")
 RESPONSE: Final = struct.Struct("!Qi")
 RUN: Final = b"r"
@@ -37,7 +39,7 @@ def serve(control: socket.socket) -> socket.socket | None:
         In the server, ``None``.
     """
     # Finalizers created so far, such as those of temporary directories, belong to the server.
-    inherited = [finalizer for finalizer in weakref.finalize._registry if finalizer.atexit]  # type: ignore[attr-defined]
+    inherited = list_exit_finalizers()
     files = weakref.WeakSet(obj for obj in gc.get_objects() if type(obj) in _BUFFERED_FILES)
     _flush(files)  # Otherwise every forked process would write the buffered data again.
     # Collecting the project's objects at each exit is slow. Frozen files need an explicit flush instead.
@@ -99,9 +101,7 @@ class ForkServer:
         else:
             for pid, process_token in self._tokens.items():
                 if process_token == token:
-                    os.kill(
-                        pid, signal.SIGKILL
-                    )  # The process is unreaped, so its pid cannot have been reused.
+                    os.kill(pid, signal.SIGKILL)  # It is unreaped, so its pid cannot have been reused.
         return True
 
     def _fork(self, token: int, job_socket: socket.socket) -> None:

@@ -36,7 +36,7 @@ def main(arguments: list[str]) -> int:
     options = overrides.apply(conf.worker_options())
     clock = conf.clock()
     prepare_to_fork()
-    db.import_backend()  # Otherwise every forked process would import it.
+    db.provider()  # Otherwise every forked process would import it.
     control = socket.socket(fileno=int(arguments[1]))
     control.setblocking(True)
     if (job_socket := serve(control)) is None:

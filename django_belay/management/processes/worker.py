@@ -6,7 +6,6 @@ The supervisor runs this module with ``python -m`` and the arguments ``OVERRIDES
 from __future__ import annotations
 
 import _thread
-import atexit
 import contextlib
 import json
 import logging
@@ -20,6 +19,7 @@ from dataclasses import asdict, dataclass, field, replace
 from types import FrameType
 from typing import Any
 
+from django_belay._compat.cpython import run_exit_handlers
 from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.contrib.celery import start_celery_worker
 from django_belay.engine.ipc import Channel
@@ -152,7 +152,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     if not stopped_cleanly:
         # A thread is still running a job. A normal exit would wait for that thread or crash it.
         kill_programs(os.environ[MARKER_VARIABLE])
-        atexit._run_exitfuncs()
+        run_exit_handlers()
         _exit_now(code)
     services.storage.close()
     return code

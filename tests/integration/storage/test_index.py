@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
@@ -19,7 +18,6 @@ from django.utils import timezone
 
 from django_belay import models
 from django_belay.contract.outcome import Failed, Succeeded
-from django_belay.db import temporary_journal
 from django_belay.inspection import waiting
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
@@ -220,14 +218,13 @@ def test_transactional_test_reads_the_index() -> None:
 
 
 @pytest.fixture
-def index_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def index_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Point the models at an index file that does not exist yet, instead of the temporary journal's."""
     path = tmp_path / "index.sqlite3"
     database = connections["belay"]
     monkeypatch.setitem(database.settings_dict, "NAME", str(path))
-    temporary_journal.set_enabled(False)
-    yield path
-    temporary_journal.set_enabled(True)
+    monkeypatch.setattr("django_belay.db.is_test_run", lambda: False)
+    return path
 
 
 @journal_only

@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_belay import Workflow
-from django_belay.db import storage_for_client, temporary_journal
+from django_belay.db import storage_for_client
 from django_belay.exceptions import JournalFull
 from tests.app import jobs
 
@@ -26,7 +26,7 @@ def set_budget(
     request: pytest.FixtureRequest, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> Configure:
     """Return a function that switches to a journal with the given budget."""
-    monkeypatch.setattr(temporary_journal, "is_active", lambda: False)
+    monkeypatch.setattr("django_belay.db.is_test_run", lambda: False)
 
     def configure(limit: int | None, name: str = "belay") -> None:
         options = {

@@ -11,6 +11,7 @@ import psycopg
 import pytest
 from django.db import connection, connections
 
+from django_belay import conf
 from django_belay.db.job_connections import JobConnections
 from django_belay.testing.postgres import PostgresServer
 
@@ -44,6 +45,7 @@ def set_read_only(postgres_server: PostgresServer) -> Iterator[Callable[[bool], 
 
 @pytest.fixture
 def make_job(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Job]]:
+    conf.get()  # A worker reads its settings before it manages connections.
     with ExitStack() as stack:
         thread = stack.enter_context(ThreadPoolExecutor(1))
 

@@ -1,0 +1,92 @@
+"""The uses of CPython's private APIs, and the patches of its standard library."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import ctypes
+import inspect
+import logging
+import os
+import subprocess
+import weakref
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+#: Like ``asyncio.get_running_loop()``, but returns ``None`` outside a loop, without the cost of an exception.
+find_running_loop = asyncio._get_running_loop
+
+_set_async_exc: Callable[..., int] = ctypes.pythonapi.PyThreadState_SetAsyncExc
+_THREAD_CONTEXT = vars(ThreadPoolExecutor).get("prepare_context")  # Python 3.14 and later.
+
+
+def raise_in_thread(thread_id: int, exception: type[BaseException]) -> None:
+    """Send an exception to a thread. It arrives when the thread next runs Python code."""
+    _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(exception))
+
+
+class _Discarded(BaseException):
+    """A harmless exception that replaces an undelivered one."""
+
+
+def discard_sent_exception(thread_id: int) -> None:
+    """Discard an exception that was sent to the calling thread but may not have arrived.
+
+    The exception is replaced rather than cleared, because CPython would otherwise keep checking for it. That
+    slows every call in the process, and on Python 3.11 it hangs calls traced by a debugger or coverage tool.
+    """
+    try:
+        _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(_Discarded))
+        while True:  # The exception arrives immediately.
+            pass
+    except _Discarded:
+        pass
+
+
+def read_environment() -> dict[str, str]:
+    """Return the environment that programs inherit. ``os.environ`` misses ``os.putenv()`` and native code."""
+    pointers: Any = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ")
+    # This runs no bytecode, so no other Python thread can change the array in the meantime.
+    entries = list(iter(iter(pointers).__next__, None)) if pointers else []
+    pairs = (os.fsdecode(entry).partition("=") for entry in entries)
+    return {name: value for name, equals, value in pairs if name and equals}
+
+
+def patch_program_starters(*, popen_init: Any, process_start: Any, executor_submit: Any, system: Any) -> None:
+    """Replace the functions through which a job starts a program, directly or from another thread."""
+    system.__module__ = "os"  # Where pickle finds it.
+    subprocess.Popen.__init__ = popen_init  # type: ignore[method-assign]
+    BaseProcess.start = process_start  # type: ignore[method-assign]
+    ThreadPoolExecutor.submit = executor_submit  # type: ignore[method-assign]
+    os.system = system
+
+
+def is_executor_process(process: BaseProcess) -> bool:
+    """Return whether a process that has not started yet belongs to a ``ProcessPoolExecutor``."""
+    return getattr(getattr(process, "_target", None), "__module__", None) == "concurrent.futures.process"
+
+
+def runs_in_this_interpreter(executor: ThreadPoolExecutor) -> bool:
+    """Return false for an executor with its own worker context, such as ``InterpreterPoolExecutor``."""
+    return inspect.getattr_static(executor, "prepare_context", None) is _THREAD_CONTEXT
+
+
+def allow_another_thread(executor: ThreadPoolExecutor) -> None:
+    executor._max_workers += 1
+
+
+def list_exit_finalizers() -> list[Any]:
+    """Return the ``weakref.finalize`` objects that run when the interpreter exits."""
+    return [finalizer for finalizer in weakref.finalize._registry if finalizer.atexit]  # type: ignore[attr-defined]
+
+
+def run_exit_handlers() -> None:
+    """Run the ``atexit`` handlers, for a process that cannot exit normally."""
+    atexit._run_exitfuncs()
+
+
+def list_loggers() -> dict[str, object]:
+    """Return the existing loggers by name, with placeholders for their missing ancestors."""
+    return dict(logging.root.manager.loggerDict)

@@ -1,0 +1,201 @@
+"""The uses of Django's private APIs and undocumented state.
+
+Other modules rely only on the interface that Django shares with third-party database backends, such as a
+connection's ``settings_dict``, ``in_atomic_block`` and ``ensure_connection()``.
+"""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from django.conf import settings
+from django.db import connections, router
+from django.dispatch import Signal
+
+Callback = Callable[[], Any]
+
+
+def is_test_run() -> bool:
+    """Return whether Django's test environment is set up.
+
+    A project's tests need not import this package, and Django calls no hook of an app before it runs them.
+    """
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def is_test_block(connection: Any, index: int) -> bool:
+    """Return whether ``TestCase`` opened the atomic block at ``index``. Such a block never commits."""
+    return bool(connection.atomic_blocks and connection.atomic_blocks[index]._from_testcase)
+
+
+def list_atomic_blocks(connection: Any) -> list[tuple[object, str | None]]:
+    """Return the open atomic blocks, outermost first, each with the ID of its savepoint."""
+    return list(zip(connection.atomic_blocks, [None, *connection.savepoint_ids], strict=False))
+
+
+def has_open_block(connection: Any) -> bool:
+    """Return whether the connection is in an atomic block and has not been closed there."""
+    return connection.in_atomic_block and not connection.closed_in_transaction
+
+
+def break_open_block(connection: Any) -> None:
+    """Make the open atomic block, if any, roll back. Unlike ``set_rollback()``, this never raises."""
+    connection.needs_rollback = connection.in_atomic_block
+
+
+def last_savepoint_number(connection: Any) -> int:
+    """Return the number at the end of the newest savepoint's ID."""
+    return connection.savepoint_state
+
+
+def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[Callback]:
+    """Return the pending ``on_commit()`` callbacks, except those added inside the savepoint ``outside``."""
+    return [callback for savepoints, callback, _ in connection.run_on_commit if outside not in savepoints]
+
+
+def pop_commit_callbacks(connection: Any, start: int) -> Iterator[tuple[Callback, bool]]:
+    """Remove and yield the callbacks from position ``start`` on, each with its ``robust`` argument."""
+    while len(connection.run_on_commit) > start:
+        _, callback, is_robust = connection.run_on_commit.pop(start)
+        yield callback, is_robust
+
+
+def prioritize_last_callback(connection: Any, has_priority: Callable[[Callback], bool]) -> None:
+    """Move the last ``on_commit()`` callback behind those with priority, which are at the front."""
+    entries = connection.run_on_commit
+    last = entries.pop()
+    entries.insert(bisect_left(entries, True, key=lambda entry: not has_priority(entry[1])), last)
+
+
+def has_execute_wrappers(connection: Any) -> bool:
+    return bool(connection.execute_wrappers)
+
+
+def keep_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
+    """Install an execute wrapper permanently, unless it is installed."""
+    if wrapper not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(
+            0, wrapper
+        )  # Not last, because execute_wrapper() removes that one.
+
+
+@contextmanager
+def without_execute_wrappers(connection: Any) -> Iterator[None]:
+    wrappers, connection.execute_wrappers = connection.execute_wrappers, []
+    try:
+        yield
+    finally:
+        connection.execute_wrappers = wrappers
+
+
+def clear_query_log(connection: Any) -> None:
+    connection.queries_log.clear()
+
+
+def count_server_side_cursors(connection: Any) -> int:
+    """Return how many server-side cursors a PostgreSQL connection has ever opened."""
+    return connection._named_cursor_idx
+
+
+def configure_session(connection: Any, driver_connection: Any) -> None:
+    """Set a PostgreSQL session's time zone and role, as Django's pool does for a new connection."""
+    connection._configure_connection(driver_connection)
+
+
+def extend_connection_params(
+    connection: Any, defaults: Mapping[str, Any], overrides: Mapping[str, Any]
+) -> None:
+    """Add to the parameters that the connection's backend passes to the driver."""
+    get_params = connection.get_connection_params
+    connection.get_connection_params = lambda: {**defaults, **get_params(), **overrides}
+
+
+def watch_new_connections(callback: Callable[[Any], Any]) -> None:
+    """Pass each connection object that Django creates from now on through ``callback``."""
+    create = connections.create_connection
+    connections.create_connection = lambda alias: callback(create(alias))  # type: ignore[method-assign]
+
+
+def intercept_cursors(connection: Any, replacement: Callback) -> Callback:
+    """Replace ``ensure_connection()``, which Django calls for every cursor, and return the original."""
+    original, connection.ensure_connection = connection.ensure_connection, replacement
+    return original
+
+
+class InterceptedConnection:
+    """Replaces the methods that open and close one connection. The attributes are Django's originals."""
+
+    def __init__(self, connection: Any, *, connect: Any, open: Any, close: Any, connect_driver: Any) -> None:
+        self.connect, connection.connect = connection.connect, connect
+        self.open, connection.get_new_connection = connection.get_new_connection, open
+        self.close, connection._close = connection._close, close
+        connection.Database = _Driver(connection.Database, connect_driver)
+
+
+class _Driver:
+    """A proxy for the driver module that replaces ``connect()``."""
+
+    def __init__(self, module: Any, connect: Callable[..., Any]) -> None:
+        self._module = module
+        self.connect = connect
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._module, name)
+
+
+class NoTransactionsMixin:
+    """Makes a SQLite backend's ``atomic()`` run no statements."""
+
+    def _start_transaction_under_autocommit(self) -> None: ...
+
+    def _savepoint(self, sid: str) -> None: ...
+
+    _savepoint_rollback = _savepoint_commit = _savepoint
+
+
+class StoredInUtcMixin:
+    """Makes a SQLite backend's date functions convert from UTC even if ``USE_TZ`` is off."""
+
+    def _convert_tznames_to_sql(self, tzname: str | None) -> Any:
+        if settings.USE_TZ:
+            return super()._convert_tznames_to_sql(tzname)  # type: ignore[misc]
+        return settings.TIME_ZONE, "UTC"
+
+
+def prepend_router(instance: object, path: str) -> None:
+    """Put a router before the project's routers, unless the project lists one of its class."""
+    if not any(isinstance(installed, type(instance)) for installed in router.routers):
+        router.routers.insert(0, instance)
+        # Django rebuilds the list from the setting when an override_settings() block exits.
+        settings.DATABASE_ROUTERS = [path, *settings.DATABASE_ROUTERS]
+
+
+def has_receivers(signal: Signal) -> bool:
+    """Return whether a signal has any receivers. This is much faster than ``has_listeners()``."""
+    return bool(signal.receivers)
+
+
+def replace_internal_writes(queryset: Any, method: Callable[..., Any]) -> None:
+    """Replace the methods of a queryset class through which Django's own code writes."""
+    queryset._insert = queryset._update = queryset._raw_delete = method
+
+
+class CopyOnChainMixin:
+    """Passes the attributes in ``copied_attributes`` from a queryset to those derived from it."""
+
+    copied_attributes: tuple[str, ...]
+
+    def _clone(self) -> Any:
+        queryset = super()._clone()  # type: ignore[misc]
+        for name in self.copied_attributes:
+            setattr(queryset, name, getattr(self, name))
+        return queryset
+
+
+def redirect_for_missing_object(model_admin: Any, request: Any, object_id: str) -> Any:
+    """Return the admin's usual response for an object that does not exist."""
+    return model_admin._get_obj_does_not_exist_redirect(request, model_admin.opts, object_id)
