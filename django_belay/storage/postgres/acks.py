@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
 from django_belay.contract.fence import is_held
 from django_belay.contract.job import Lease
-from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import (
     Awaiting,
     Changes,
     Snoozed,
     apply_outcome,
 )
-from django_belay.contract.state import State
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.storage.postgres.changes import JobRow, serialize_error
 from django_belay.storage.postgres.grouping import create_wait_budget, send_grouped
-from django_belay.storage.postgres.insert import get_queues_to_poke, insert_in_transaction
+from django_belay.storage.postgres.insert import insert_follow_ups
 from django_belay.storage.postgres.session import (
     Session,
     StoreMixin,
@@ -28,7 +26,7 @@ from django_belay.storage.postgres.session import (
     atomically,
     run_with_retries,
 )
-from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
+from django_belay.storage.postgres.transitions import Intent, apply_transition
 
 # Parking a job holds one lock per signal scope until commit. The server's lock table is shared and by
 # default has room for 64 locks per connection.
@@ -38,9 +36,7 @@ MAX_GROUP = 250
 class AckMixin(StoreMixin):
     def ack(self, ack: Ack, *, now: datetime) -> AckResult:
         def send() -> AckResult:
-            [result] = _send(
-                self.session, [ack], wait_ms=create_wait_budget(self.session)(), poke=self.poke, now=now
-            )
+            [result] = self._send_acks([ack], wait_ms=create_wait_budget(self.session)(), now=now)
             if isinstance(result, Contended):
                 raise result
             return result
@@ -51,13 +47,7 @@ class AckMixin(StoreMixin):
         next_wait_ms = create_wait_budget(self.session)
 
         def send(indices: Sequence[int]) -> Mapping[int, AckResult | Exception]:
-            sent = _send(
-                self.session,
-                [acks[index] for index in indices],
-                wait_ms=next_wait_ms(),
-                poke=self.poke,
-                now=now,
-            )
+            sent = self._send_acks([acks[index] for index in indices], wait_ms=next_wait_ms(), now=now)
             return dict(zip(indices, sent, strict=True))
 
         results: dict[int, AckResult]
@@ -68,6 +58,22 @@ class AckMixin(StoreMixin):
 
     def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
+
+    def _send_acks(
+        self, acks: Sequence[Ack], *, wait_ms: int | None, now: datetime
+    ) -> Sequence[AckResult | Contended]:
+        if all(ack.is_simple for ack in acks):
+            return _send_simple(self.session, acks, now=now)
+
+        def operation(transaction: Transaction) -> list[AckResult]:
+            intents = [_build_intent(ack, now) for ack in acks]
+            applied = apply_transition(transaction, intents, wait_ms=wait_ms, poke=self.poke, now=now)
+            follow_ups = [job for ack in acks if ack.lease.job_id in applied.changes for job in ack.enqueue]
+            insert_follow_ups(transaction, follow_ups, poke=self.poke, now=now)
+            changes = ((ack.lease.job_id, applied.get_change(ack.lease.job_id)) for ack in acks)
+            return [Applied(job_id, change.state) if change else Stale(job_id) for job_id, change in changes]
+
+        return atomically(self.session, operation, retry_lock_timeout=False)
 
 
 def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:
@@ -88,18 +94,6 @@ def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:
     return groups
 
 
-def _send(
-    session: Session, acks: Sequence[Ack], *, wait_ms: int | None, poke: PokePolicy, now: datetime
-) -> Sequence[AckResult | Contended]:
-    if all(ack.is_simple for ack in acks):
-        return _send_simple(session, acks, now=now)
-    return atomically(
-        session,
-        lambda transaction: _apply(transaction, acks, wait_ms=wait_ms, poke=poke, now=now),
-        retry_lock_timeout=False,
-    )
-
-
 def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> list[AckResult | Contended]:
     """Write simple acks in a single statement. This fast path does not need to read the rows first.
 
@@ -108,15 +102,18 @@ def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> lis
     """
     params = simple_ack_params(acks, now=now)
     written = {row[0] for row in session.run("ack_simple", params)}
-    locked = (
-        {job_id for (job_id,) in session.run("find_current_leases", params)}
-        if len(written) < len(acks)
-        else set()
-    )
-    return [
-        _get_simple_result(job_id, state, written=written, locked=locked)
-        for job_id, state in zip(params["ids"], params["states"], strict=True)
-    ]
+    current = session.run("find_current_leases", params) if len(written) < len(acks) else []
+    results: list[AckResult | Contended] = []
+    for job_id, state in zip(params["ids"], params["states"], strict=True):
+        if job_id in written:
+            results.append(Applied(job_id, state))
+        elif (job_id,) in current:
+            results.append(
+                Contended(f"Job {job_id} is locked by another transaction. The ack will be retried.")
+            )
+        else:
+            results.append(Stale(job_id))
+    return results
 
 
 def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> dict[str, Any]:
@@ -131,29 +128,6 @@ def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> dict[str, Any]:
         "errors": [serialize_error(change.error) for change in changes],
         "now": now,
     }
-
-
-def _get_simple_result(
-    job_id: int, state: State, *, written: Collection[int], locked: Collection[int]
-) -> AckResult | Contended:
-    if job_id in written:
-        return Applied(job_id, state)
-    if job_id in locked:
-        return Contended(f"Job {job_id} is locked by another transaction. The ack will be retried.")
-    return Stale(job_id)
-
-
-def _apply(
-    transaction: Transaction, acks: Sequence[Ack], *, wait_ms: int | None, poke: PokePolicy, now: datetime
-) -> list[AckResult]:
-    intents = [_build_intent(ack, now) for ack in acks]
-    transition = apply_transition(transaction, intents, wait_ms=wait_ms, poke=poke, now=now)
-    follow_ups = [job for ack in acks if ack.lease.job_id in transition.changes for job in ack.enqueue]
-    if follow_ups:
-        insert_in_transaction(
-            transaction, follow_ups, pokes=get_queues_to_poke(follow_ups, poke=poke, now=now), now=now
-        )
-    return [_get_result(transition, ack.lease.job_id) for ack in acks]
 
 
 def _build_intent(ack: Ack, now: datetime) -> Intent:
@@ -178,8 +152,3 @@ def _build_intent(ack: Ack, now: datetime) -> Intent:
 def holds_lease(row: JobRow, lease: Lease) -> bool:
     """Return whether the job is still running under the given lease (§7)."""
     return is_held(lease, state=row.state, attempt=row.attempt, leased_by=row.leased_by)
-
-
-def _get_result(transition: TransitionResult, job_id: int) -> AckResult:
-    change = transition.get_change(job_id)
-    return Stale(job_id) if change is None else Applied(job_id, change.state)

@@ -1,19 +1,29 @@
-"""Claiming jobs (§6)."""
+"""Claim jobs, within their queue's global concurrency and rate limit (§6)."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
-from django_belay.contract.admission import Limits, Partition, pick_partitioned
+from django_belay.contract.admission import (
+    Limits,
+    Partition,
+    WindowUsage,
+    admit_under_global_limit,
+    admit_under_rate,
+    pick_partitioned,
+    window_start,
+)
 from django_belay.contract.job import Job
+from django_belay.contract.names import queue_lock, resource_lock
 from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRound, Demand
 from django_belay.storage.postgres.acks import simple_ack_params
-from django_belay.storage.postgres.limits import count_admitted, debit_claimed, lock_queue
+from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
-from django_belay.storage.postgres.rows import EARLIEST, job_from_row
-from django_belay.storage.postgres.session import Rows, StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.rows import EARLIEST, job_from_row, to_params
+from django_belay.storage.postgres.session import Rows, Run, StoreMixin, Transaction, atomically
 from django_belay.storage.postgres.statements import JOB_COLUMNS
 
 # A partitioned claim first ranks PREFIX_FACTOR times as many jobs as it wants, at least MIN_PREFIX. If too
@@ -27,16 +37,9 @@ MAX_WAIT_MS = 1_000
 
 class ClaimMixin(StoreMixin):
     def claim(
-        self,
-        round_: ClaimRound,
-        *,
-        demands: Sequence[Demand],
-        limited: Sequence[str] = (),
-        now: datetime,
+        self, round_: ClaimRound, *, demands: Sequence[Demand], limited: Sequence[str] = (), now: datetime
     ) -> Claimed:
-        rows = self.session.run("claim", _claim_params(round_, demands, limited, now))
-        jobs, (claimable,) = _read_claim(rows, demands)
-        return Claimed(jobs=jobs, claimable=tuple(claimable))
+        return _claim(self.session.run, round_, demands, limited, now)
 
     def ack_and_claim(
         self,
@@ -66,21 +69,75 @@ class ClaimMixin(StoreMixin):
 
         def operation(transaction: Transaction) -> list[Job]:
             lock_queue(transaction, demand.queue, limits, wait_ms=wait_ms)
-            take = count_admitted(transaction, demand, limits, now=now)
+            take = _count_admitted(transaction, demand, limits, now=now)
             if take <= 0:
                 return []
             if limits.partition is None:
-                jobs = _claim_plain(transaction, round_, Demand(queue=demand.queue, take=take), now)
+                jobs = _claim(transaction.run, round_, [replace(demand, take=take)], (), now).jobs
             else:
                 per_key = limits.global_limit if limits.global_limit is not None else local_limit
                 ids = _pick_ids(
                     transaction, demand.queue, limits.partition, per_key=per_key, take=take, now=now
                 )
                 jobs = _claim_ids(transaction, round_, demand.queue, ids, now)
-            debit_claimed(transaction, demand.queue, limits, claimed=len(jobs), now=now)
+            if (rate := limits.rate) is not None and jobs:
+                amount = len(jobs) * rate.estimate
+                _debit(transaction.run, rate.bucket(demand.queue), amount, rate.period_s, now)
             return jobs
 
         return atomically(self.session, operation, retry_lock_timeout=False)
+
+    def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
+        _debit(self.session.run, bucket, amount, period_s, now)
+
+
+def lock_queue(transaction: Transaction, queue: str, limits: Limits, *, wait_ms: int | None) -> None:
+    """Lock the queue, and then its rate limit's shared resource, against concurrent claims.
+
+    Raises:
+        Contended: A lock was held for longer than ``wait_ms``. With ``None``, only the statement timeout
+            applies.
+    """
+    transaction.run("lock_queue", {"queue_lock": queue_lock(queue), **timeout_params(wait_ms)})
+    if limits.rate is not None and limits.rate.resource is not None:
+        transaction.run("lock_resource", {"resource_lock": resource_lock(limits.rate.resource)})
+
+
+def _count_admitted(transaction: Transaction, demand: Demand, limits: Limits, *, now: datetime) -> int:
+    """Return how many of the requested jobs the global concurrency and the rate limit allow.
+
+    In a partitioned queue, global concurrency applies per key and is enforced when jobs are picked instead.
+    """
+    caps_queue = limits.global_limit is not None and limits.partition is None
+    if not caps_queue and limits.rate is None:
+        return demand.take
+    running, used = _read_usage(transaction, demand.queue, limits, now)
+    take = demand.take
+    if limits.global_limit is not None and caps_queue:
+        take = admit_under_global_limit(limits.global_limit, running, demand=take)
+    if limits.rate is not None:
+        take = admit_under_rate(limits.rate, used, demand=take, now=now)
+    return take
+
+
+def _read_usage(
+    transaction: Transaction, queue: str, limits: Limits, now: datetime
+) -> tuple[int, WindowUsage]:
+    rate = limits.rate
+    window = window_start(now, rate.period_s) if rate is not None else 0
+    params = {
+        "queue": queue,
+        "now": now,
+        "bucket": rate.bucket(queue) if rate is not None else "",
+        "window": window,
+        "previous": window - rate.period_s if rate is not None else 0,
+    }
+    [(running, current, previous)] = transaction.run("read_limit_usage", params)
+    return running, WindowUsage(current=current or 0, previous=previous or 0)
+
+
+def _debit(run: Run, bucket: str, amount: int, period_s: int, now: datetime) -> None:
+    run("debit_rate", {"bucket": bucket, "window": window_start(now, period_s), "amount": amount})
 
 
 def _claim_params(
@@ -91,15 +148,16 @@ def _claim_params(
         "queues": [demand.queue for demand in wanted],
         "takes": [demand.take for demand in wanted],
         "limited": list(limited),
-        "lease_until": round_.lease_until,
-        "leased_by": round_.leased_by,
         "now": now,
+        **to_params(round_),
     }
 
 
-def _claim_plain(transaction: Transaction, round_: ClaimRound, demand: Demand, now: datetime) -> list[Job]:
-    rows = transaction.run("claim", _claim_params(round_, [demand], (), now))
-    return _read_claim(rows, [demand])[0]
+def _claim(
+    run: Run, round_: ClaimRound, demands: Sequence[Demand], limited: Sequence[str], now: datetime
+) -> Claimed:
+    jobs, (claimable,) = _read_claim(run("claim", _claim_params(round_, demands, limited, now)), demands)
+    return Claimed(jobs=jobs, claimable=tuple(claimable))
 
 
 def _read_claim(rows: Rows, demands: Sequence[Demand]) -> tuple[list[Job], tuple[Any, ...]]:
@@ -113,46 +171,29 @@ def _read_claim(rows: Rows, demands: Sequence[Demand]) -> tuple[list[Job], tuple
 
 
 def _pick_ids(
-    transaction: Transaction,
-    queue: str,
-    partition: Partition,
-    *,
-    per_key: int,
-    take: int,
-    now: datetime,
+    transaction: Transaction, queue: str, partition: Partition, *, per_key: int, take: int, now: datetime
 ) -> list[int]:
     """Choose the job IDs to claim from a partitioned queue, scanning further until enough are found."""
     params = {"queue": queue, "field": partition.column, "key": partition.key, "now": now}
     running: dict[str, int] = dict(transaction.run("running_by_key", params))
+    params["per_key_limit"] = per_key
+
+    def admit(rows: Rows) -> list[int]:
+        candidates = ((row[0], row[1]) for row in rows)
+        return pick_partitioned(candidates, per_key_limit=per_key, running=running, take=take)
+
     width = max(take * PREFIX_FACTOR, MIN_PREFIX)
     while True:
-        rows = transaction.run("rank_candidates", {**params, "width": width, "per_key_limit": per_key})
-        picked = _admit(rows, per_key=per_key, running=running, take=take)
+        rows = transaction.run("rank_candidates", {**params, "width": width})
+        picked = admit(rows)
         seen = rows[0][2] if rows else 0
         if len(picked) == take or seen < width:
             return picked
         if _has_key_index(transaction, queue, partition):
-            return _pick_by_key(transaction, params, per_key=per_key, running=running, take=take)
+            # The index lets the statement skip the keys that are at their limit.
+            live = {"live_keys": list(running), "live_counts": list(running.values())}
+            return admit(transaction.run("rank_by_key", {**params, **live, "take": take}))
         width *= PREFIX_GROWTH
-
-
-def _pick_by_key(
-    transaction: Transaction,
-    params: dict[str, Any],
-    *,
-    per_key: int,
-    running: dict[str, int],
-    take: int,
-) -> list[int]:
-    """Choose the job IDs to claim using the partition index, skipping keys that are at their limit."""
-    live = {"live_keys": list(running), "live_counts": list(running.values())}
-    rows = transaction.run("rank_by_key", {**params, **live, "per_key_limit": per_key, "take": take})
-    return _admit(rows, per_key=per_key, running=running, take=take)
-
-
-def _admit(rows: Rows, *, per_key: int, running: dict[str, int], take: int) -> list[int]:
-    candidates = ((row[0], row[1]) for row in rows)
-    return pick_partitioned(candidates, per_key_limit=per_key, running=running, take=take)
 
 
 def _has_key_index(transaction: Transaction, queue: str, partition: Partition) -> bool:
@@ -165,14 +206,5 @@ def _claim_ids(
 ) -> list[Job]:
     if not ids:
         return []
-    rows = transaction.run(
-        "claim_ids",
-        {
-            "ids": list(ids),
-            "queue": queue,
-            "lease_until": round_.lease_until,
-            "leased_by": round_.leased_by,
-            "now": now,
-        },
-    )
+    rows = transaction.run("claim_ids", {"ids": list(ids), "queue": queue, "now": now, **to_params(round_)})
     return [job_from_row(row) for row in rows]

@@ -69,7 +69,7 @@ def send_grouped(
                     results[index] = result
         except Exception as error:
             timeouts += _is_timeout(error)
-            if _is_outage(error) and not (len(group) > 1 and _is_timeout(error) and timeouts < MAX_TIMEOUTS):
+            if is_outage(error) and not (len(group) > 1 and _is_timeout(error) and timeouts < MAX_TIMEOUTS):
                 failures.update(dict.fromkeys(group, error))
                 outage = None if _is_timeout(error) and timeouts < MAX_TIMEOUTS else error
             elif isinstance(error, GroupContended):
@@ -83,7 +83,8 @@ def send_grouped(
     return results, failures
 
 
-def _is_outage(error: Exception) -> bool:
+def is_outage(error: Exception) -> bool:
+    """Return whether the server is unavailable, as opposed to a lock being held."""
     return isinstance(error, Unavailable) and not isinstance(error, Contended)
 
 

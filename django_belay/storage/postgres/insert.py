@@ -48,18 +48,19 @@ class InsertMixin(PinMixin):
             return []
         pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
         parent = self._find_pin([jobs[0].parent_id])
-        insert = _insert_uniform if _are_uniform(jobs) else partial(_insert, parent=parent)
+        insert = _insert_uniform if _are_uniform(jobs) else partial(insert_rows, parent=parent)
         # One statement needs no transaction of its own, which saves round trips.
         if len(jobs) == 1 or (insert is _insert_uniform and not self.session.is_joined()):
             return insert(self.session.run, jobs, pokes=pokes, now=now)
         return atomically(self.session, lambda opened: insert(opened.run, jobs, pokes=pokes, now=now))
 
 
-def insert_in_transaction(
-    transaction: Transaction, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime
-) -> list[Inserted]:
-    """Insert jobs in an open transaction. The queues in ``pokes`` are notified when it commits."""
-    return _insert(transaction.run, jobs, pokes=pokes, now=now)
+def insert_follow_ups(
+    transaction: Transaction, jobs: Sequence[NewJob], *, poke: PokePolicy, now: datetime
+) -> None:
+    """Insert jobs, if there are any, in an open transaction. Their queues are notified when it commits."""
+    if jobs:
+        insert_rows(transaction.run, jobs, pokes=get_queues_to_poke(jobs, poke=poke, now=now), now=now)
 
 
 def get_queues_to_poke(jobs: Iterable[NewJob], *, poke: PokePolicy, now: datetime) -> list[str]:
@@ -94,15 +95,15 @@ def _insert_uniform(
         raise Conflict(_ID_CONFLICT) from error
 
 
-def _insert(
+def insert_rows(
     run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime, parent: Pin = UNPINNED
 ) -> list[Inserted]:
     results: dict[int, Inserted] = {}
     pending = list(range(len(jobs)))
+    payloads = notify.build_payloads(pokes)
+    params = {"poked": list(payloads), "pokes": list(payloads.values()), "now": now, **parent.params}
     for _ in range(MAX_TRIES):
-        rows = run(
-            "insert_jobs", _build_params([jobs[n] for n in pending], pokes=pokes, now=now) | parent.params
-        )
+        rows = run("insert_jobs", {**params, "rows": json_text([_build_row(jobs[n]) for n in pending])})
         if not rows:
             raise JobNotFound(parent.job_id)
         for n, (job_id, added, holder_id, holder_state, _) in zip(pending, rows, strict=True):
@@ -110,7 +111,7 @@ def _insert(
                 results[n] = Inserted(job_id=job_id, state=jobs[n].state)
             elif holder_id is not None:
                 results[n] = Inserted(job_id=holder_id, state=holder_state, duplicate=True)
-            elif not _is_keyed(jobs[n]):
+            elif _get_key(jobs[n]) is None:
                 raise Conflict(_ID_CONFLICT)
         pending = [n for n in pending if n not in results]
         if not pending:
@@ -120,16 +121,6 @@ def _insert(
         f"{MAX_TRIES} tries (jobs affected: {len(pending)}). Nothing was inserted. If this happens again, "
         "check that the sequence of belay_jobs.id is not behind the table's highest ID."
     )
-
-
-def _build_params(jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime) -> dict[str, Any]:
-    payloads = notify.build_payloads(pokes)
-    return {
-        "rows": json_text([_build_row(job) for job in jobs]),
-        "poked": list(payloads),
-        "pokes": list(payloads.values()),
-        "now": now,
-    }
 
 
 def _build_row(job: NewJob) -> dict[str, Any]:
@@ -147,10 +138,6 @@ def _build_row(job: NewJob) -> dict[str, Any]:
         if value is not None and value != ():
             row[name] = value
     return row
-
-
-def _is_keyed(job: NewJob) -> bool:
-    return job.unique_key is not None or job.cron_name is not None
 
 
 def _get_key(job: NewJob) -> str | None:

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
-from typing import Any, TypeVar
 
 from django_belay.contract.job import Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.postgres.pins import PinMixin
-from django_belay.storage.postgres.rows import job_from_row
+from django_belay.storage.postgres.rows import from_row, job_from_row, to_params
 from django_belay.storage.postgres.session import Session, Transaction
 
 # The limit on each count per queue, so that a dashboard does not scan a long backlog.
 COUNT_CAP = 100_000
 # The limit shared by all queues. Scanning a million index entries takes about 100 ms.
 COUNT_TOTAL = 1_000_000
-
-T = TypeVar("T")
 
 
 class ReadMixin(PinMixin):
@@ -30,7 +28,10 @@ class ReadMixin(PinMixin):
         return job
 
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
-        rows = self.session.run("list_jobs", {**_filter_params(jobs), "limit": limit})
+        ids, states = (None if values is None else list(values) for values in (jobs.ids, jobs.states))
+        rows = self.session.run(
+            "list_jobs", {**to_params(jobs), "ids": ids, "states": states, "limit": limit}
+        )
         return [job_from_row(row) for row in rows]
 
     def find_by_unique_key(self, key: str) -> Job | None:
@@ -52,18 +53,7 @@ class ReadMixin(PinMixin):
 
     def child_outcomes(self, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
         rows = self.session.run("child_outcomes", {**self._pin(parent_id).params, "ids": list(ids)})
-        return [
-            ChildOutcome(
-                job_id=job_id,
-                kind=kind,
-                state=state,
-                attempt=attempt,
-                max_attempts=max_attempts,
-                result=result,
-                errors=errors,
-            )
-            for job_id, kind, state, attempt, max_attempts, result, errors in rows
-        ]
+        return [from_row(ChildOutcome, row) for row in rows]
 
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
         [(exists,)] = self.session.run("has_retry_ahead", {"queues": list(queues), "now": now})
@@ -73,10 +63,8 @@ class ReadMixin(PinMixin):
         return [job_from_row(row) for row in self.session.run("workflow_jobs", {"workflow_id": workflow_id})]
 
     def workflow_states(self, workflow_id: str) -> list[MemberState]:
-        return [
-            MemberState(job_id=job_id, name=name, state=state)
-            for job_id, name, state in self.session.run("workflow_states", {"workflow_id": workflow_id})
-        ]
+        rows = self.session.run("workflow_states", {"workflow_id": workflow_id})
+        return [from_row(MemberState, row) for row in rows]
 
     def has_open_member(self, workflow_id: str) -> bool:
         [(exists,)] = self.session.run("has_open_member", {"workflow_id": workflow_id})
@@ -84,21 +72,7 @@ class ReadMixin(PinMixin):
 
     def queue_stats(self, *, now: datetime) -> list[QueueStats]:
         rows = self.session.run("queue_stats", {"now": now, "cap": COUNT_CAP, "total": COUNT_TOTAL})
-        return [
-            QueueStats(
-                queue=queue,
-                ready=ready,
-                scheduled=scheduled,
-                running=running,
-                awaiting=awaiting,
-                held=held,
-                paused=paused,
-                failed=failed,
-                oldest_ready_at=oldest,
-                stopped_at=cap if cap in (ready, scheduled, awaiting, held, paused, failed) else None,
-            )
-            for queue, ready, scheduled, running, awaiting, held, paused, failed, oldest, cap in rows
-        ]
+        return [_check_cap(from_row(QueueStats, row)) for row in rows]
 
 
 def read_job(session: Session | Transaction, job_id: int) -> Job:
@@ -108,18 +82,7 @@ def read_job(session: Session | Transaction, job_id: int) -> Job:
     return job_from_row(rows[0])
 
 
-def _filter_params(jobs: JobFilter) -> dict[str, Any]:
-    return {
-        "ids": _optional_list(jobs.ids),
-        "states": _optional_list(jobs.states),
-        "queue": jobs.queue,
-        "kind": jobs.kind,
-        "workflow_id": jobs.workflow_id,
-        "parent_id": jobs.parent_id,
-        "since": jobs.since,
-        "before_id": jobs.before_id,
-    }
-
-
-def _optional_list(values: Collection[T] | None) -> list[T] | None:
-    return None if values is None else list(values)
+def _check_cap(stats: QueueStats) -> QueueStats:
+    """Clear ``stopped_at`` unless a count reached it. Running jobs are always counted in full."""
+    counts = (stats.ready, stats.scheduled, stats.awaiting, stats.held, stats.paused, stats.failed)
+    return stats if stats.stopped_at in counts else replace(stats, stopped_at=None)

@@ -8,15 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from typing import TypeVar
 
 from django_belay.contract import names, transition
-from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Changes
 from django_belay.contract.wait_record import recorded_wait
-from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
-from django_belay.storage.postgres.grouping import chunks, create_wait_budget, send_grouped
+from django_belay.storage.postgres.grouping import chunks, create_wait_budget, is_outage, send_grouped
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.storage.postgres.settlement import find_unsettled
@@ -25,6 +24,8 @@ from django_belay.storage.postgres.waits import read_wait_thresholds
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.sweeper")
+
+T = TypeVar("T")
 
 # Jobs woken per transaction. Each job locks up to three signal scopes.
 WAKE_BATCH_SIZE = 100
@@ -44,23 +45,28 @@ class ReconcileMixin(StoreMixin):
     _workflow_cursor: str | None
 
     def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
-        parent_ids = [
-            row[0] for row in self.session.run("find_unblocked_parents", {"ids": None, "limit": limit})
-        ]
-
-        next_wait_ms = create_wait_budget(self.session)
-
-        def wake(ids: Sequence[int]) -> int:
-            wait_ms = next_wait_ms()
-            return atomically(
-                self.session,
-                lambda transaction: _wake_parents(transaction, ids, wait_ms=wait_ms, poke=self.poke, now=now),
-                retry_lock_timeout=False,
+        def wake(transaction: Transaction, ids: Sequence[int], wait_ms: int | None) -> int:
+            lock(transaction, scopes=[names.job_scope(job_id) for job_id in ids], wait_ms=wait_ms)
+            rows = lock_rows(transaction, ids, wait_ms=wait_ms)
+            still_waiting = transaction.run("find_unblocked_parents", {"ids": list(ids), "limit": len(ids)})
+            woken = [row[0] for row in still_waiting if row[0] in rows]
+            apply(transaction, {job_id: transition.wake(now) for job_id in woken})
+            notify.send(
+                transaction.run, poke=self.poke, queues={rows[job_id].queue for job_id in woken}, now=now
             )
+            return len(woken)
 
-        return _run_in_groups(parent_ids, wake, action="wake parent job")
+        ids = [row[0] for row in self.session.run("find_unblocked_parents", {"ids": None, "limit": limit})]
+        return self._repair(ids, wake, create_wait_budget(self.session), action="wake parent job")
 
     def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
+        def wake(transaction: Transaction, ids: Sequence[int], wait_ms: int | None) -> int:
+            chosen = [intents[job_id] for job_id in ids]
+            return len(
+                apply_transition(transaction, chosen, wait_ms=wait_ms, poke=self.poke, now=now).changes
+            )
+
+        intents: dict[int, Intent]
         # A job waiting for a newer payload matches the query but is not woken, so paginate past it.
         woken, after, after_id = 0, "", 0
         next_wait_ms = create_wait_budget(self.session)
@@ -71,20 +77,7 @@ class ReconcileMixin(StoreMixin):
                 break
             newer = read_wait_thresholds(self.session.run, {job.id: job.await_name for job in jobs})
             intents = {job.id: _wake_intent(job, newer.get(job.id), now) for job in jobs}
-
-            def wake(ids: Sequence[int], intents: dict[int, Intent] = intents) -> int:
-                chosen, wait_ms = [intents[job_id] for job_id in ids], next_wait_ms()
-                return atomically(
-                    self.session,
-                    lambda transaction: len(
-                        apply_transition(
-                            transaction, chosen, wait_ms=wait_ms, poke=self.poke, now=now
-                        ).changes
-                    ),
-                    retry_lock_timeout=False,
-                )
-
-            woken += _run_in_groups([job.id for job in jobs], wake, action="deliver a pending signal to job")
+            woken += self._repair(list(intents), wake, next_wait_ms, action="deliver a pending signal to job")
             after, after_id = jobs[-1].await_name, jobs[-1].id
         return woken
 
@@ -95,27 +88,43 @@ class ReconcileMixin(StoreMixin):
             for workflow_id in find_unsettled(self.session.run, chunk)
         ]
 
-        next_wait_ms = create_wait_budget(self.session)
-
-        def settle(indices: Sequence[int]) -> int:
-            chosen, wait_ms = [workflows[index] for index in indices], next_wait_ms()
-            return atomically(
-                self.session,
-                lambda transaction: len(
-                    apply_transition(
-                        transaction, [], workflows=chosen, wait_ms=wait_ms, poke=self.poke, now=now
-                    ).settled
-                ),
-                retry_lock_timeout=False,
+        def settle(transaction: Transaction, ids: Sequence[str], wait_ms: int | None) -> int:
+            applied = apply_transition(
+                transaction, [], workflows=ids, wait_ms=wait_ms, poke=self.poke, now=now
             )
+            return len(applied.settled)
 
-        return _run_in_groups(
-            range(len(workflows)),
-            settle,
-            action="update the held jobs of workflow",
-            label=workflows.__getitem__,
-            size=1,
+        next_wait_ms = create_wait_budget(self.session)
+        return self._repair(
+            workflows, settle, next_wait_ms, action="update the held jobs of workflow", size=1
         )
+
+    def _repair(
+        self,
+        items: Sequence[T],
+        operation: Callable[[Transaction, Sequence[T], int | None], int],
+        next_wait_ms: Callable[[], int | None],
+        *,
+        action: str,
+        size: int = WAKE_BATCH_SIZE,
+    ) -> int:
+        """Run ``operation`` on ``size`` items per transaction, log failures and return the jobs changed."""
+        changed = 0
+
+        def send(indices: Sequence[int]) -> dict[int, bool]:
+            nonlocal changed
+            group, wait_ms = [items[index] for index in indices], next_wait_ms()
+            changed += atomically(
+                self.session, lambda opened: operation(opened, group, wait_ms), retry_lock_timeout=False
+            )
+            return dict.fromkeys(indices, True)
+
+        succeeded, failures = send_grouped(chunks(range(len(items)), size), send)
+        for index, error in failures.items():
+            if is_outage(error) and not succeeded:
+                raise error
+            logger.warning("Could not %s %s: %s", action, items[index], error)
+        return changed
 
     def _next_workflows(self, limit: int) -> list[str]:
         """Return the next workflows that have held members, wrapping around after the last workflow."""
@@ -126,18 +135,6 @@ class ReconcileMixin(StoreMixin):
             ids += [id_ for id_ in _find_held_workflows(self.session, None, missing) if id_ not in ids]
         self._workflow_cursor = ids[-1] if len(ids) == limit else None
         return ids
-
-
-def _wake_parents(
-    transaction: Transaction, ids: Sequence[int], *, wait_ms: int | None, poke: PokePolicy, now: datetime
-) -> int:
-    lock(transaction, scopes=[names.job_scope(job_id) for job_id in ids], wait_ms=wait_ms)
-    rows = lock_rows(transaction, ids, wait_ms=wait_ms)
-    still_waiting = transaction.run("find_unblocked_parents", {"ids": list(ids), "limit": len(ids)})
-    woken = [row[0] for row in still_waiting if row[0] in rows]
-    apply(transaction, {job_id: transition.wake(now) for job_id in woken})
-    notify.send(transaction.run, poke=poke, queues={rows[job_id].queue for job_id in woken}, now=now)
-    return len(woken)
 
 
 def _wake_intent(job: _WaitingJob, newer_than: datetime | None, now: datetime) -> Intent:
@@ -153,28 +150,3 @@ def _wake_intent(job: _WaitingJob, newer_than: datetime | None, now: datetime) -
 
 def _find_held_workflows(session: Session, after: str | None, limit: int) -> list[str]:
     return [row[0] for row in session.run("find_held_workflows", {"after": after, "limit": limit})]
-
-
-def _run_in_groups(
-    items: Sequence[int],
-    operation: Callable[[Sequence[int]], int],
-    *,
-    action: str,
-    label: Callable[[int], str] = str,
-    size: int = WAKE_BATCH_SIZE,
-) -> int:
-    """Run ``operation`` on groups of items, log failures and return the number of jobs changed."""
-    groups = chunks(items, size)
-    changed = 0
-
-    def send(group: Sequence[int]) -> dict[int, bool]:
-        nonlocal changed
-        changed += operation(group)
-        return dict.fromkeys(group, True)
-
-    succeeded, failures = send_grouped(groups, send)
-    for item, error in failures.items():
-        if isinstance(error, Unavailable) and not isinstance(error, Contended) and not succeeded:
-            raise error
-        logger.warning("Could not %s %s: %s", action, label(item), error)
-    return changed

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any
 
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
@@ -21,15 +19,9 @@ MAX_DELETE_FAILURES = 10
 logger = get_logger("django_belay.sweeper")
 
 
-@dataclass(slots=True)
-class Cursors:
-    """The position of the last scan for each state, so that the next scan skips jobs that were kept."""
-
-    after: dict[State, tuple[datetime, int]] = field(default_factory=dict)
-
-
 class RetentionMixin(StoreMixin):
-    _prune_cursors: Cursors
+    #: The position of the last scan for each state, so that the next scan skips jobs that were kept.
+    _prune_cursors: dict[State, tuple[datetime, int]]
 
     def prune_jobs(
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
@@ -38,14 +30,7 @@ class RetentionMixin(StoreMixin):
         # Prune succeeded jobs last, because they may be kept only for a failed job that is pruned first.
         for state, kept_for in sorted(retention.items(), key=lambda item: item[0] == "succeeded"):
             if kept_for is not None and is_terminal(state):
-                deleted += _prune_state(
-                    self.session,
-                    self._prune_cursors,
-                    state,
-                    before=now - kept_for,
-                    now=now,
-                    limit=limit - deleted,
-                )
+                deleted += self._prune_state(state, before=now - kept_for, now=now, limit=limit - deleted)
         return deleted
 
     def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int:
@@ -57,33 +42,32 @@ class RetentionMixin(StoreMixin):
     def prune_nodes(self, *, older_than: datetime) -> int:
         return len(self.session.run("prune_nodes", {"older_than": older_than}))
 
-
-def _prune_state(
-    session: Session, cursors: Cursors, state: State, *, before: datetime, now: datetime, limit: int
-) -> int:
-    deleted = 0
-    for _ in range(MAX_PAGES):
-        remaining = limit - deleted
-        if remaining <= 0:
-            break
-        page = _read_page(session, cursors, state, before=before, limit=remaining)
-        ids = [
-            job_id
-            for job_id, _, inserted_at, window_key, is_needed, shares_budget in page
-            if not is_needed
-            and _is_window_closed(window_key, inserted_at, now)
-            # Unfinished descendants still charge the budget.
-            and not (shares_budget and session.run("find_descendants", {"job_id": job_id}))
-        ]
-        count, pending = _delete(session, ids, state, before=before)
-        deleted += count
-        if pending:
-            page = page[: [row[0] for row in page].index(pending[0])]
-        elif len(page) < remaining:
-            cursors.after.pop(state, None)
-            break
-        cursors.after[state] = (page[-1][1], page[-1][0])
-    return deleted
+    def _prune_state(self, state: State, *, before: datetime, now: datetime, limit: int) -> int:
+        deleted = 0
+        for _ in range(MAX_PAGES):
+            remaining = limit - deleted
+            if remaining <= 0:
+                break
+            after, after_id = self._prune_cursors.get(state, ("-infinity", 0))
+            params = {"state": state, "before": before, "after": after, "after_id": after_id}
+            page = self.session.run("find_prunable", {**params, "limit": remaining})
+            ids = [
+                job_id
+                for job_id, _, inserted_at, window_key, is_needed, shares_budget in page
+                if not is_needed
+                and _is_window_closed(window_key, inserted_at, now)
+                # Unfinished descendants still charge the budget.
+                and not (shares_budget and self.session.run("find_descendants", {"job_id": job_id}))
+            ]
+            count, pending = _delete(self.session, ids, state, before=before)
+            deleted += count
+            if pending:
+                page = page[: [row[0] for row in page].index(pending[0])]
+            elif len(page) < remaining:
+                self._prune_cursors.pop(state, None)
+                break
+            self._prune_cursors[state] = (page[-1][1], page[-1][0])
+        return deleted
 
 
 def _delete(
@@ -119,16 +103,6 @@ def _delete_batch(session: Session, ids: Sequence[int], state: State, *, before:
         return len(locked)
 
     return atomically(session, lock_and_delete)
-
-
-def _read_page(
-    session: Session, cursors: Cursors, state: State, *, before: datetime, limit: int
-) -> Sequence[tuple[Any, ...]]:
-    after, after_id = cursors.after.get(state, ("-infinity", 0))
-    return session.run(
-        "find_prunable",
-        {"state": state, "before": before, "after": after, "after_id": after_id, "limit": limit},
-    )
 
 
 def _is_window_closed(window_key: str | None, inserted_at: datetime, now: datetime) -> bool:

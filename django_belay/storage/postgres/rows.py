@@ -7,8 +7,11 @@ timestamps are clamped to Python's range, and text arrays are flattened to one d
 from __future__ import annotations
 
 from binascii import hexlify
+from collections.abc import Sequence
+from dataclasses import fields
 from datetime import UTC, datetime
-from typing import Any
+from functools import cache
+from typing import Any, TypeVar
 
 import orjson
 from psycopg import DataError, adapt, adapters
@@ -19,6 +22,8 @@ from psycopg.types.datetime import TimestamptzLoader
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import Job, flatten_text_array
 from django_belay.contract.json_value import loads
+
+T = TypeVar("T")
 
 EARLIEST = datetime.min.replace(tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
@@ -89,6 +94,21 @@ def register_adapters(context: AdaptContext) -> None:
 def job_from_row(row: tuple[Any, ...]) -> Job:
     """Build a job from a row selected with the ``{job}`` placeholder."""
     return Job(*row)
+
+
+def from_row(cls: type[T], row: Sequence[Any]) -> T:
+    """Build a dataclass from a row whose columns are in the order of its fields."""
+    return cls(**dict(zip(_get_field_names(cls), row, strict=True)))
+
+
+def to_params(record: object) -> dict[str, Any]:
+    """Return a dataclass's fields as statement parameters."""
+    return {name: getattr(record, name) for name in _get_field_names(type(record))}
+
+
+@cache
+def _get_field_names(cls: type[Any]) -> tuple[str, ...]:
+    return tuple(field.name for field in fields(cls))
 
 
 def json_text(value: Any) -> str:

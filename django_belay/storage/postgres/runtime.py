@@ -7,9 +7,9 @@ from datetime import datetime
 from django_belay.contract.job import JSON, NewJob
 from django_belay.storage.base import CronRow, ForeignCronRow, Inserted, NodeRow, QueueRow
 from django_belay.storage.postgres.grouping import create_wait_budget
-from django_belay.storage.postgres.insert import get_queues_to_poke, insert_in_transaction
+from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
 from django_belay.storage.postgres.locks import timeout_params
-from django_belay.storage.postgres.rows import json_text
+from django_belay.storage.postgres.rows import from_row, json_text, to_params
 from django_belay.storage.postgres.session import StoreMixin, Transaction, atomically
 
 
@@ -59,41 +59,15 @@ class RuntimeMixin(StoreMixin):
         self.session.run(statement, {"name": name, "node": node, "paused": False, "now": now})
 
     def put_cron(self, cron: CronRow, *, now: datetime) -> None:
-        self.session.run(
-            "put_cron",
-            {
-                "name": cron.name,
-                "expression": cron.expression,
-                "kind": cron.kind,
-                "input": json_text(cron.input),
-                "opts": json_text(cron.opts),
-                "paused": cron.paused,
-                "timezone": cron.timezone,
-                "catch_up": cron.catch_up,
-                "foreign": isinstance(cron, ForeignCronRow),
-                "now": now,
-            },
-        )
+        params = {**to_params(cron), "input": json_text(cron.input), "opts": json_text(cron.opts)}
+        self.session.run("put_cron", {**params, "foreign": isinstance(cron, ForeignCronRow), "now": now})
 
     def delete_cron(self, name: str) -> bool:
         return bool(self.session.run("delete_cron", {"name": name}))
 
     def list_crons(self) -> list[CronRow]:
         rows = self.session.run("list_crons")
-        return [
-            (ForeignCronRow if foreign else CronRow)(
-                name=name,
-                expression=expression,
-                kind=kind,
-                input=input_,
-                opts=opts,
-                paused=paused,
-                timezone=timezone,
-                catch_up=catch_up,
-                updated_at=updated_at,
-            )
-            for name, expression, kind, input_, opts, paused, timezone, catch_up, updated_at, foreign in rows
-        ]
+        return [from_row(ForeignCronRow if foreign else CronRow, row) for *row, foreign in rows]
 
     def pause_cron(self, name: str, *, now: datetime) -> bool:
         return bool(self.session.run("set_cron_paused", {"name": name, "paused": True, "now": now}))
@@ -114,46 +88,18 @@ class RuntimeMixin(StoreMixin):
             slot = {"name": job.cron_name, "slot": job.cron_slot, "now": now, **timeout_params(wait_ms)}
             if not transaction.run("record_cron_slot", slot):
                 return None
-            [inserted] = insert_in_transaction(transaction, [job], pokes=pokes, now=now)
-            return None if _is_slot_duplicate(transaction, inserted, job) else inserted
+            [inserted] = insert_rows(transaction.run, [job], pokes=pokes, now=now)
+            if inserted.duplicate and transaction.run("is_cron_slot", {**slot, "id": inserted.job_id}):
+                return None  # Another SDK already fired this slot.
+            return inserted
 
         return atomically(self.session, operation, retry_lock_timeout=False)
 
     def heartbeat(self, node: NodeRow) -> None:
-        self.session.run(
-            "heartbeat",
-            {
-                "incarnation": node.incarnation,
-                "node": node.node,
-                "started_at": node.started_at,
-                "beat_at": node.beat_at,
-                "claimed_at": node.claimed_at,
-                "facts": json_text(node.facts),
-            },
-        )
+        self.session.run("heartbeat", {**to_params(node), "facts": json_text(node.facts)})
 
     def list_nodes(self) -> list[NodeRow]:
-        return [
-            NodeRow(
-                incarnation=incarnation,
-                node=node,
-                started_at=started_at,
-                beat_at=beat_at,
-                claimed_at=claimed_at,
-                facts=facts,
-            )
-            for incarnation, node, started_at, beat_at, claimed_at, facts in self.session.run("list_nodes")
-        ]
+        return [from_row(NodeRow, row) for row in self.session.run("list_nodes")]
 
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
         self.session.run("register_waiter", {"job_id": job_id, "until": until, "now": now})
-
-
-def _is_slot_duplicate(transaction: Transaction, inserted: Inserted, job: NewJob) -> bool:
-    """Return whether the insert was a duplicate because another SDK already fired this slot."""
-    if not inserted.duplicate:
-        return False
-    rows = transaction.run(
-        "is_cron_slot", {"id": inserted.job_id, "name": job.cron_name, "slot": job.cron_slot}
-    )
-    return bool(rows)

@@ -16,7 +16,7 @@ from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
-from django_belay.storage.postgres.rows import json_text
+from django_belay.storage.postgres.rows import from_row, json_text
 from django_belay.storage.postgres.session import Run, Session, Transaction, atomically
 
 
@@ -44,7 +44,7 @@ class SignalMixin(PinMixin):
         return _find_signal(self.session, query)
 
     def list_signals(self, scope: str) -> list[Signal]:
-        return [_parse_signal(row) for row in self.session.run("list_signals", {"scope": scope})]
+        return [from_row(Signal, row) for row in self.session.run("list_signals", {"scope": scope})]
 
     def put_signal(
         self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
@@ -113,7 +113,7 @@ def create_signal_reader(session: Session) -> Coalescer[SignalQuery, Signal | No
 def _find_signal(session: Session, query: SignalQuery) -> Signal | None:
     params = {"scopes": list(query.scopes), "name": query.name, "newer_than": query.newer_than}
     rows = session.run("find_signal", params | query.pin.params)
-    return _parse_signal(rows[0]) if rows else None
+    return from_row(Signal, rows[0]) if rows else None
 
 
 def _find_signals(session: Session, queries: Sequence[SignalQuery]) -> list[Signal | Exception | None]:
@@ -128,7 +128,7 @@ def _find_signals(session: Session, queries: Sequence[SignalQuery]) -> list[Sign
             **array_params(query.pin for _, _, query in lookups),
         },
     )
-    signals = {row[0]: _parse_signal(row[1:]) for row in rows}
+    signals = {row[0]: from_row(Signal, row[1:]) for row in rows}
     return [signals.get(n) for n in range(len(queries))]
 
 
@@ -147,8 +147,3 @@ def _notify_woken(
 ) -> list[int]:
     notify.send(run, poke=poke, queues={queue for _, queue in woken}, now=now)
     return sorted(job_id for job_id, _ in woken)
-
-
-def _parse_signal(row: tuple[JSON, ...]) -> Signal:
-    scope, name, payload, inserted_at = row
-    return Signal(scope=scope, name=name, payload=payload, inserted_at=inserted_at)

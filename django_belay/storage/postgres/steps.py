@@ -1,4 +1,4 @@
-"""Read and write a job's step history and the cost of its steps (§8.2)."""
+"""Read and write a job's step history and event stream (§8.2, §3)."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any
 
-from django_belay.contract.job import RunStatus, Step
-from django_belay.exceptions import JobNotFound
+from django_belay.contract.job import JSON, Event, RunStatus, Step
+from django_belay.exceptions import Contended, JobNotFound
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.postgres.coalescing import Coalescer, RunSeparately
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
-from django_belay.storage.postgres.rows import json_text
+from django_belay.storage.postgres.rows import from_row, json_text, to_params
 from django_belay.storage.postgres.session import Session
+
+# An append is retried when a concurrent append to the same job takes its sequence number.
+MAX_TRIES = 100
 
 
 @dataclass(slots=True)
@@ -50,7 +52,7 @@ class StepMixin(PinMixin):
             if is_long:
                 histories.pop(row[0], None)
             elif (steps := histories.get(row[0])) is not None:
-                steps.append(_parse_step(row))
+                steps.append(from_row(Step, row))
         return histories
 
     def find_step(self, job_id: int, name: str) -> Step | None:
@@ -69,37 +71,46 @@ class StepMixin(PinMixin):
     ) -> StepWritten:
         return self.put_step(job_id, step, ancestor_ids=ancestor_ids, now=now)
 
+    def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
+        params = {**self._pin(job_id).params, "payload": json_text(payload), "now": now}
+        for _ in range(MAX_TRIES):
+            rows = self.session.run("append_event", params)
+            if not rows:
+                raise JobNotFound(job_id)
+            if rows[0][0] is not None:
+                return int(rows[0][0])
+        raise Contended(
+            f"Could not append an event to job {job_id} after {MAX_TRIES} conflicts with concurrent appends."
+        )
+
+    def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
+        rows = self.session.run("list_events", {**self._pin(job_id).params, "after": after, "limit": limit})
+        return [from_row(Event, row) for row in rows]
+
 
 def _read_statuses(session: Session, job_ids: Sequence[int]) -> dict[int, RunStatus]:
     rows = session.run("get_run_statuses", {"job_ids": list(job_ids)})
-    return {row[0]: _parse_status(row[1:]) for row in rows}
+    return {row[0]: from_row(RunStatus, row[1:]) for row in rows}
 
 
 def _read_status(session: Session, job_id: int) -> RunStatus:
     rows = session.run("get_run_status", {"job_id": job_id})
     if not rows:
         raise JobNotFound(job_id)
-    return _parse_status(rows[0])
+    return from_row(RunStatus, rows[0])
 
 
 def _read_history(session: Session, pin: Pin) -> list[Step]:
-    return [_parse_step(row) for row in session.run("get_steps", pin.params)]
+    return [from_row(Step, row) for row in session.run("get_steps", pin.params)]
 
 
 def _find_step(session: Session, pin: Pin, name: str) -> Step | None:
     rows = session.run("find_step", {**pin.params, "name": name})
-    return _parse_step(rows[0]) if rows else None
+    return from_row(Step, rows[0]) if rows else None
 
 
 def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = ()) -> StepWritten:
-    params = {
-        **write.pin.params,
-        "name": write.step.name,
-        "value": write.step.value,
-        "usd_micros": write.step.usd_micros,
-        "tokens": write.step.tokens,
-        "now": write.now,
-    }
+    params = {**write.pin.params, **to_params(write.step), "now": write.now}
     if ancestor_ids:
         _, rows = session.run_together(
             ["charge_ancestors", "put_step"], {**params, "ids": list(ancestor_ids)}
@@ -115,7 +126,7 @@ def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = 
         # Another attempt committed the step after the statement took its snapshot.
         step = _find_step(session, write.pin, write.step.name)
         value = None if step is None else step.value
-    return StepWritten(value=value, inserted=inserted, status=_parse_status(status))
+    return StepWritten(value=value, inserted=inserted, status=from_row(RunStatus, status))
 
 
 def create_status_reader(session: Session) -> Coalescer[int, RunStatus]:
@@ -134,7 +145,7 @@ def create_history_reader(session: Session) -> Coalescer[Pin, list[Step]]:
     def read_batch(pins: Sequence[Pin]) -> list[list[Step] | Exception]:
         histories: dict[int, list[Step]] = {pin.job_id: [] for pin in pins}
         for row in session.run("get_histories", array_params(pins)):
-            histories[row[0]].append(_parse_step(row))
+            histories[row[0]].append(from_row(Step, row))
         return [histories[pin.job_id] for pin in pins]
 
     return Coalescer(partial(_read_history, session), read_batch, key=lambda pin: pin.job_id)
@@ -163,7 +174,7 @@ def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritte
         )
         data += value
     rows = session.run("put_steps", {"steps": json_text(steps), "data": data})
-    statuses = {row[0]: _parse_status(row[1:]) for row in rows}
+    statuses = {row[0]: from_row(RunStatus, row[1:]) for row in rows}
     # Without a row, the job is locked or deleted, or the step exists. _put_step() handles each case.
     return [
         StepWritten(value=write.step.value, inserted=True, status=statuses[write.pin.job_id])
@@ -171,29 +182,3 @@ def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritte
         else RunSeparately()
         for write in writes
     ]
-
-
-def _parse_status(row: Sequence[Any]) -> RunStatus:
-    state, leased_by, cancel_requested, budget_usd, budget_tokens, spent_usd, spent_tokens = row
-    return RunStatus(
-        state=state,
-        leased_by=leased_by,
-        cancel_requested=cancel_requested,
-        budget_usd_micros=budget_usd,
-        budget_tokens=budget_tokens,
-        spent_usd_micros=spent_usd,
-        spent_tokens=spent_tokens,
-    )
-
-
-def _parse_step(row: Sequence[Any]) -> Step:
-    job_id, seq, name, value, usd_micros, tokens, inserted_at = row
-    return Step(
-        job_id=job_id,
-        seq=seq,
-        name=name,
-        value=value,
-        usd_micros=usd_micros,
-        tokens=tokens,
-        inserted_at=inserted_at,
-    )

@@ -14,15 +14,12 @@ from django_belay.storage.postgres.acks import AckMixin
 from django_belay.storage.postgres.claims import ClaimMixin
 from django_belay.storage.postgres.connect import ConnectionSource
 from django_belay.storage.postgres.control import ControlMixin
-from django_belay.storage.postgres.events import EventMixin
 from django_belay.storage.postgres.insert import InsertMixin
 from django_belay.storage.postgres.leases import LeaseMixin
-from django_belay.storage.postgres.limits import LimitMixin
 from django_belay.storage.postgres.listen import PostgresListener
 from django_belay.storage.postgres.read import ReadMixin
-from django_belay.storage.postgres.reclaim import ReclaimMixin
 from django_belay.storage.postgres.reconcile import ReconcileMixin
-from django_belay.storage.postgres.retention import Cursors, RetentionMixin
+from django_belay.storage.postgres.retention import RetentionMixin
 from django_belay.storage.postgres.runtime import RuntimeMixin
 from django_belay.storage.postgres.session import Session
 from django_belay.storage.postgres.signals import SignalMixin, create_signal_reader
@@ -38,12 +35,9 @@ class PostgresStore(
     AckMixin,
     ClaimMixin,
     ControlMixin,
-    EventMixin,
     InsertMixin,
     LeaseMixin,
-    LimitMixin,
     ReadMixin,
-    ReclaimMixin,
     ReconcileMixin,
     RetentionMixin,
     RuntimeMixin,
@@ -78,7 +72,7 @@ class PostgresStore(
         self._history_reader = create_history_reader(session) if coalesce else None
         self._step_writer = create_step_writer(session) if coalesce else None
         self._signal_reader = create_signal_reader(session) if coalesce else None
-        self._prune_cursors = Cursors()
+        self._prune_cursors = {}
         self._workflow_cursor = None
 
     @cached_property

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -11,7 +11,7 @@ from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import ForeignCronRow
-from django_belay.storage.postgres.rows import job_from_row
+from django_belay.storage.postgres.rows import job_from_row, to_params
 from django_belay.storage.postgres.session import Params, Rows, Session, Transaction
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.storage.transfer import (
@@ -84,61 +84,32 @@ class PostgresRows:
         for row in self._read_by_job("dump_steps"):
             seq = seq + 1 if row[0] == job_id else 1
             job_id = row[0]
-            yield {
-                "job_id": job_id,
-                "seq": seq,
-                "name": row[2],
-                "value": encode_column(row[3]),
-                "usd_micros": row[4],
-                "tokens": row[5],
-                "inserted_at": encode_column(row[6]),
-            }
+            columns = ("job_id", "seq", "name", "value", "usd_micros", "tokens", "inserted_at")
+            yield _export(zip(columns, (job_id, seq, *row[2:]), strict=True), f"step {seq} of job {job_id}")
 
     def _dump_events(self) -> Iterator[Row]:
-        for job_id, seq, payload, inserted_at in self._read_by_job("dump_events"):
-            label = f"event {seq} of job {job_id}"
-            yield {
-                "job_id": job_id,
-                "seq": seq,
-                "payload": _require_decoded(payload, label),
-                "inserted_at": encode_column(inserted_at),
-            }
+        for row in self._read_by_job("dump_events"):
+            columns = zip(("job_id", "seq", "payload", "inserted_at"), row, strict=True)
+            yield _export(columns, f"event {row[1]} of job {row[0]}")
 
     def _dump_signals(self) -> Iterator[Row]:
         scope = name = ""
         while rows := self._run("dump_signals", {"scope": scope, "name": name, "limit": PAGE_SIZE}):
-            for scope, name, payload, inserted_at in rows:
-                label = f"signal {name!r} in scope {scope!r}"
-                yield {
-                    "scope": scope,
-                    "name": name,
-                    "payload": _require_decoded(payload, label),
-                    "inserted_at": encode_column(inserted_at),
-                }
+            for row in rows:
+                scope, name = row[:2]
+                columns = zip(("scope", "name", "payload", "inserted_at"), row, strict=True)
+                yield _export(columns, f"signal {name!r} in scope {scope!r}")
 
     def _dump_table(self, statement: str, columns: Sequence[str]) -> Iterator[Row]:
         for row in self._run(statement, None):
-            label = f"row {row[0]!r} of {statement.removeprefix('dump_')}"
-            yield {
-                name: _require_decoded(encode_column(value), label)
-                for name, value in zip(columns, row, strict=True)
-            }
+            yield _export(
+                zip(columns, row, strict=True), f"row {row[0]!r} of {statement.removeprefix('dump_')}"
+            )
 
     def _dump_crons(self) -> Iterator[Row]:
         for cron in self._store.list_crons():
-            label = f"schedule {cron.name!r}"
-            yield {
-                "name": cron.name,
-                "expression": cron.expression,
-                "kind": cron.kind,
-                "input": _require_decoded(cron.input, label),
-                "opts": _require_decoded(cron.opts, label),
-                "paused": cron.paused,
-                "timezone": cron.timezone,
-                "catch_up": cron.catch_up,
-                "updated_at": encode_column(cron.updated_at),
-                **({"foreign": True} if isinstance(cron, ForeignCronRow) else {}),
-            }
+            row = _export(to_params(cron).items(), f"schedule {cron.name!r}")
+            yield {**row, "foreign": True} if isinstance(cron, ForeignCronRow) else row
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
         if table == "queues":
@@ -167,12 +138,15 @@ class PostgresRows:
         self._run("load_sequence", None)
 
 
-def _require_decoded(value: JSON, label: str) -> JSON:
-    if isinstance(value, Opaque):
-        raise StorageError(
-            f"Cannot export {label} because it cannot be decoded ({value.reason}). Fix or delete the row."
-        )
-    return value
+def _export(columns: Iterable[tuple[str, Any]], label: str) -> Row:
+    """Convert ``(name, value)`` pairs to an export row. ``label`` names the row in an error."""
+    row = {name: encode_column(value) for name, value in columns}
+    for value in row.values():
+        if isinstance(value, Opaque):
+            raise StorageError(
+                f"Cannot export {label} because it cannot be decoded ({value.reason}). Fix or delete the row."
+            )
+    return row
 
 
 def _hex_encode(table: str, row: Row) -> Row:

@@ -19,7 +19,6 @@ from django_belay.contract.outcome import Awaiting, Changes
 from django_belay.contract.state import is_terminal
 from django_belay.storage.postgres import notify, settlement
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows, read_rows
-from django_belay.storage.postgres.deliveries import Delivery, deliver
 from django_belay.storage.postgres.grouping import GroupContended
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.session import Transaction
@@ -169,8 +168,16 @@ def _signal_and_notify(
     }
     parents = {parent for job_id in finished if (parent := result.rows[job_id].parent_id) is not None}
     if parents:
-        woken = deliver(transaction, [Delivery.for_parent(parent) for parent in sorted(parents)], now=now)
-        queues |= {queue for _, queue in woken}
+        ids = sorted(parents)
+        params = {
+            "scopes": [names.job_scope(parent) for parent in ids],
+            "names": [names.CHILDREN_SIGNAL] * len(ids),
+            "payloads": ["{}"] * len(ids),
+            "job_ids": ids,
+            "workflow_ids": [None] * len(ids),
+            "now": now,
+        }
+        queues |= {queue for _, queue in transaction.run("deliver_signals", params)}
     notify.send(transaction.run, poke=poke, queues=queues, finished=finished, now=now)
 
 

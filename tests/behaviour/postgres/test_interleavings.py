@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from django_belay.storage.journal.store.store import JournalStore
-from django_belay.storage.postgres import acks, reclaim
+from django_belay.storage.postgres import acks, leases
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour import scenarios
@@ -99,7 +99,7 @@ def test_missing_lock_is_detected(runner: ScenarioRunner, make: MakeScenario) ->
 
 
 @pytest.mark.parametrize(
-    ("module", "check"), [(acks, "holds_lease"), (reclaim, "_is_still_expired")], ids=["ack", "reclaim"]
+    ("module", "check"), [(acks, "holds_lease"), (leases, "_is_still_expired")], ids=["ack", "reclaim"]
 )
 def test_missing_lease_check_is_detected(
     runner: ScenarioRunner, monkeypatch: pytest.MonkeyPatch, module: Any, check: str

@@ -24,7 +24,7 @@ from django_belay.contract.outcome import Failed, Outcome, Snoozed, Succeeded
 from django_belay.exceptions import Contended, JobNotFound, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, NewStep, Storage
 from django_belay.storage.postgres import locks
-from django_belay.storage.postgres.limits import lock_queue
+from django_belay.storage.postgres.claims import lock_queue
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.session import Transaction, atomically
 from django_belay.storage.postgres.store import PostgresStore
