@@ -338,7 +338,7 @@ class _ReadOnlyStorage:
         """Discard the event. Every run of a job emits its events again."""
         return 0
 
-    def put_step(self, job_id: int, step: NewStep, *, now: object) -> None:
+    def put_step(self, job_id: int, step: NewStep, **_: object) -> None:
         """Discard the step in which a Django task records its worker. Stop the replay at any other step."""
         if not step.name.startswith(ATTEMPT_STEP):
             self._stopper.stop(Blocked(on="step", name=step.name, detail="it is not in the journal"))

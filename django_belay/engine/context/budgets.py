@@ -20,9 +20,8 @@ def has_budget(job: Job) -> bool:
 
 def put_step(storage: Storage, run: Run, step: NewStep, *, now: datetime) -> StepWritten:
     """Record a step and charge its cost to every budget that includes the job."""
-    if (step.usd_micros or step.tokens) and (ancestors := get_ancestors(run.job)):
-        return storage.put_shared_step(run.job.id, step, ancestors, now=now)
-    return storage.put_step(run.job.id, step, now=now)
+    ancestors = get_ancestors(run.job) if step.usd_micros or step.tokens else ()
+    return storage.put_step(run.job.id, step, ancestor_ids=ancestors, now=now)
 
 
 def find_stop(run: Run, services: Services, status: RunStatus) -> BudgetStop | None:
