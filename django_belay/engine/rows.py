@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
-from django_belay.contract.encryption import Key, encrypt
+from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, dump_jsonb
 from django_belay.contract.shared_budget import SHARED_KEY, without_budget_keys
 from django_belay.contract.uniqueness import window_key
-from django_belay.engine.options import MetaSource, WorkerOptions
+from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 from django_belay.registry import JobDefinition, JobOptions, Registry
 from django_belay.storage.base import Inserted
@@ -22,19 +22,6 @@ from django_belay.storage.base import Inserted
 MAX_KEY_BYTES = 2_000
 
 Decode: TypeAlias = Callable[[dict[str, Any]], Mapping[str, Any]]
-
-
-class RowLimits(Protocol):
-    """The settings needed to build a row. Both the project's settings and ``WorkerOptions`` provide them."""
-
-    @property
-    def max_input_bytes(self) -> int: ...
-    @property
-    def max_depth(self) -> int: ...
-    @property
-    def max_attempts(self) -> int: ...
-    @property
-    def encryption_keys(self) -> tuple[Key, ...]: ...
 
 
 def collect_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
@@ -90,7 +77,7 @@ class RowBuilder:
         kind: str,
         options: JobOptions,
         *,
-        limits: RowLimits,
+        limits: BaseSettings,
         meta_sources: Iterable[MetaSource],
         now: datetime,
         decode: Decode = dict,
