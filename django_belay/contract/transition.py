@@ -1,4 +1,4 @@
-"""Column changes for jobs that are not running: wake, release, cancel, retry and unfreeze."""
+"""Column changes for jobs that are not running: wake, release and doom."""
 
 from __future__ import annotations
 
@@ -36,19 +36,3 @@ def doom(held: Changes = HELD, *, now: datetime) -> Changes:
 def retried_state(*, has_deps: bool) -> State:
     """Return the state of a retried workflow job, which must wait for its dependencies again (§8.6)."""
     return "held" if has_deps else "ready"
-
-
-def retry(*, workflow_id: str | None, has_deps: bool, now: datetime) -> Changes:
-    """Return the changes that retry a finished job (§8.6).
-
-    The await columns are cleared so that the next attempt does not treat an earlier wait as timed out.
-    """
-    state = "ready" if workflow_id is None else retried_state(has_deps=has_deps)
-    return Changes(state=state, ready_at=now, keep_await=False)
-
-
-def unfreeze(*, is_waiting: bool, signal_present: bool, now: datetime) -> Changes:
-    """Return the changes that resume a paused job. A waiting job keeps waiting unless its signal arrived."""
-    if not is_waiting:
-        return Changes(state="ready", keep_ready_at=True)
-    return wake(now) if signal_present else Changes(state="awaiting", keep_ready_at=True)

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from django_belay.contract import fence, transition
+from django_belay.contract import fence
+from django_belay.contract.actions import Retry, Subject
 from django_belay.contract.outcome import (
     Cancelled,
     Changes,
@@ -171,7 +172,7 @@ def _control(world: World) -> Iterator[tuple[str, World]]:
         yield (
             "an operator retries the job",
             world._replace(
-                state=transition.retry(workflow_id=None, has_deps=False, now=NOW).state,
+                state=Retry().get_changes(Subject(), NOW).state,
                 max_attempts=max(world.max_attempts, world.attempt + 1),
                 cancel_requested=False,
                 retries=world.retries - 1,

@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from django_belay.contract import names, transition
+from django_belay.contract.actions import Subject, Unfreeze
 from django_belay.contract.outcome import Awaiting, Changes, apply_outcome
 from django_belay.contract.state import State, source_states
 from tests.model import locks
@@ -187,9 +188,8 @@ def _run(world: World, job: Job) -> tuple[str, World]:
 def _changes(job: Job) -> Changes:
     signal_found = bool(job.signal_found)
     if job.action == "unfreezes":
-        return transition.unfreeze(
-            is_waiting=job.await_scope is not None, signal_present=signal_found, now=START
-        )
+        subject = Subject(is_waiting=job.await_scope is not None, signal_present=signal_found)
+        return Unfreeze().get_changes(subject, START)
     return apply_outcome(job.park, now=START, cancel_requested=False, signal_present=signal_found)
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+from datetime import datetime
 
 import pytest
 
-from django_belay.contract import transition
+from django_belay.contract.actions import Retry, Subject
 from django_belay.contract.outcome import Changes
 from django_belay.contract.settlement import Member
 from tests.model.explorer import Counterexample, Exploration, explore
@@ -51,8 +51,8 @@ def test_workflow_is_left_unsettled_without_lock() -> None:
 
 
 def test_retry_without_hold_runs_despite_failed_dependency() -> None:
-    def retry(*, has_deps: bool, **fields: Any) -> Changes:
-        return transition.retry(has_deps=False, **fields)
+    def retry(job: Subject, now: datetime) -> Changes:
+        return Retry().get_changes(job._replace(has_deps=False), now)
 
     with pytest.raises(Counterexample, match="c runs although") as excinfo:
         check_model(Workflows(members=MEMBERS, retry=retry), retries=1)

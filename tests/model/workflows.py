@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from django_belay.contract import transition
+from django_belay.contract.actions import Retry, Subject
 from django_belay.contract.outcome import Cancelled, Changes, Failed, Succeeded, apply_outcome
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal, source_states
@@ -50,7 +50,7 @@ class Workflows:
 
     members: tuple[Member, ...]
     locks: bool = True
-    retry: Callable[..., Changes] = transition.retry
+    retry: Callable[[Subject, datetime], Changes] = Retry().get_changes
 
     def start(self, *, cancels: int = 0, retries: int = 0) -> World:
         return World(tuple(member.state for member in self.members), cancels=cancels, retries=retries)
@@ -78,7 +78,7 @@ class Workflows:
                 world._replace(writes=add_write(changes), cancels=world.cancels - 1),
             )
         elif state in source_states("retry") and world.retries:
-            changes = self.retry(workflow_id="w", has_deps=bool(member.deps), now=NOW)
+            changes = self.retry(Subject(has_deps=bool(member.deps)), NOW)
             yield (
                 f"an operator retries {member.name}",
                 world._replace(writes=add_write(changes), retries=world.retries - 1),

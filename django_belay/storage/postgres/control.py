@@ -1,24 +1,22 @@
-"""Operator actions on jobs: retry, cancel, reschedule, move, freeze and erase (§8.6)."""
+"""Apply operator actions to jobs (§8.6)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Any
+from functools import partial
 
-from django_belay.contract import transition
-from django_belay.contract.notification import PokePolicy
-from django_belay.contract.outcome import Awaiting, Cancelled, Changes, apply_outcome
-from django_belay.contract.state import MOVABLE, RESCHEDULABLE, source_states
+from django_belay.contract.actions import Action, Cancel, Erase, Retry, Subject, Transition, Update
+from django_belay.contract.outcome import Awaiting, Changes
 from django_belay.contract.wait_record import recorded_wait
 from django_belay.exceptions import Conflict
-from django_belay.storage.base import Controlled
+from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, read_rows
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.pins import PinMixin
-from django_belay.storage.postgres.session import Session, Transaction, atomically
+from django_belay.storage.postgres.session import Rows, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 from django_belay.storage.postgres.waits import read_wait_thresholds
 
@@ -28,226 +26,120 @@ CHUNK_SIZE = 250
 MAX_TREE_SCANS = 20
 
 
-class ControlMixin(PinMixin):
-    def retry(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._retry_one(lambda transaction: _retry(transaction, [job_id], poke=self.poke, now=now)[0])
+class ControlMixin(PinMixin, ControlStorage):
+    def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
+        if isinstance(action, Erase):
+            return [_to_result(pk, self.session.run("erase_payload", {"job_id": pk})) for pk in job_ids]
+        if isinstance(action, Update):
+            return [self._update(action, job_id, now) for job_id in job_ids]
+        if isinstance(action, Cancel) and action.tree:
+            return [result for job_id in job_ids for result in self._cancel_tree(action, job_id, now)]
+        if isinstance(action, Retry) and action.is_grouped and len(job_ids) > 1:
+            return self._retry_in_order(job_ids, now)
+        return self._transition(action, job_ids, now, size=CHUNK_SIZE if action.is_grouped else 1)
 
-    def retry_with_budget(
-        self, job_id: int, *, usd_micros: int | None, tokens: int | None, now: datetime
-    ) -> Controlled:
-        def operation(transaction: Transaction) -> Controlled:
-            [result] = _retry(transaction, [job_id], poke=self.poke, now=now)
-            if result.code not in (None, "wrong_state"):
-                return result
-            stopped = [row[0] for row in transaction.run("find_budget_stopped", {"job_id": job_id})]
-            if not (result.done or stopped):
-                return result
-            transaction.run("set_budget", {"job_id": job_id, "usd_micros": usd_micros, "tokens": tokens})
-            # Retrying a child job never finishes it, so its parent needs no lock. There may be thousands.
-            rows = read_rows(transaction, stopped).values()
-            intents = [replace(_retry_intent(row, now), parent_id=None) for row in rows]
-            retried = apply_transition(transaction, intents, poke=self.poke, now=now)
-            transaction.run("reset_retried", {"ids": list(retried.changes)})
-            return replace(result, reason=None)
+    def _update(self, action: Update, job_id: int, now: datetime) -> Controlled:
+        columns = action.get_columns()
+        params = {**columns._asdict(), **self._pin(job_id).params, "states": list(action.states)}
+        rows = self.session.run("update_job", params)
+        result = _to_result(job_id, rows)
+        if result.done and columns.should_notify(rows[0][1], now):
+            notify.send(self.session.run, poke=self.poke, queues=[rows[0][2]], now=now)
+        return result
 
-        return self._retry_one(operation)
-
-    def _retry_one(self, operation: Callable[[Transaction], Controlled]) -> Controlled:
-        for last_try in (False, True):
+    def _transition(
+        self, action: Transition, ids: Sequence[int], now: datetime, *, size: int, is_last_try: bool = False
+    ) -> list[Controlled]:
+        """Apply a transition to ``size`` jobs per transaction."""
+        results: list[Controlled] = []
+        for chunk in chunks(ids, size):
             try:
-                return atomically(self.session, operation)
+                results += atomically(self.session, partial(self._apply_action, action, chunk, now))
             except Conflict:
-                # Another job took the unique key after the check. A second try reports which job.
-                if last_try or self.session.is_joined():
+                # Two retried jobs share a unique key, or another job took it after the check. Try each job
+                # again to find out which.
+                if is_last_try or self.session.is_joined():
                     raise
-        raise AssertionError("unreachable")
+                results += self._transition(action, chunk, now, size=1, is_last_try=len(chunk) == 1)
+        return results
 
-    def retry_many(self, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
+    def _apply_action(
+        self, action: Transition, ids: Sequence[int], now: datetime, transaction: Transaction
+    ) -> list[Controlled]:
+        rows = read_rows(transaction, ids)
+        if not rows:
+            return [Controlled.missing(job_id) for job_id in ids]
+        special = dict(_find_blocked(transaction, rows.values())) if isinstance(action, Retry) else {}
+        intents = [_intent(transaction, action, row, now) for row in rows.values() if row.id not in special]
+        applied = apply_transition(transaction, intents, poke=self.poke, now=now)
+        if isinstance(action, Retry):
+            transaction.run("reset_retried", {"ids": list(applied.changes)})
+        elif isinstance(action, Cancel):
+            special = _flag_running(transaction, ids, applied)
+        results = [special.get(job_id) or _get_result(applied, job_id) for job_id in ids]
+        if isinstance(action, Retry) and action.has_budget:
+            return [self._set_budget(transaction, action, result, now) for result in results]
+        return results
+
+    def _set_budget(
+        self, transaction: Transaction, action: Retry, result: Controlled, now: datetime
+    ) -> Controlled:
+        """Set a job's new limits after its retry, and retry the descendants that its budget stopped."""
+        if result.code not in (None, "wrong_state"):
+            return result
+        job = {"job_id": result.job_id}
+        stopped = [row[0] for row in transaction.run("find_budget_stopped", job)]
+        if not (result.done or stopped):
+            return result
+        transaction.run("set_budget", {**job, "usd_micros": action.usd_micros, "tokens": action.tokens})
+        # Retrying a child job never finishes it, so its parent needs no lock. There may be thousands.
+        rows = read_rows(transaction, stopped).values()
+        intents = [replace(_intent(transaction, action, row, now), parent_id=None) for row in rows]
+        retried = apply_transition(transaction, intents, poke=self.poke, now=now)
+        transaction.run("reset_retried", {"ids": list(retried.changes)})
+        return replace(result, reason=None)
+
+    def _retry_in_order(self, job_ids: Sequence[int], now: datetime) -> list[Controlled]:
         # Retry jobs without dependencies first, in separate transactions. Otherwise settlement would still
         # see their old states and cancel their dependents again.
         rows = atomically(self.session, lambda transaction: read_rows(transaction, job_ids))
         roots = [job_id for job_id in job_ids if job_id not in rows or not rows[job_id].has_deps]
         remaining = [job_id for job_id in job_ids if job_id in rows and rows[job_id].has_deps]
-        results: dict[int, Controlled] = {}
-
-        def retry_all(ids: Sequence[int]) -> None:
-            for chunk in chunks(ids, CHUNK_SIZE):
-                for result in self._retry_chunk(chunk, now=now):
-                    results[result.job_id] = result
-
-        retry_all(roots)
+        results = dict(zip(roots, self._transition(Retry(), roots, now, size=CHUNK_SIZE), strict=True))
         while remaining:
-            retry_all(remaining)
+            retried = self._transition(Retry(), remaining, now, size=CHUNK_SIZE)
+            results.update(zip(remaining, retried, strict=True))
             # A job is cancelled again if its dependency is in a later chunk. Repeat while that set shrinks.
-            doomed = [
-                job_id
-                for job_id in remaining
-                if results[job_id].done and results[job_id].state == "cancelled"
-            ]
+            doomed = [result.job_id for result in retried if result.done and result.state == "cancelled"]
             remaining = doomed if CHUNK_SIZE < len(remaining) > len(doomed) else []
         return [results[job_id] for job_id in job_ids]
 
-    def _retry_chunk(self, ids: Sequence[int], *, now: datetime) -> list[Controlled]:
-        try:
-            return atomically(
-                self.session, lambda transaction: _retry(transaction, ids, poke=self.poke, now=now)
-            )
-        except Conflict:
-            # Two jobs share a unique key, or another job took it. Retry individually to find out which.
-            if self.session.is_joined():
-                raise
-            return [self.retry(job_id, now=now) for job_id in ids]
-
-    def request_cancel(
-        self, job_id: int, *, reason: str, tree: bool = False, now: datetime
-    ) -> list[Controlled]:
+    def _cancel_tree(self, action: Cancel, job_id: int, now: datetime) -> list[Controlled]:
         # Start at the root and rescan, because running jobs may spawn more children in the meantime.
-        results = _cancel(self.session, [job_id], reason=reason, poke=self.poke, now=now)
+        results = self._transition(action, [job_id], now, size=1)
         seen = {job_id}
-        for _ in range(MAX_TREE_SCANS if tree and results[0].state is not None else 0):
+        for _ in range(0 if results[0].state is None else MAX_TREE_SCANS):
             descendants = [row[0] for row in self.session.run("find_descendants", {"job_id": job_id})]
             remaining = [descendant for descendant in descendants if descendant not in seen]
             if not remaining:
                 break
-            for chunk in chunks(remaining, CHUNK_SIZE):
-                results += _cancel(self.session, chunk, reason=reason, poke=self.poke, now=now)
+            results += self._transition(action, remaining, now, size=CHUNK_SIZE)
             seen.update(remaining)
         return results
 
-    def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
-        results: list[Controlled] = []
-        for chunk in chunks(job_ids, CHUNK_SIZE):
-            results += _cancel(self.session, chunk, reason=reason, poke=self.poke, now=now)
-        return results
 
-    def reschedule(self, job_id: int, *, ready_at: datetime, now: datetime) -> Controlled:
-        params = {"job_id": job_id, "ready_at": ready_at, "states": list(RESCHEDULABLE)}
-        return self._update_job("reschedule", params, is_due=ready_at <= now, now=now)
-
-    def move(
-        self, job_id: int, *, queue: str | None = None, priority: int | None = None, now: datetime
-    ) -> Controlled:
-        params = {"queue": queue, "priority": priority, "states": list(MOVABLE)}
-        return self._update_job("move", params | self._pin(job_id).params, is_due=True, now=now)
-
-    def freeze(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._update_job("freeze", {"job_id": job_id}, is_due=False, now=now)
-
-    def erase_payload(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._update_job("erase_payload", {"job_id": job_id}, is_due=False, now=now)
-
-    def _update_job(self, name: str, params: dict[str, Any], *, is_due: bool, now: datetime) -> Controlled:
-        """Run a statement that updates one job if its state allows it, and report the result."""
-        job_id = params["job_id"]
-        rows = self.session.run(name, params)
-        if not rows:
-            return Controlled.missing(job_id)
-        before, after, queue = rows[0]
-        if after is None:
-            return Controlled.refused(job_id, before)
-        if is_due and after in ("ready", "awaiting"):
-            notify.send(self.session.run, poke=self.poke, queues=[queue], now=now)
-        return Controlled(job_id=job_id, state=after)
-
-    def unfreeze(self, job_id: int, *, now: datetime) -> Controlled:
-        def operation(transaction: Transaction) -> Controlled:
-            row = read_rows(transaction, [job_id]).get(job_id)
-            if row is None:
-                return Controlled.missing(job_id)
-            return _get_result(
-                apply_transition(
-                    transaction, [_unfreeze_intent(transaction, row, now)], poke=self.poke, now=now
-                ),
-                job_id,
-            )
-
-        return atomically(self.session, operation)
-
-
-def _retry(
-    transaction: Transaction, ids: Sequence[int], *, poke: PokePolicy, now: datetime
-) -> list[Controlled]:
-    rows = read_rows(transaction, ids)
-    holders = {
-        job_id: holder
-        for job_id, row in rows.items()
-        if (holder := _find_key_holder(transaction, row)) is not None
-    }
-    intents = [_retry_intent(row, now) for job_id, row in rows.items() if job_id not in holders]
-    result = apply_transition(transaction, intents, poke=poke, now=now)
-    transaction.run("reset_retried", {"ids": list(result.changes)})
-    return [
-        Controlled.blocked(job_id, rows[job_id].state, holder_id=holders[job_id])
-        if job_id in holders
-        else _get_result(result, job_id)
-        for job_id in ids
-    ]
-
-
-def _find_key_holder(transaction: Transaction, row: JobRow) -> int | None:
-    if row.unique_mode != "incomplete" or row.unique_key is None or row.state not in source_states("retry"):
-        return None
-    rows = transaction.run("find_key_holder", {"unique_key": row.unique_key, "job_id": row.id})
-    return rows[0][0] if rows else None
-
-
-def _retry_intent(job: JobRow, now: datetime) -> Intent:
-    def decide(row: JobRow, _signal_present: bool) -> Changes | None:
-        if row.state not in source_states("retry"):
-            return None
-        return transition.retry(workflow_id=row.workflow_id, has_deps=row.has_deps, now=now)
-
-    return Intent(job_id=job.id, workflow_id=job.workflow_id, parent_id=job.parent_id, decide=decide)
-
-
-def _cancel(
-    session: Session, ids: Sequence[int], *, reason: str, poke: PokePolicy, now: datetime
-) -> list[Controlled]:
-    def operation(transaction: Transaction) -> list[Controlled]:
-        rows = read_rows(transaction, ids)
-        intents = [_cancel_intent(row, reason, now) for row in rows.values()]
-        if not intents:
-            return [Controlled.missing(job_id) for job_id in ids]
-        result = apply_transition(transaction, intents, poke=poke, now=now)
-        running = [job_id for job_id in ids if job_id in rows and _is_running(result, job_id)]
-        if running:
-            transaction.run("flag_cancel", {"ids": running})
-        return [_get_cancel_result(result, job_id, requested=job_id in running) for job_id in ids]
-
-    return atomically(session, operation)
-
-
-def _cancel_intent(job: JobRow, reason: str, now: datetime) -> Intent:
-    def decide(row: JobRow, _signal_present: bool) -> Changes | None:
-        if row.state not in source_states("cancel"):
-            return None
-        return apply_outcome(Cancelled(reason=reason), now=now, cancel_requested=False)
-
-    return Intent(job_id=job.id, workflow_id=job.workflow_id, parent_id=job.parent_id, decide=decide)
-
-
-def _is_running(result: TransitionResult, job_id: int) -> bool:
-    return job_id in result.rows and result.rows[job_id].state == "running"
-
-
-def _get_cancel_result(result: TransitionResult, job_id: int, *, requested: bool) -> Controlled:
-    if requested:
-        return Controlled(job_id=job_id, state="running", requested=True)
-    return _get_result(result, job_id)
-
-
-def _unfreeze_intent(transaction: Transaction, job: JobRow, now: datetime) -> Intent:
+def _intent(transaction: Transaction, action: Transition, job: JobRow, now: datetime) -> Intent:
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
-        if row.state not in source_states("unfreeze"):
+        if row.state not in action.states or row.state == "running":
             return None
-        return transition.unfreeze(
-            is_waiting=row.await_name is not None, signal_present=signal_present, now=now
-        )
+        has_deps = row.has_deps and row.workflow_id is not None
+        is_waiting = action.resumes_wait and row.await_name is not None
+        return action.get_changes(Subject(has_deps, is_waiting, is_waiting and signal_present), now)
 
-    # Unfreezing never finishes a job, so the workflow and the parent need no locks.
-    return Intent(
-        job_id=job.id, workflow_id=None, parent_id=None, decide=decide, park=_read_wait(transaction, job)
-    )
+    if action.resumes_wait:
+        park = _read_wait(transaction, job)
+        return Intent(job_id=job.id, workflow_id=None, parent_id=None, decide=decide, park=park)
+    return Intent(job_id=job.id, workflow_id=job.workflow_id, parent_id=job.parent_id, decide=decide)
 
 
 def _read_wait(transaction: Transaction, row: JobRow) -> Awaiting | None:
@@ -258,9 +150,36 @@ def _read_wait(transaction: Transaction, row: JobRow) -> Awaiting | None:
     return recorded_wait(row.id, row.workflow_id, scope=row.await_scope, name=name, newer_than=newer_than)
 
 
-def _get_result(result: TransitionResult, job_id: int) -> Controlled:
-    change = result.get_change(job_id)
+def _find_blocked(transaction: Transaction, rows: Iterable[JobRow]) -> Iterator[tuple[int, Controlled]]:
+    """Yield the ID and result of each job that cannot be retried because another job holds its unique key."""
+    for row in rows:
+        if row.unique_mode == "incomplete" and row.unique_key is not None and row.state in Retry.states:
+            holders = transaction.run("find_key_holder", {"unique_key": row.unique_key, "job_id": row.id})
+            if holders:
+                yield row.id, Controlled.blocked(row.id, row.state, holder_id=holders[0][0])
+
+
+def _flag_running(
+    transaction: Transaction, ids: Sequence[int], applied: TransitionResult
+) -> dict[int, Controlled]:
+    """Request the cancellation of the jobs that are running, and return their results by ID."""
+    running = [job_id for job_id in ids if job_id in applied.rows and applied.rows[job_id].state == "running"]
+    if running:
+        transaction.run("flag_cancel", {"ids": running})
+    return {job_id: Controlled(job_id=job_id, state="running", requested=True) for job_id in running}
+
+
+def _get_result(applied: TransitionResult, job_id: int) -> Controlled:
+    change = applied.get_change(job_id)
     if change is not None:
         return Controlled(job_id=job_id, state=change.state)
-    row = result.rows.get(job_id)
+    row = applied.rows.get(job_id)
     return Controlled.missing(job_id) if row is None else Controlled.refused(job_id, row.state)
+
+
+def _to_result(job_id: int, rows: Rows) -> Controlled:
+    """Return the result of a statement that selects a job's states before and after it was changed."""
+    if not rows:
+        return Controlled.missing(job_id)
+    before, after, _queue = rows[0]
+    return Controlled.refused(job_id, before) if after is None else Controlled(job_id=job_id, state=after)

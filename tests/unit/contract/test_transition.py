@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from django_belay.contract import transition
+from django_belay.contract.actions import Retry, Subject, Unfreeze
 from django_belay.contract.outcome import Changes
 from django_belay.contract.state import State, Writer
 
@@ -15,23 +16,21 @@ from .transitions import may_write
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
+def unfreeze(**job: bool) -> Changes:
+    return Unfreeze().get_changes(Subject(**job), NOW)
+
+
 @pytest.mark.parametrize(
     ("writer", "before", "changes", "after"),
     [
         ("wake", "awaiting", transition.wake(NOW), "ready"),
         ("settle", "held", transition.release(), "ready"),
         ("settle", "held", transition.doom(now=NOW), "cancelled"),
-        ("retry", "failed", transition.retry(workflow_id="w", has_deps=False, now=NOW), "ready"),
-        ("retry", "failed", transition.retry(workflow_id=None, has_deps=True, now=NOW), "ready"),
-        ("retry", "cancelled", transition.retry(workflow_id="w", has_deps=True, now=NOW), "held"),
-        ("unfreeze", "paused", transition.unfreeze(is_waiting=False, signal_present=False, now=NOW), "ready"),
-        ("unfreeze", "paused", transition.unfreeze(is_waiting=True, signal_present=True, now=NOW), "ready"),
-        (
-            "unfreeze",
-            "paused",
-            transition.unfreeze(is_waiting=True, signal_present=False, now=NOW),
-            "awaiting",
-        ),
+        ("retry", "failed", Retry().get_changes(Subject(), NOW), "ready"),
+        ("retry", "cancelled", Retry().get_changes(Subject(has_deps=True), NOW), "held"),
+        ("unfreeze", "paused", unfreeze(), "ready"),
+        ("unfreeze", "paused", unfreeze(is_waiting=True, signal_present=True), "ready"),
+        ("unfreeze", "paused", unfreeze(is_waiting=True), "awaiting"),
     ],
 )
 def test_transition_produces_allowed_state(
@@ -42,6 +41,6 @@ def test_transition_produces_allowed_state(
 
 
 def test_unfreeze_keeps_wait_deadline_and_signal() -> None:
-    changes = transition.unfreeze(is_waiting=True, signal_present=False, now=NOW)
+    changes = unfreeze(is_waiting=True)
     assert changes.keep_ready_at
     assert changes.keep_await

@@ -1,0 +1,238 @@
+"""The actions that an operator can apply to a job (§8.6).
+
+Each class describes one action, and its fields are the action's parameters. The journal's RPC sends the class
+name and the fields in order, so neither may change after a release.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import partial
+from typing import ClassVar, Final, NamedTuple, Self, TypeAlias, get_args
+
+from django_belay.contract import transition
+from django_belay.contract.money import Budget
+from django_belay.contract.outcome import Cancelled, Changes, apply_outcome
+from django_belay.contract.state import INCOMPLETE, TERMINAL, State, source_states
+from django_belay.contract.validation import MAX_INT4, check_budget, check_name, check_number, check_text
+from django_belay.exceptions import InvalidInput
+
+
+class BaseAction:
+    """The description that every action has.
+
+    Attributes:
+        name: The operation name in journal records.
+        verb: Names the action in messages, as in "freezing job 7".
+        summary: One sentence for command help.
+        permission: The codename of the permission that a user needs.
+        states: The states of the jobs that it applies to. Other jobs are left unchanged.
+    """
+
+    name: ClassVar[str]
+    verb: ClassVar[str]
+    summary: ClassVar[str]
+    permission: ClassVar[str]
+    states: ClassVar[frozenset[State]]
+
+    @property
+    def is_grouped(self) -> bool:
+        """Whether several jobs may share a transaction. Otherwise each job gets its own."""
+        return False
+
+    def clean(self) -> Self:
+        """Return the action to apply for a caller's parameters, or raise ``InvalidInput``."""
+        return self
+
+
+class Columns(NamedTuple):
+    """New values for a job's columns. ``None`` keeps the current value.
+
+    Setting ``state`` keeps the wait of an awaiting job, and clears any other job's wait, which has timed out.
+    """
+
+    state: State | None = None
+    ready_at: datetime | None = None
+    queue: str | None = None
+    priority: int | None = None
+
+    def should_notify(self, state: State, now: datetime) -> bool:
+        """Return whether workers may be able to claim a job that is in ``state`` after the update."""
+        return state in source_states("claim") and (self.ready_at is None or self.ready_at <= now)
+
+
+class Update(BaseAction):
+    """An action that sets columns of one job without affecting other jobs. It needs only the row's lock."""
+
+    def get_columns(self) -> Columns:
+        raise NotImplementedError
+
+
+class Transition(BaseAction):
+    """An action that changes a job's state and may affect its workflow, its parent or its wait.
+
+    Attributes:
+        resumes_wait: Whether it returns the job to its wait instead of finishing or holding it. Such an action
+            locks the wait's signal scopes rather than the workflow and the parent.
+    """
+
+    resumes_wait: ClassVar[bool] = False
+
+    def get_changes(self, job: Subject, now: datetime) -> Changes:
+        raise NotImplementedError
+
+
+class Subject(NamedTuple):
+    """What a transition knows about a job. The fields about its wait are set only for ``resumes_wait``."""
+
+    has_deps: bool = False
+    is_waiting: bool = False
+    signal_present: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Retry(Transition):
+    """Also clears the cancel flag and allows one more attempt. Skips a job whose unique key is now taken.
+
+    New limits are set in the same transaction. If the budget is shared, the descendants that it stopped are
+    retried too. If there are any, the action succeeds even if the job itself cannot be retried.
+    """
+
+    name = "retry"
+    verb = "retrying"
+    summary = "Run failed or cancelled jobs again."
+    permission = "retry_job"
+    states = source_states("retry")
+
+    usd_micros: int | None = None
+    tokens: int | None = None
+    include_children: bool = False
+
+    @classmethod
+    def with_budget(cls, budget: Budget | None) -> Retry:
+        """Return a retry that sets the limits of ``budget``, if there is one."""
+        if budget is None:
+            return cls()
+        check_budget(budget)
+        return cls(
+            usd_micros=budget.usd_micros, tokens=budget.tokens, include_children=budget.include_children
+        )
+
+    @property
+    def has_budget(self) -> bool:
+        return self.usd_micros is not None or self.tokens is not None
+
+    @property
+    def is_grouped(self) -> bool:
+        return not self.has_budget
+
+    def get_changes(self, job: Subject, now: datetime) -> Changes:
+        # Clear the wait, so that the next attempt does not treat it as timed out.
+        return Changes(state=transition.retried_state(has_deps=job.has_deps), ready_at=now, keep_await=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cancel(Transition):
+    """A running job is only flagged, and stops at its next step."""
+
+    name = "cancel"
+    verb = "cancelling"
+    summary = "Cancel unfinished jobs."
+    permission = "cancel_job"
+    states = INCOMPLETE
+
+    reason: str = field(default="", metadata={"help": "The reason to record with the cancellation."})
+    tree: bool = field(default=False, metadata={"help": "Also cancel child jobs and their descendants."})
+
+    @property
+    def is_grouped(self) -> bool:
+        return not self.tree
+
+    def clean(self) -> Self:
+        return replace(self, reason=check_text("reason", self.reason) or "cancelled", tree=bool(self.tree))
+
+    def get_changes(self, job: Subject, now: datetime) -> Changes:
+        return apply_outcome(Cancelled(reason=self.reason), now=now, cancel_requested=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reschedule(Update):
+    name = "reschedule"
+    verb = "rescheduling"
+    summary = "Change when ready jobs run or when waiting jobs time out."
+    permission = "reschedule_job"
+    states = frozenset({"ready", "awaiting"})
+
+    ready_at: datetime
+
+    def get_columns(self) -> Columns:
+        return Columns(ready_at=self.ready_at)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Move(Update):
+    name = "move"
+    verb = "moving"
+    summary = "Change the queue or priority of jobs that are not running."
+    permission = "move_job"
+    states = INCOMPLETE - {"running"}
+
+    queue: str | None = None
+    priority: int | None = None
+
+    def clean(self) -> Self:
+        if self.queue is None and self.priority is None:
+            raise InvalidInput("a queue or a priority is required.", path="move")
+        if self.queue is not None:
+            check_name("the name", self.queue, partial(InvalidInput, path="queue"))
+        if self.priority is not None:
+            check_number("priority", self.priority, minimum=-MAX_INT4 - 1, maximum=MAX_INT4)
+        return self
+
+    def get_columns(self) -> Columns:
+        return Columns(queue=self.queue, priority=self.priority)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Freeze(Update):
+    name = "freeze"
+    verb = "freezing"
+    summary = "Keep ready and waiting jobs from running until they are unfrozen."
+    permission = "freeze_job"
+    states = source_states("freeze")
+
+    def get_columns(self) -> Columns:
+        return Columns(state="paused")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Unfreeze(Transition):
+    """A job that was awaiting keeps waiting unless its signal has arrived."""
+
+    name = "unfreeze"
+    verb = "unfreezing"
+    summary = "Allow frozen jobs to run again."
+    permission = "freeze_job"
+    states = source_states("unfreeze")
+    resumes_wait = True
+
+    def get_changes(self, job: Subject, now: datetime) -> Changes:
+        if job.signal_present:
+            return transition.wake(now)
+        return Changes(state="awaiting" if job.is_waiting else "ready", keep_ready_at=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Erase(BaseAction):
+    """It also changes the job's steps, events and signals, so each backend implements its effect."""
+
+    name = "erase_payload"
+    verb = "erasing"
+    summary = "Erase the input, result, step values, events and error messages of finished jobs."
+    permission = "erase_payload"
+    states = TERMINAL
+
+
+Action: TypeAlias = Retry | Cancel | Reschedule | Move | Freeze | Unfreeze | Erase
+ACTIONS: Final[tuple[type[Action], ...]] = get_args(Action)

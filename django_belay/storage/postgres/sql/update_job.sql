@@ -1,0 +1,17 @@
+-- update_job · belay_jobs primary key
+-- Set the given columns if the job is in one of the states. See Columns in contract/actions.py.
+WITH job AS (
+  SELECT j.id, j.state, %(state)s::text IS NULL OR j.state = 'awaiting' AS keeps_wait
+    FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint AND {same_job} FOR NO KEY UPDATE
+), changed AS (
+  UPDATE belay_jobs AS j
+     SET state = COALESCE(%(state)s::text, j.state),
+         ready_at = COALESCE(%(ready_at)s::timestamptz, j.ready_at),
+         queue = COALESCE(%(queue)s::text, j.queue),
+         priority = COALESCE(%(priority)s::int, j.priority),
+         await_scope = CASE WHEN job.keeps_wait THEN j.await_scope END,
+         await_name = CASE WHEN job.keeps_wait THEN j.await_name END
+    FROM job WHERE j.id = job.id AND job.state = ANY(%(states)s::text[])
+  RETURNING j.state, j.queue
+)
+SELECT job.state, changed.state, changed.queue FROM job LEFT JOIN changed ON true
