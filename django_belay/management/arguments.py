@@ -9,9 +9,10 @@ from __future__ import annotations
 import argparse
 import math
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from copy import copy
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -37,13 +38,20 @@ class ParsingCommand(BaseCommand):
     """A command that accepts choices in any case, and warns about ambiguous arguments."""
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
-        parser = super().create_parser(prog_name, subcommand, **kwargs)
-        inherited = {action.dest for action in BaseCommand().create_parser(prog_name, subcommand)._actions}
-        for action in _all_actions(parser):
-            if type(action) is argparse._StoreAction and action.dest not in inherited:
-                action.__class__ = _StoreLast  # type: ignore[assignment]
-                if action.choices is not None and action.type is None:
-                    action.type = typed(partial(parsing.parse_choice, choices=tuple(action.choices)))
+        # Django has no option for the parser's class, so let it build a parent with only its own arguments.
+        bare: Any = copy(self)
+        bare.add_arguments = lambda parser: None
+        parent = BaseCommand.create_parser(bare, prog_name, subcommand, **kwargs)
+        parser = _Parser(
+            parents=[parent],
+            add_help=False,
+            prog=parent.prog,
+            description=parent.description,
+            formatter_class=parent.formatter_class,
+            missing_args_message=parent.missing_args_message,
+            called_from_command_line=parent.called_from_command_line,
+        )
+        self.add_arguments(parser)
         return parser
 
     def execute(self, *args: Any, **options: Any) -> str | None:
@@ -60,18 +68,23 @@ class ParsingCommand(BaseCommand):
             super().check(*args, **options)
 
 
-def _all_actions(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
-    for action in parser._actions:
-        yield action
-        if isinstance(action, argparse._SubParsersAction):
-            for subparser in action.choices.values():
-                yield from _all_actions(subparser)
+class _Parser(CommandParser):
+    """A parser whose default action is ``_StoreLast``. Its subparsers have the same class."""
+
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self.register("action", None, _StoreLast)
+        self.register("action", "store", _StoreLast)
 
 
 class _StoreLast(argparse.Action):
     """Stores an option's last value, and records a conflict for ``ParsingCommand.execute()`` to report."""
 
-    stored_in: argparse.Namespace | None = None
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self.stored_in: argparse.Namespace | None = None
+        if self.choices is not None and self.type is None:
+            self.type = typed(partial(parsing.parse_choice, choices=tuple(self.choices)))
 
     def __call__(
         self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: str | None = None
