@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import base64
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Any, NoReturn, TypeVar
+from functools import partial
+from typing import Any, NoReturn
 
 from django_belay.contract import envelope, names
 from django_belay.contract.erasure import check_result_not_erased
@@ -22,8 +23,7 @@ from django_belay.contract.step_history import CHILD, join_path
 from django_belay.contract.wait_record import wait_record
 from django_belay.engine.context.calls import Calls
 from django_belay.engine.context.history import CHILDREN_WAIT
-from django_belay.engine.context.outage import retry_during_outage
-from django_belay.engine.context.steps import Steps
+from django_belay.engine.context.steps import Steps, foreign_step_error
 from django_belay.engine.rows import ChildJob, ChildRowBuilder, wrap_insert
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -32,7 +32,6 @@ from django_belay.exceptions import (
     ChildrenFailed,
     ChildrenGone,
     Conflict,
-    ForeignReservedStep,
     InvalidInput,
     JobError,
     JobNotFound,
@@ -42,8 +41,6 @@ from django_belay.exceptions import (
     SpawnChanged,
 )
 from django_belay.storage.base import ChildOutcome
-
-T = TypeVar("T")
 
 #: Rows per insert. The first child jobs can run while later ones are still being inserted.
 INSERT_BATCH = 1_000
@@ -74,7 +71,9 @@ class ChildJobs:
             if step is None:
                 self._steps.check_status()
                 # An outage may end in a failover that loses the children, so a retry starts with the insert.
-                self._retry(lambda: self._steps.record_once(step_name, self._insert(name, job, input_list)))
+                self._steps.retry(
+                    lambda: self._steps.record_once(step_name, self._insert(name, job, input_list))
+                )
                 step = self._steps.find(step_name)
                 assert step is not None
             ids = _read_ids(step)
@@ -93,8 +92,8 @@ class ChildJobs:
                 path=f"spawn {name!r}",
             )
         rows = self._build_rows(name, job, inputs)
-        for chunk in _chunks(rows, INSERT_BATCH):
-            self._retry(lambda chunk=chunk: self._insert_chunk(chunk))  # type: ignore[misc]
+        for start in range(0, len(rows), INSERT_BATCH):
+            self._steps.retry(partial(self._insert_chunk, rows[start : start + INSERT_BATCH]))
         return self._find_child_ids(name, len(rows))
 
     def _build_rows(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[NewJob]:
@@ -129,7 +128,7 @@ class ChildJobs:
         """Look up the child ids by unique key, and check that no earlier attempt spawned more children."""
         parent_id = self._run.job.id
         keys = [names.spawn_key(parent_id, name, index) for index in range(count + 1)]
-        ids_by_key = self._retry(lambda: self._services.storage.find_spawned(parent_id, keys))
+        ids_by_key = self._steps.retry(lambda: self._services.storage.find_spawned(parent_id, keys))
         if keys.pop() in ids_by_key:
             raise SpawnChanged(
                 f"Job {parent_id} passed {format_count(count, 'input')} to spawn {name!r}, but an earlier "
@@ -193,7 +192,7 @@ class ChildJobs:
     def _wait_for_outcomes(self, spawns: Sequence[str], ids: Sequence[int]) -> dict[int, ChildOutcome]:
         self._park_if_unfinished(spawns)
         parent_id = self._run.job.id
-        outcomes = self._retry(lambda: self._services.storage.child_outcomes(parent_id, ids))
+        outcomes = self._steps.retry(lambda: self._services.storage.child_outcomes(parent_id, ids))
         by_id = {outcome.job_id: outcome for outcome in outcomes}
         if missing := [job_id for job_id in ids if job_id not in by_id]:
             self._raise_gone(missing)
@@ -207,7 +206,7 @@ class ChildJobs:
         """Raise ``ChildrenGone``, or restart the run if a failover lost a spawn that it remembers."""
         self._steps.check_status()
         job_id = self._run.job.id
-        stored = {step.name for step in self._retry(lambda: self._services.storage.get_steps(job_id))}
+        stored = {step.name for step in self._steps.retry(lambda: self._services.storage.get_steps(job_id))}
         if not stored.issuperset(map(names.spawn_step, self._recorded_spawns())):
             raise Snooze(self._services.clock.now())
         raise ChildrenGone(job_id, ids)
@@ -240,14 +239,14 @@ class ChildJobs:
                     self._run.lease, self._scope, names.CHILDREN_SIGNAL, now=services.clock.now()
                 )
 
-        self._retry(clear)
+        self._steps.retry(clear)
         return self._has_unfinished(spawns)
 
     def _has_unfinished(self, spawns: Sequence[str]) -> bool:
         parent_id = self._run.job.id
         # When every spawn is awaited, the query can use the parent index without comparing unique keys.
         only = None if self._recorded_spawns() <= set(spawns) else list(spawns)
-        return self._retry(lambda: self._services.storage.has_incomplete_child(parent_id, spawns=only))
+        return self._steps.retry(lambda: self._services.storage.has_incomplete_child(parent_id, spawns=only))
 
     def _recorded_spawns(self) -> set[str]:
         return {
@@ -267,9 +266,6 @@ class ChildJobs:
         if not spawns or not self._has_unfinished(sorted(spawns)):
             return None
         return self._park() if self._recheck_unfinished(sorted(spawns)) else None
-
-    def _retry(self, operation: Callable[[], T]) -> T:
-        return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
 
 
 def encode_outcome(outcome: ChildOutcome) -> bytes:
@@ -300,10 +296,7 @@ def _decode_result(outcome: ChildOutcome) -> JSON:
 def _read_ids(step: Step) -> list[int]:
     value = envelope.decode(step.value)
     if not isinstance(value, list) or not all(type(job_id) is int for job_id in value):
-        raise ForeignReservedStep(
-            f"Step {step.name!r} of job {step.job_id} was recorded in another SDK's format. "
-            "Run the job with the SDK that started it."
-        )
+        raise foreign_step_error(step)
     return value
 
 
@@ -311,9 +304,3 @@ def _read_spawns(step: Step | None) -> list[str]:
     value = None if step is None else envelope.decode_or_opaque(step.value)
     spawns = value.get("spawns") if isinstance(value, dict) else None
     return [name for name in spawns if isinstance(name, str)] if isinstance(spawns, list) else []
-
-
-def _chunks(rows: Sequence[NewJob], size: int) -> Iterator[list[NewJob]]:
-    remaining = iter(rows)
-    while chunk := list(itertools.islice(remaining, size)):
-        yield chunk

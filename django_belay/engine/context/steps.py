@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from enum import Enum
 from itertools import count
 from time import monotonic
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
@@ -28,6 +28,7 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     BudgetStop,
     Cancel,
+    ForeignReservedStep,
     JobNotFound,
     LeaseLost,
     Snooze,
@@ -35,6 +36,7 @@ from django_belay.exceptions import (
 )
 from django_belay.storage.base import NewStep, StepWritten, Storage
 
+T = TypeVar("T")
 CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
 
 MAX_NAME_LENGTH = 255
@@ -152,7 +154,14 @@ class Steps:
 
     def record(self, name: str, value: Any) -> Any:
         """Record a reserved step and return its stored value. Raise ``Interrupt`` if the run must stop."""
-        return retry_during_outage(self._run, lambda: self.record_once(name, value), timeout_s=self._retry_s)
+        return self.retry(lambda: self.record_once(name, value))
+
+    def record_step(self, name: str, value: Any) -> Step:
+        """Like ``record()``, but return the step. If another run recorded it first, return that run's."""
+        self.record(name, value)
+        step = self.find(name)
+        assert step is not None
+        return step
 
     def record_once(self, name: str, value: Any) -> Any:
         """Like ``record()``, but raise ``Unavailable`` instead of retrying the write."""
@@ -166,7 +175,7 @@ class Steps:
 
     def check_status(self) -> None:
         """Raise ``Interrupt`` if the job has lost its lease, exceeded its budget or been cancelled."""
-        self._raise_if_stopped(retry_during_outage(self._run, self._read_status, timeout_s=self._retry_s))
+        self._raise_if_stopped(self.retry(self._read_status))
 
     def check_budget(self) -> None:
         """Raise ``BudgetStop`` again if the job's code caught it and continued (§8.2)."""
@@ -181,9 +190,9 @@ class Steps:
         """Cache a step that another storage operation has recorded."""
         self._remember(NewStep(name=name, value=value), value)
 
-    @property
-    def _retry_s(self) -> float:
-        return self._services.options.ack_retry_s
+    def retry(self, operation: Callable[[], T]) -> T:
+        """Call a storage operation that is safe to repeat, and retry it during an outage."""
+        return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
 
     def track_name(self, name: str) -> None:
         """Track a step name. If the run has used it before, warn or, with ``STRICT_STEPS``, raise."""
@@ -218,9 +227,7 @@ class Steps:
         job_id = self._run.job.id
         steps = self._run.prefetched_steps
         if steps is None:
-            steps = retry_during_outage(
-                self._run, lambda: self._services.storage.get_steps(job_id), timeout_s=self._retry_s
-            )
+            steps = self.retry(lambda: self._services.storage.get_steps(job_id))
         self._run.prefetched_steps = None
         self._snooze_if_foreign(steps)
         return steps
@@ -326,7 +333,7 @@ class Steps:
                 earlier = self._find_earlier_write(step) if tries > 1 else None
                 return earlier or self._put(self._services.storage, step)
 
-        return retry_during_outage(self._run, write, timeout_s=self._retry_s)
+        return self.retry(write)
 
     def _put(self, storage: Storage, step: NewStep) -> StepWritten:
         try:
@@ -418,6 +425,13 @@ def _is_encodable(text: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def foreign_step_error(step: Step) -> ForeignReservedStep:
+    return ForeignReservedStep(
+        f"Step {step.name!r} of job {step.job_id} was recorded in another SDK's format. "
+        "Run the job with the SDK that started it."
+    )
 
 
 def find_foreign_step(steps: Iterable[Step]) -> Step | None:

@@ -7,11 +7,10 @@ outcome as soon as that is known.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django_belay.contract import envelope, names
 from django_belay.contract.job import JSON, Signal, Step
@@ -20,13 +19,10 @@ from django_belay.contract.outcome import iso
 from django_belay.contract.step_history import EARLY_WAKE
 from django_belay.contract.wait_record import parse_utc_timestamp, wait_record
 from django_belay.engine.context.calls import Calls
-from django_belay.engine.context.outage import retry_during_outage
-from django_belay.engine.context.steps import Steps
+from django_belay.engine.context.steps import Steps, foreign_step_error
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import ForeignReservedStep, InvalidInput, LeaseLost, Park, SignalTimeout, Snooze
-
-T = TypeVar("T")
+from django_belay.exceptions import InvalidInput, LeaseLost, Park, SignalTimeout, Snooze
 
 MAX_WAIT = timedelta(days=100 * 366)
 
@@ -152,19 +148,13 @@ class Waits:
     def _record_start(self, wait: Wait, until: datetime | None, newer_than: datetime | None) -> RecordedWait:
         value = wait_record(until=until, newer_than=newer_than, attempt=self._run.job.attempt)
         step = names.await_until_step(wait.name, wait.occurrence)
-        self._steps.record(step, value)
-        written = self._find_record(wait)
-        assert written is not None
-        return written
+        return _read_record(self._steps.record_step(step, value))
 
     def _record_outcome(self, wait: Wait, outcome: WaitOutcome) -> WaitOutcome:
         """Record and return a wait's outcome. An outcome that another run recorded first takes precedence."""
         step = names.await_step(wait.name, wait.occurrence)
         # The version shows that a wait without a link is not nested. See History.infer_nesting().
-        self._steps.record(step, {**_encode_outcome(outcome), "version": 2})
-        recorded = self._find_outcome(wait)
-        assert recorded is not None
-        return recorded
+        return _read_outcome(self._steps.record_step(step, {**_encode_outcome(outcome), "version": 2}))
 
     def _last_seen(self, wait: Wait) -> datetime | None:
         """Return the timestamp of the last signal received under this name, if the wait has ``newer`` set."""
@@ -210,17 +200,14 @@ class Waits:
                     and self._steps.history.has_later_calls()
                 ):
                     return  # The job got past this call under a version that did not repeat sleeps.
-                until = now + duration
-                self._steps.record(step_name, iso(until))
-                step = self._steps.find(step_name)
-                assert step is not None
+                step = self._steps.record_step(step_name, iso(now + duration))
             until = _read_timestamp(step)
             if until > now:
                 raise Snooze(until)
 
     def _find(self, scopes: tuple[str, ...], name: str, newer_than: datetime | None) -> Signal | None:
         storage = self._services.storage
-        return self._retry(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
+        return self._steps.retry(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
 
     def _last_read(self, name: str) -> datetime | None:
         """Return the timestamp of the signal that the last wait returned, unless it was cleared since."""
@@ -241,14 +228,11 @@ class Waits:
                 services.storage.clear_signal_in_run(lease, scope, name, sent_at=sent_at, step=step, now=now)
             return services.storage.find_step(self._run.job.id, step)
 
-        recorded = self._retry(clear)
+        recorded = self._steps.retry(clear)
         if recorded is None:
             raise LeaseLost
         self._steps.remember(step, recorded.value or b"")
         return recorded
-
-    def _retry(self, operation: Callable[[], T]) -> T:
-        return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
 
 
 def check_signal_name(name: object) -> None:
@@ -303,23 +287,23 @@ def _read_outcome(step: Step) -> WaitOutcome:
             timestamp := parse_utc_timestamp(text)
         ) is not None:
             return WaitOutcome(payload=payload, inserted_at=timestamp)
-    raise _foreign_step_error(step)
+    raise foreign_step_error(step)
 
 
 def _read_record(step: Step) -> RecordedWait:
     value = _decode(step)
     if not isinstance(value, dict) or "until" not in value:
-        raise _foreign_step_error(step)
+        raise foreign_step_error(step)
     until, newer_than = (parse_utc_timestamp(value.get(key)) for key in ("until", "newer_than"))
     if until is None and value["until"] is not None:
-        raise _foreign_step_error(step)
+        raise foreign_step_error(step)
     return RecordedWait(until=until, newer_than=newer_than, attempt=value.get("attempt"))
 
 
 def _read_timestamp(step: Step) -> datetime:
     timestamp = parse_utc_timestamp(_decode(step))
     if timestamp is None:
-        raise _foreign_step_error(step)
+        raise foreign_step_error(step)
     return timestamp
 
 
@@ -327,11 +311,4 @@ def _decode(step: Step) -> Any:
     try:
         return envelope.decode(step.value)
     except envelope.EnvelopeError:
-        raise _foreign_step_error(step) from None
-
-
-def _foreign_step_error(step: Step) -> ForeignReservedStep:
-    return ForeignReservedStep(
-        f"Step {step.name!r} of job {step.job_id} was recorded in another SDK's format. "
-        "Run the job with the SDK that started it."
-    )
+        raise foreign_step_error(step) from None

@@ -36,6 +36,7 @@ class Connection:
 
     Attributes:
         store: The ID of the store that the owner serves.
+        epoch: A random ID that changes with each new owner.
     """
 
     def __init__(
@@ -57,12 +58,10 @@ class Connection:
                     encode_frame(build_hello(client, role, write_settings), limit=REQUEST_BYTES),
                     timeout_s=timeout_s,
                 )
-            welcome = parse_welcome(self.receive(timeout_s=timeout_s))
+            self.store, self.epoch = parse_welcome(self.receive(timeout_s=timeout_s))
         except BaseException:
             connection.close()
             raise
-        self.store = welcome.store
-        self.epoch = welcome.epoch
 
     def send(self, data: bytes, *, timeout_s: float) -> None:
         """Send ``data`` within the timeout, or raise :class:`ConnectionLost`."""

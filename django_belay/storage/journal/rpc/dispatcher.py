@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -16,12 +18,13 @@ from .errors import encode_error
 from .frames import RESPONSE_BYTES, encode_frame
 from .handshake import ConnectionRejected
 from .operations import OPERATIONS, Operation
-from .response_cache import ResponseCache
 
 logger = get_logger("django_belay.journal")
 
 DONE: Final = 0
 FAILED: Final = 1
+#: A client's cached response is evicted after this long.
+IDLE_S: Final = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +58,9 @@ class Dispatcher:
 
     def __init__(self, store: JournalStore) -> None:
         self._store = store.for_server()
-        self._responses = ResponseCache()
+        # The number, response and time of each client's last write request, oldest first. One is enough,
+        # because a client sends one request at a time.
+        self._last: OrderedDict[str, tuple[int, list[Any], float]] = OrderedDict()
 
     def dispatch(self, client: str, request: Request) -> bytes:
         """Execute a request and return the response frame, to be sent once the changes are durable.
@@ -63,15 +68,22 @@ class Dispatcher:
         Raises:
             ConnectionRejected: The request is older than the client's last write request.
         """
-        last = self._responses.last_request(client)
+        last, response, _ = self._last.get(client) or (0, [], 0.0)
         if request.number < last:
             raise ConnectionRejected(f"request {request.number} arrived out of order, after request {last}")
-        response = self._responses.find(client, request.number)
-        if response is None:
+        if request.number > last:
             response = self._apply(client, request)
             if not request.operation.is_read_only:
-                self._responses.put(client, request.number, response)
+                self._remember(client, request.number, response)
         return _encode_response(request.number, response)
+
+    def _remember(self, client: str, number: int, response: list[Any]) -> None:
+        """Replace the client's cached response, and evict the responses of idle clients."""
+        now = time.monotonic()
+        self._last[client] = number, response, now
+        self._last.move_to_end(client)
+        while next(iter(self._last.values()))[2] <= now - IDLE_S:
+            self._last.popitem(last=False)
 
     def prune_responses(self) -> None:
         """Delete the stored responses of idle clients from the journal."""

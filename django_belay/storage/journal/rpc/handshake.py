@@ -55,19 +55,6 @@ class Hello:
     write_settings: WriteSettings
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Welcome:
-    """The journal owner's reply to a client's handshake.
-
-    Attributes:
-        store: The ID of the store.
-        epoch: A random ID that changes with each new owner.
-    """
-
-    store: str
-    epoch: str
-
-
 def build_hello(client: str, role: Role, write_settings: WriteSettings) -> dict[str, Any]:
     """Return the content of a client's first frame."""
     return {
@@ -104,19 +91,14 @@ def build_welcome(*, store: str, epoch: str) -> dict[str, Any]:
     return {"belay": PROTOCOL, "version": __version__, "store": store, "epoch": epoch}
 
 
-def build_rejection(reason: str) -> dict[str, Any]:
-    """Return the content of the frame that the owner sends before closing a rejected connection."""
-    return {"refused": reason}
-
-
-def parse_welcome(data: Any) -> Welcome:
-    """Parse the owner's first frame, or raise :class:`ConnectionRejected`."""
+def parse_welcome(data: Any) -> tuple[str, str]:
+    """Return the store ID and the epoch from the owner's first frame, or raise :class:`ConnectionRejected`."""
     if isinstance(data, dict) and isinstance(data.get("refused"), str):
         raise ConnectionRejected(data["refused"])
     _check_protocol(data, peer="owner")
     match data:
         case {"store": str(store), "epoch": str(epoch)}:
-            return Welcome(store=store, epoch=epoch)
+            return store, epoch
     raise ConnectionRejected("the owner's handshake must contain a store ID and an epoch")
 
 

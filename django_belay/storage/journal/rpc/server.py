@@ -26,7 +26,6 @@ from .frames import RESPONSE_BYTES, BadFrame, encode_frame
 from .handshake import (
     ConnectionRejected,
     WriteSettings,
-    build_rejection,
     build_welcome,
     check_file_limit,
     check_user,
@@ -76,7 +75,8 @@ class Server:
         self._peers: set[Peer] = set()
         self._pending: deque[_PendingResponse] = deque()
         self._notifications: deque[list[Notification]] = deque()
-        self._client_count = 0
+        #: The number of connections that have completed the handshake.
+        self.clients = 0
         self._idle_since = time.monotonic()
         self._stop_at: float | None = None
         self._is_broken = False
@@ -85,14 +85,9 @@ class Server:
         self._thread: threading.Thread | None = None
 
     @property
-    def clients(self) -> int:
-        """The number of connections that have completed the handshake."""
-        return self._client_count
-
-    @property
     def idle_for_s(self) -> float:
         """Seconds since the last client disconnected, or 0.0 while a client is connected."""
-        return 0.0 if self._client_count else time.monotonic() - self._idle_since
+        return 0.0 if self.clients else time.monotonic() - self._idle_since
 
     def stop(self, grace_s: float = 1.0) -> None:
         """Make the server stop, allowing it up to ``grace_s`` to send pending responses.
@@ -223,7 +218,7 @@ class Server:
                 self._disconnect(other)  # The client reconnected before its disconnect was detected.
                 break
         peer.complete_handshake(hello)
-        self._client_count += 1
+        self.clients += 1
         self._send(peer, self._welcome)
 
     def _handle_request(self, peer: Peer, content: object) -> None:
@@ -265,9 +260,8 @@ class Server:
     def _send_notifications(self) -> None:
         if not self._notifications:
             return
-        notifications = dict.fromkeys(
-            notification for batch in self._take_notifications() for notification in batch
-        )
+        batches = [self._notifications.popleft() for _ in range(len(self._notifications))]
+        notifications = dict.fromkeys(notification for batch in batches for notification in batch)
         try:
             data = encode_frame(_NOTIFICATIONS_CODEC.to_json(list(notifications)), limit=RESPONSE_BYTES)
         except StorageError as error:  # Listeners also poll, so notifications may be dropped.
@@ -280,9 +274,6 @@ class Server:
                 else:
                     self._send(peer, data)
 
-    def _take_notifications(self) -> list[list[Notification]]:
-        return [self._notifications.popleft() for _ in range(len(self._notifications))]
-
     def _reject(self, peer: Peer, reason: str) -> None:
         """Send the client the reason for its rejection, then disconnect it."""
         if reason != self._last_rejection:  # Don't flood the log when a rejected client keeps retrying.
@@ -291,7 +282,7 @@ class Server:
         if peer.is_closed or peer.is_closing:
             return
         peer.is_closing = True
-        self._send(peer, encode_frame(build_rejection(reason), limit=RESPONSE_BYTES))
+        self._send(peer, encode_frame({"refused": reason}, limit=RESPONSE_BYTES))
         if not peer.is_closed and not peer.unsent_bytes:
             self._disconnect(peer)
 
@@ -307,7 +298,7 @@ class Server:
         peer.close()
         self._peers.discard(peer)
         if peer.hello is not None:
-            self._client_count -= 1
+            self.clients -= 1
             self._idle_since = time.monotonic()
 
     def _close(self) -> None:
