@@ -7,6 +7,7 @@ import time
 
 from django.conf import settings
 
+from django_belay._compat.cpython import list_loggers
 from django_belay.registry import registry
 
 
@@ -20,7 +21,7 @@ def enable_loggers() -> None:
     That option is on by default, and disables whichever loggers a process created before ``django.setup()``.
     """
     modules = {definition.function.__module__ for definition in registry}
-    for name, logger in list(logging.root.manager.loggerDict.items()):
+    for name, logger in list_loggers().items():
         if isinstance(logger, logging.Logger) and (name in modules or name.split(".")[0] == "django_belay"):
             logger.disabled = False
 
@@ -49,5 +50,5 @@ def configure_logging(verbosity: int) -> None:
 
 
 def _has_handlers(name: str) -> bool:
-    children = [child for child in list(logging.root.manager.loggerDict) if child.startswith(f"{name}.")]
+    children = [child for child in list_loggers() if child.startswith(f"{name}.")]
     return any(logging.getLogger(logger_name).hasHandlers() for logger_name in (name, *children))
