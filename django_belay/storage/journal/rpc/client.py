@@ -15,6 +15,7 @@ from functools import wraps
 from itertools import compress
 from typing import Any, Final
 
+from django_belay.contract.actions import Action
 from django_belay.contract.admission import Limits
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import Job, Lease, NewJob
@@ -36,6 +37,7 @@ from django_belay.storage.base import (
     Renewal,
     no_follow_ups,
 )
+from django_belay.storage.base.control import call_released_operations
 from django_belay.storage.journal.store.ids import MAX_JOB_ID
 from django_belay.storage.journal.store.insert import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import JournalOperations
@@ -244,6 +246,10 @@ class RemoteStore(_Forwarder):
         results = super().release(leases, now=now)
         self._held_leases.drop(leases)
         return results
+
+    def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
+        results = call_released_operations(self, action, job_ids, now)
+        return super().control(action, job_ids, now=now) if results is None else results
 
     def request_cancel(
         self, job_id: int, *, reason: str, tree: bool = False, now: datetime

@@ -6,10 +6,9 @@ under the journal's lock, and return once its records are durable.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from copy import copy
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
@@ -17,12 +16,7 @@ from typing import Final
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import State
 from django_belay.exceptions import ConfigurationError
-from django_belay.storage.base import (
-    Capabilities,
-    Controlled,
-    Listener,
-    Storage,
-)
+from django_belay.storage.base import Capabilities, Listener, Storage
 from django_belay.storage.base.marks import read
 from django_belay.storage.journal.files.journal import Journal
 
@@ -191,22 +185,3 @@ class JournalStore(JournalOperations):
                 txn.drop(responses.TABLE, key)
 
         self._apply("forget_answers", now, prune)
-
-    def request_cancel(
-        self, job_id: int, *, reason: str, tree: bool = False, now: datetime
-    ) -> list[Controlled]:
-        return self._resolve_resent_cancels(super().request_cancel(job_id, reason=reason, tree=tree, now=now))
-
-    def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
-        return self._resolve_resent_cancels(super().cancel_many(job_ids, reason=reason, now=now))
-
-    def _resolve_resent_cancels(self, results: list[Controlled]) -> list[Controlled]:
-        """Treat already cancelled core jobs as successes in a resent request. No response was stored."""
-        if not self._is_resent:
-            return results
-        return [
-            replace(result, reason=None)
-            if result.state == "cancelled" and self.memory.is_core(result.job_id)
-            else result
-            for result in results
-        ]
