@@ -11,7 +11,6 @@ from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop
@@ -37,7 +36,7 @@ from .formatting import format_timestamp, get_now
 from .history import log_changes
 from .job_query import ScanResult
 from .payload import format_arguments, sanitize
-from .urls import link, page_url
+from .urls import link, page_url, parse_digits
 
 JOBS_PER_PAGE: Final = 20
 
@@ -70,9 +69,10 @@ class ApprovalAdmin(PageAdmin):
         self.require_view_permission(request)
         if request.method == "POST":
             return self._answer(request)
-        if job_id := _id_param(request, "job"):
+        if job_id := parse_digits(request.GET.get("job", "")):
             return self._render(request, ScanResult([job_id]))
-        return self._render(request, find_waiting(after=_id_param(request, "after"), limit=JOBS_PER_PAGE))
+        after = parse_digits(request.GET.get("after", "")) or 0
+        return self._render(request, find_waiting(after=after, limit=JOBS_PER_PAGE))
 
     def _answer(self, request: HttpRequest) -> HttpResponse:
         if not _can_answer(request):
@@ -106,7 +106,7 @@ class ApprovalAdmin(PageAdmin):
             self.message_user(request, sanitize(_(text) % data), messages.SUCCESS)
             with suppress(BelayError):  # The answer is stored even if the index is behind.
                 wait_for_index()
-        job_id = _id_param(request, "job")
+        job_id = parse_digits(request.GET.get("job", ""))
         return HttpResponseRedirect(page_url("job_change", job_id) if job_id else request.get_full_path())
 
     def _render(
@@ -114,8 +114,9 @@ class ApprovalAdmin(PageAdmin):
     ) -> HttpResponse:
         """Display the requests of ``jobs``. ``answer`` is a submission to show again with its errors."""
         after = jobs.ids[-1] if jobs.has_more else jobs.end
-        context = self.get_page_context(
+        return self.render_page(
             request,
+            "approvals",
             _("Approvals"),
             approvals=list(_build_cards(request, jobs.ids, answer)),
             with_payloads=has_perm(request, "view_job_payload"),
@@ -123,7 +124,6 @@ class ApprovalAdmin(PageAdmin):
             next_url=page_url("approval_changelist", after=after) if after else "",
             first_url=page_url("approval_changelist") if request.GET or answer else "",
         )
-        return TemplateResponse(request, "django_belay/admin/approvals.html", context)
 
 
 def _check_same_request(data: dict[str, Any]) -> None:
@@ -137,11 +137,6 @@ def _check_same_request(data: dict[str, Any]) -> None:
 
 def _can_answer(request: HttpRequest) -> bool:
     return has_perm(request, "signal_job") and has_perm(request, "view_job_payload")
-
-
-def _id_param(request: HttpRequest, name: str) -> int:
-    text = request.GET.get(name, "")
-    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
 
 
 def _build_cards(

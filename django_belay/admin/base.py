@@ -9,6 +9,7 @@ from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.text import capfirst
 
@@ -96,6 +97,11 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             "actions_on_top": True,
             **context,
         }
+
+    def render_page(self, request: HttpRequest, name: str, /, title: str, **context: Any) -> HttpResponse:
+        """Render the template ``django_belay/admin/<name>.html`` as a full page."""
+        context = self.get_page_context(request, title, **context)
+        return TemplateResponse(request, f"django_belay/admin/{name}.html", context)
 
 
 class PageAdmin(BelayModelAdmin):

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.utils import formats, timezone
 from django.utils.functional import Promise
 from django.utils.translation import get_language, gettext_lazy
@@ -300,11 +299,7 @@ class HistoryAdmin(PageAdmin):
             context = _get_context(selection)
         except (SchemaError, StorageError) as error:
             context = {"problem": str(error)}
-        return TemplateResponse(
-            request,
-            "django_belay/admin/history.html",
-            self.get_page_context(request, _("History"), **context),
-        )
+        return self.render_page(request, "history", _("History"), **context)
 
 
 def _get_context(selection: Selection) -> dict[str, Any]:

@@ -13,7 +13,6 @@ from django import forms
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.utils import formats
 from django.utils.decorators import method_decorator
 from django.utils.html import format_html
@@ -347,15 +346,15 @@ class CronAdmin(NamedObjectAdmin):
             else gettext("Schedule %(name)s") % {"name": sanitize(obj.name)}
         )
         now = conf.clock().now()
-        context = self.get_page_context(
+        return self.render_page(
             request,
+            "cron",
             title,
             form=form if self.can_change(request) and not (obj and obj.is_external) else None,
             runs=None if runs is None else [_format_run(run, extra["zone"], now) for run in runs],
             **({} if obj is None else self._detail_context(request, obj, now)),
             **extra,
         )
-        return TemplateResponse(request, "django_belay/admin/cron.html", context)
 
     def _detail_context(self, request: HttpRequest, schedule: Schedule, now: datetime) -> dict[str, Any]:
         return {

@@ -79,13 +79,16 @@ def get_traceback(entry: dict[str, Any]) -> str:
     return _ENGINE_FRAMES.sub("", sanitize(str(entry.get("traceback") or "")))
 
 
+def is_backing_off(job: Job) -> bool:
+    """Return whether the job is ready again because its latest attempt failed."""
+    errors = get_errors(job)
+    return job.state == "ready" and bool(job.attempt and errors) and errors[-1].get("attempt") == job.attempt
+
+
 def summarize_last_error(job: Job, *, with_payloads: bool) -> str:
     """Return the last error in one line if the job failed, was cancelled or is waiting to be retried."""
     errors = get_errors(job)
-    is_backing_off = (
-        job.state == "ready" and job.attempt and errors and errors[-1].get("attempt") == job.attempt
-    )
-    if not errors or not (is_backing_off or job.state in ("failed", "cancelled")):
+    if not errors or not (is_backing_off(job) or job.state in ("failed", "cancelled")):
         return ""
     message = get_error_message(errors[-1]) if with_payloads else None
     return message.line if message is not None else describe_error(errors[-1])

@@ -7,7 +7,6 @@ from datetime import datetime
 from typing import Any, Final
 
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
@@ -42,8 +41,9 @@ class FailureAdmin(PageAdmin):
         older = failures.older and page_url(
             "failure_changelist", **filters, before=failures.older.isoformat()
         )
-        context = self.get_page_context(
+        return self.render_page(
             request,
+            "failures",
             _("Failures"),
             groups=list(_describe_groups(failures, filters, before, with_payloads=with_payloads)),
             hidden_groups=max(len(failures.groups) - MAX_GROUPS, 0),
@@ -59,7 +59,6 @@ class FailureAdmin(PageAdmin):
                 if ACTIONS[name].is_allowed(request)
             ],
         )
-        return TemplateResponse(request, "django_belay/admin/failures.html", context)
 
 
 def _get_text(request: HttpRequest, name: str) -> str:

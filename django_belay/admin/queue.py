@@ -7,7 +7,6 @@ from typing import Any, ClassVar, Final
 
 from django import forms
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext, ngettext
@@ -261,8 +260,9 @@ class QueueAdmin(NamedObjectAdmin):
         paused = obj.is_paused or bool(obj.paused_nodes)
         available = {"pause": True, "resume": paused, "forget": has_overrides or paused}
         action_names = [name for name in available if available[name]]
-        context = self.get_page_context(
+        return self.render_page(
             request,
+            "queue",
             gettext("Queue %(name)s") % {"name": sanitize(obj.name)},
             name=obj.name,
             jobs_url=jobs_url(queue=obj.name),
@@ -277,7 +277,6 @@ class QueueAdmin(NamedObjectAdmin):
             settings=list(_describe_limits(_options_from_settings(obj.name))),
             **extra,
         )
-        return TemplateResponse(request, "django_belay/admin/queue.html", context)
 
     def _save(self, request: HttpRequest, name: str, form: QueueForm) -> bool:
         def put() -> str:

@@ -55,10 +55,9 @@ def _forget_site(**kwargs: Any) -> None:
 
 def page_url(page: str, /, *args: Any, **query: Any) -> str:
     """Reverse an admin page such as ``job_tree``, or its changelist if ``args`` cannot appear in a URL."""
+    # No SDK creates such IDs, but rows can reference them.
     is_negative = page != "job_change" and any(isinstance(arg, int) and arg < 0 for arg in args)
-    if is_negative or UNROUTABLE_NAMES.intersection(
-        args
-    ):  # No SDK creates such IDs, but rows can reference them.
+    if is_negative or UNROUTABLE_NAMES.intersection(args):
         page, args = f"{page.partition('_')[0]}_changelist", ()
     try:
         url = reverse(f"admin:belay_{page}", args=[quote(arg) for arg in args], current_app=_site_name.get())
@@ -73,6 +72,11 @@ def page_url(page: str, /, *args: Any, **query: Any) -> str:
 def jobs_url(**filters: Any) -> str:
     """Return the URL of the job changelist with filters or field lookups, such as ``state="failed"``."""
     return page_url("job_changelist", **filters)
+
+
+def parse_digits(text: str, *, max_digits: int = 18) -> int | None:
+    """Return the number in a URL or query string, or ``None``. The default limit fits a ``bigint``."""
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= max_digits else None
 
 
 def link(text: object, url: str) -> SafeString:

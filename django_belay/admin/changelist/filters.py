@@ -21,6 +21,7 @@ from django_belay.admin.base import has_perm
 from django_belay.admin.error_display import describe_exception
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
+from django_belay.admin.urls import parse_digits
 from django_belay.contract.state import INCOMPLETE
 from django_belay.failures import error_condition
 from django_belay.models import Cron, JobState, retrying_condition
@@ -203,10 +204,11 @@ class WorkflowFilter(JobListFilter):
 
     title = _("workflow")
     parameter = "workflow"
+    label = _("Workflow ID")
     template = "django_belay/admin/job_list_form.html"
 
     def choices(self, changelist: Any) -> Iterator[Any]:
-        yield _form_context(changelist, [[Field(self.parameter, _("Workflow ID"), "text", self.value)]], self)
+        yield _form_context(changelist, [[Field(self.parameter, self.label, "text", self.value)]], self)
 
     def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
         return jobs.filter_selective(Q(workflow_id=value))
@@ -217,16 +219,12 @@ class ParentFilter(WorkflowFilter):
 
     title = _("parent")
     parameter = "parent"
-
-    def choices(self, changelist: Any) -> Iterator[Any]:
-        yield _form_context(
-            changelist, [[Field(self.parameter, _("Parent job ID"), "text", self.value)]], self
-        )
+    label = _("Parent job ID")
 
     def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
-        if not (value.isascii() and value.isdigit() and len(value) < 19):
+        if (parent_id := parse_digits(value)) is None:
             raise IncorrectLookupParameters(f"parent={value}")
-        return jobs.filter_selective(Q(parent_id=int(value)))
+        return jobs.filter_selective(Q(parent_id=parent_id))
 
 
 class TimestampFilter(DateTimeRangeFilter):  # type: ignore[misc]
@@ -245,11 +243,6 @@ class TimestampFilter(DateTimeRangeFilter):  # type: ignore[misc]
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.title = self.titles[self.field_path]
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the filter is expanded by default."""
-        return bool(self.used_parameters)
 
     def get_form(self, request: HttpRequest) -> Any:
         submitted = {name: values[-1] for name, values in self.used_parameters.items()}

@@ -19,6 +19,7 @@ from django.db.models.lookups import IContains
 from django.utils.text import smart_split, unescape_string_literal
 
 from django_belay.admin.job_query import JobListQuerySet
+from django_belay.admin.urls import parse_digits
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, check_json, loads
 from django_belay.contrib import celery
 from django_belay.exceptions import InvalidInput
@@ -64,9 +65,8 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
 
 def _match_identifier(text: str) -> Q:
     condition = Q(unique_key__in=[text, celery.unique_key(text)]) | Q(workflow_id=text)
-    digits = text.removeprefix("#")
-    is_id = digits.isascii() and digits.isdigit() and len(digits) < 19
-    return condition | Q(pk=int(digits)) if is_id else condition
+    job_id = parse_digits(text.removeprefix("#"))
+    return condition if job_id is None else condition | Q(pk=job_id)
 
 
 def _match_kinds(jobs: JobListQuerySet, text: str) -> set[str]:

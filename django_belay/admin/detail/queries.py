@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 
 from django_belay.admin.history import entries_since
 from django_belay.admin.payload import MAX_BYTES, format_full_value
+from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
 from django_belay.contract.approval_record import REQUEST
 from django_belay.contract.envelope import Opaque
@@ -25,6 +26,9 @@ from django_belay.contract.state import INCOMPLETE
 from django_belay.contract.step_history import HIDDEN, plain_value
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
+
+#: The columns of a job that require the permission ``view_job_payload``.
+PAYLOADS: Final = ("input", "meta", "result", "errors")
 
 STEPS_PER_PAGE: Final = 100
 #: Maximum number of events shown between steps. The events-only page shows twice as many.
@@ -56,10 +60,15 @@ def count_states(jobs: QuerySet[Any]) -> dict[str, int]:
     return dict(jobs.order_by().values_list("state").annotate(Count("pk")))
 
 
-def urgency_order() -> Case:
-    """Return an ``order_by()`` expression that follows ``STATES_BY_URGENCY``."""
+def get_urgency(state: str) -> int:
+    """Return a state's position in ``STATES_BY_URGENCY``. Unknown states come first."""
+    return STATES_BY_URGENCY.index(state) if state in STATES_BY_URGENCY else -1
+
+
+def read_most_urgent(jobs: QuerySet[Any], columns: Sequence[str], limit: int) -> list[Job]:
+    """Load some columns of up to ``limit`` jobs, most urgent first."""
     ranks = [When(state=state, then=Value(rank)) for rank, state in enumerate(STATES_BY_URGENCY)]
-    return Case(*ranks, default=Value(-1))
+    return list(jobs.only(*columns).order_by(Case(*ranks, default=Value(-1)), "id")[:limit])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,7 +153,7 @@ def read_history_page(job: Job, *, back: int, with_payloads: bool) -> HistoryPag
         older_events=len(events) > EVENTS_PER_PAGE,
         signals=_signals(job, with_payloads),
         actions=_actions(job),
-        children=read_children(job.pk),
+        children=_children(job.pk),
     )
 
 
@@ -156,25 +165,18 @@ def read_events(job_id: int, *, before: int | None, with_payloads: bool) -> Sequ
     return list(rows[: 2 * EVENTS_PER_PAGE + 1])[::-1]
 
 
-def read_children(job_id: int) -> ChildSummary:
-    groups = list(
-        Job.objects.children_of(job_id)
-        .order_by()
-        .values("state")
-        .annotate(count=Count("pk"), spent=Sum("spent_usd_micros"), first_at=Min("inserted_at"))
-    )
+def _children(job_id: int) -> ChildSummary:
+    children = Job.objects.children_of(job_id).order_by()
+    totals = {"count": Count("pk"), "spent": Sum("spent_usd_micros"), "first_at": Min("inserted_at")}
+    groups = list(children.values("state").annotate(**totals))
     if not groups:
         return ChildSummary()
-    sample = (
-        Job.objects.children_of(job_id)
-        .only("id", "kind", "state", "unique_key", "inserted_at", "finished_at")
-        .order_by(urgency_order(), "id")[:MAX_CHILDREN]
-    )
+    columns = ("id", "kind", "state", "unique_key", "inserted_at", "finished_at")
     return ChildSummary(
         counts={group["state"]: group["count"] for group in groups},
         spent_usd_micros=sum(group["spent"] or 0 for group in groups),
         first_at=min(group["first_at"] for group in groups),
-        sample=list(sample),
+        sample=read_most_urgent(children, columns, MAX_CHILDREN),
     )
 
 
@@ -269,11 +271,11 @@ def _locate(job_id: int, source: str, name: str) -> tuple[QuerySet[Any] | None, 
         return None, ""
     if source == "step":
         return Step.objects.filter(job_id=job_id, name=name), "value"
-    if source == "event" and name.isascii() and name.isdigit() and len(name) < 10:
-        return Event.objects.filter(job_id=job_id, seq=int(name)), "payload"
+    if source == "event" and (seq := parse_digits(name, max_digits=9)) is not None:
+        return Event.objects.filter(job_id=job_id, seq=seq), "payload"
     if source == "signal":
         scope, _space, signal = name.partition(" ")
         return Signal.objects.filter(scope=unquote(scope), name=signal), "payload"
-    if source in ("input", "meta", "result", "errors"):
+    if source in PAYLOADS:
         return Job.objects.filter(pk=job_id), source
     return None, ""

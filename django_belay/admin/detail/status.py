@@ -12,6 +12,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_belay.admin.error_display import is_backing_off
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
@@ -32,7 +33,7 @@ from django_belay.contract.state import INCOMPLETE, STATES
 from django_belay.contract.step_history import RETRY
 from django_belay.models import Job
 
-from .queries import STATES_BY_URGENCY, ChildSummary, HistoryPage, count_states, urgency_order
+from .queries import PAYLOADS, ChildSummary, HistoryPage, count_states, get_urgency, read_most_urgent
 from .step_display import describe_internal_step
 
 #: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
@@ -41,7 +42,6 @@ MAX_LISTED: Final = 20
 
 #: Maximum number of items shown for an array column. A batch's completion job depends on all of its jobs.
 MAX_ARRAY_ITEMS: Final = 100
-PAYLOADS: Final = frozenset({"input", "meta", "result", "errors"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,10 +67,8 @@ def read_dependencies(job: Job) -> Dependencies:
     if by_name:
         members = members.filter(wf_name__in=job.wf_deps)
     counts = count_states(members)
-    pending = list(
-        members.exclude(state="succeeded").only("id", "kind", "state", "wf_name")
-        .order_by(urgency_order(), "id")[:MAX_LISTED]
-    )  # fmt: skip
+    unmet = members.exclude(state="succeeded")
+    pending = read_most_urgent(unmet, ("id", "kind", "state", "wf_name"), MAX_LISTED)
     missing: list[str] = []
     if by_name:
         existing = set(members.values_list("wf_name", flat=True))
@@ -116,8 +114,7 @@ class StatusSummary:
             if until and abs(until - due) < timedelta(milliseconds=1):  # The journal stores milliseconds.
                 step = format_name(name.removeprefix(RETRY).rpartition(":")[0])
                 return format_html(_("Waiting until {when} to retry step {name}."), name=step, when=when)
-        last = self._last_error()
-        if self.job.attempt and last.get("attempt") == self.job.attempt:
+        if is_backing_off(self.job):
             text = _("Attempt {number} failed. The next attempt is scheduled for {when}.")
             return format_html(text, number=self.job.attempt, when=when)
         newest = self.history.steps[-1]["name"] if self.history.steps and not self.history.back else ""
@@ -228,11 +225,6 @@ class StatusSummary:
     def _finish_time(self) -> Any:
         return "?" if self.job.finished_at is None else format_timestamp(self.job.finished_at, self.now)
 
-    def _last_error(self) -> dict[str, Any]:
-        errors = self.job.errors
-        last = errors[-1] if isinstance(errors, list) and errors else None
-        return last if isinstance(last, dict) else {}
-
 
 def _describe_cost(job: Job) -> list[str]:
     """Describe the job's dollar and token usage against its budgets, omitting those that are unused."""
@@ -311,10 +303,9 @@ def _children(job: Job, children: ChildSummary, urls: JobUrls) -> str:
 
 def format_state_counts(counts: Mapping[str, int]) -> SafeString:
     """Render the number of jobs in each state, most urgent state first."""
-    ranks = {state: rank for rank, state in enumerate(STATES_BY_URGENCY)}
-    ordered = sorted(counts.items(), key=lambda item: ranks.get(item[0], -1))
+    states = sorted(counts, key=get_urgency)
     return format_html_join(
-        " ", "{} {}", ((format_number(count), state_badge(state)) for state, count in ordered)
+        " ", "{} {}", ((format_number(counts[name]), state_badge(name)) for name in states)
     )
 
 

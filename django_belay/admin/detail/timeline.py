@@ -35,7 +35,7 @@ from django_belay.contract.names import (
 from django_belay.contract.step_history import unwrap
 from django_belay.models import Job
 
-from .queries import HistoryPage, signal_key
+from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, read_events, signal_key
 from .step_display import NO_VALUE, StepDescription, describe_internal_step
 
 #: This many consecutive events or more are collapsed into one entry.
@@ -97,8 +97,11 @@ class Timeline:
     with_payloads: bool
     urls: JobUrls
 
-    def build(self) -> list[TimelineEntry]:
-        """Return the entries in time order. One without a timestamp follows the previous one of its type."""
+    def build(self) -> tuple[list[TimelineEntry], dict[str, Any]]:
+        """Return the entries and the pagination context for a page of steps.
+
+        The entries are in time order. One without a timestamp follows the previous one of its type.
+        """
         streams = (
             self._start(), self._signals(), self._steps(), self._events(), self._unlinked_children(),
             self._errors(), self._actions(), self._finish(),
@@ -110,7 +113,26 @@ class Timeline:
                 last = entry.at or last
                 dated.append((last, entry))
         dated.sort(key=lambda pair: pair[0])
-        return add_times(_collapse_events(entry for _at, entry in dated), self.now)
+        return _add_times(_collapse_events(entry for _at, entry in dated), self.now), self._step_pages()
+
+    def build_events(self, before: int) -> tuple[list[TimelineEntry], dict[str, Any]]:
+        """Return the entries and the pagination context for the events-only page."""
+        rows = read_events(self.job.pk, before=before or None, with_payloads=self.with_payloads)
+        page = rows[-2 * EVENTS_PER_PAGE :]
+        older = self.urls.job(self.job.pk, events=page[0]["seq"]) if len(rows) > len(page) else None
+        pages = {"steps": self.urls.job(self.job.pk), "older_events": older}
+        return _add_times(map(self._event, page), self.now), pages
+
+    def _step_pages(self) -> dict[str, Any]:
+        total, back = self.history.total, self.history.back
+        last = total - back * STEPS_PER_PAGE
+        return {
+            "first": format_number(max(1, last - STEPS_PER_PAGE + 1)),
+            "last": format_number(last),
+            "total": format_number(total) if total > STEPS_PER_PAGE else None,
+            "older": self.urls.job(self.job.pk, back=back + 1) if self.history.before is not None else None,
+            "newer": self.urls.job(self.job.pk, back=back - 1 or None) if back else None,
+        }
 
     def _start(self) -> Iterator[TimelineEntry]:
         job = self.job
@@ -171,10 +193,8 @@ class Timeline:
                 working_since = description.until if description.parks else at
                 continue
             is_known = working_since and at and working_since <= at
-            if is_known and not any(working_since < failure < at for failure in failures):
-                yield self._step(row, at - working_since)
-            else:
-                yield self._step(row, None)
+            is_known = is_known and not any(working_since < failure < at for failure in failures)
+            yield self._step(row, at - working_since if is_known else None)
             working_since = at
 
     def _internal_step(self, row: dict[str, Any], description: StepDescription) -> TimelineEntry:
@@ -212,7 +232,16 @@ class Timeline:
             url = self.urls.job(self.job.pk, events=events[0]["seq"])
             text = format_html('<a href="{}">{}</a>', url, _("Earlier events"))
             yield TimelineEntry(key="older-events", at=events[0]["inserted_at"], tone="still", text=text)
-        yield from build_event_entries(self.job, events, self.with_payloads, self.urls)
+        yield from map(self._event, events)
+
+    def _event(self, row: dict[str, Any]) -> TimelineEntry:
+        number, at = str(row["seq"]), row["inserted_at"]
+        text: str = format_html(_("Event {number}"), number=number)
+        payload = self._payload(row, "event", number)
+        match row["content"]:
+            case {"celery": str(name)} if name in _CELERY_EVENTS and is_celery_task(self.job.kind):
+                text, payload = str(_CELERY_EVENTS[name]), None
+        return TimelineEntry(key=f"event-{number}", at=at, tone="still", text=text, payload=payload)
 
     def _signals(self) -> Iterator[TimelineEntry]:
         hidden = {CHILDREN_SIGNAL, *self.history.approvals}
@@ -266,11 +295,9 @@ class Timeline:
     def _payload(
         self, row: dict[str, Any], source: str, name: str, decode: Decode | None = None
     ) -> Payload | None:
-        return (
-            build_row_payload(row, self.urls.value(self.job.pk, source, name), decode)
-            if self.with_payloads
-            else None
-        )
+        if not self.with_payloads:
+            return None
+        return build_row_payload(row, self.urls.value(self.job.pk, source, name), decode)
 
 
 def build_row_payload(row: dict[str, Any], url: str, decode: Decode | None = None) -> Payload | None:
@@ -282,7 +309,7 @@ def build_row_payload(row: dict[str, Any], url: str, decode: Decode | None = Non
     return build_payload(decode(row["content"]) if decode else row["content"], url=url)
 
 
-def add_times(items: Iterable[TimelineEntry], now: datetime) -> list[TimelineEntry]:
+def _add_times(items: Iterable[TimelineEntry], now: datetime) -> list[TimelineEntry]:
     """Return the entries with ``time`` and ``gap`` filled in."""
     result: list[TimelineEntry] = []
     last: datetime | None = None
@@ -293,26 +320,11 @@ def add_times(items: Iterable[TimelineEntry], now: datetime) -> list[TimelineEnt
                 entry,
                 time=format_time(entry.at, now),
                 gap=format_duration(gap) if gap >= MIN_GAP else "",
-                parts=add_times(entry.parts, now),
+                parts=_add_times(entry.parts, now),
             )
         )
         last = entry.at or last
     return result
-
-
-def build_event_entries(
-    job: Job, rows: Iterable[dict[str, Any]], with_payloads: bool, urls: JobUrls
-) -> Iterator[TimelineEntry]:
-    for row in rows:
-        number = str(row["seq"])
-        content = build_row_payload(row, urls.value(job.pk, "event", number)) if with_payloads else None
-        text: str = format_html(_("Event {number}"), number=number)
-        match row["content"]:
-            case {"celery": str(name)} if name in _CELERY_EVENTS and is_celery_task(job.kind):
-                text, content = str(_CELERY_EVENTS[name]), None
-        yield TimelineEntry(
-            key=f"event-{number}", at=row["inserted_at"], tone="still", text=text, payload=content
-        )
 
 
 def _collapse_events(items: Iterable[TimelineEntry]) -> Iterator[TimelineEntry]:

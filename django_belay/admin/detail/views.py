@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Any, Final
 
 from django.contrib.admin.models import LogEntry
@@ -22,33 +21,28 @@ from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import summarize_last_error
-from django_belay.admin.formatting import format_number, get_now, job_badge
+from django_belay.admin.formatting import get_now, job_badge
 from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
-from django_belay.admin.urls import JobUrls
+from django_belay.admin.urls import JobUrls, parse_digits
 from django_belay.contract.erasure import ERASED
 from django_belay.exceptions import BelayError
 from django_belay.models import Job, retrying_condition
 
 from .buttons import JobButtons
 from .queries import (
-    EVENTS_PER_PAGE,
-    STEPS_PER_PAGE,
-    HistoryPage,
+    PAYLOADS,
     load_payload_text,
-    read_events,
     read_history_page,
 )
 from .status import StatusSummary, get_columns, get_summary, read_dependencies
-from .timeline import Timeline, TimelineEntry, add_times, build_event_entries, build_row_payload
+from .timeline import Timeline, build_row_payload
 
 #: Larger results are linked instead of being loaded with the page.
 MAX_RESULT_BYTES: Final = 65_536
 #: Refresh interval for the page of an unfinished job.
 REFRESH_S: Final = 3
-
-_PARENT_PAYLOADS = tuple(f"parent__{name}" for name in ("input", "meta", "result", "errors"))
 
 
 class JobDetailAdmin(JobListAdmin):
@@ -73,14 +67,14 @@ class JobDetailAdmin(JobListAdmin):
         if request.method not in ("GET", "HEAD"):
             raise PermissionDenied
         self.require_view_permission(request)
-        key = unquote(object_id)
-        is_id = key.isascii() and key.isdigit() and len(key) < 20
-        job = _load_job(int(key), has_perm(request, "view_job_payload")) if is_id else None
+        job_id = parse_digits(unquote(object_id), max_digits=19)
+        job = None if job_id is None else _load_job(job_id, has_perm(request, "view_job_payload"))
         if job is None:
             response: HttpResponse = self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
             return response
-        context = self.get_page_context(
+        return self.render_page(
             request,
+            "job_page",
             f"{sanitize(job.kind)} {job.pk}",
             kind=sanitize(job.kind),
             **self._context(request, job),
@@ -88,7 +82,6 @@ class JobDetailAdmin(JobListAdmin):
             adjacent=self._filtered_jobs(request).adjacent_ids(job.pk),
             **(extra_context or {}),
         )
-        return TemplateResponse(request, "django_belay/admin/job_page.html", context)
 
     def get_paginator(self, request: HttpRequest, queryset: Any, *args: Any, **kwargs: Any) -> Any:
         """Limit the history view to entries since the job was inserted, to avoid scanning the whole log."""
@@ -104,7 +97,6 @@ class JobDetailAdmin(JobListAdmin):
         job = _load_job(job_id, has_perm(request, "view_job_payload"))
         if job is None:
             raise Http404
-        request.current_app = self.admin_site.name
         return TemplateResponse(request, "django_belay/admin/job_page_body.html", self._context(request, job))
 
     def value_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
@@ -133,17 +125,14 @@ class JobDetailAdmin(JobListAdmin):
         )
         urls = JobUrls(request.GET.get("_changelist_filters", ""), viewable)
         now = get_now()
-        history = read_history_page(job, back=_int_param(request, "back") or 0, with_payloads=with_payloads)
+        back, before = (parse_digits(request.GET.get(name, ""), max_digits=9) for name in ("back", "events"))
+        history = read_history_page(job, back=back or 0, with_payloads=with_payloads)
         dependencies = read_dependencies(job)
         status = StatusSummary(
             job=job, history=history, now=now, queue_is_paused=_is_paused(job), dependencies=dependencies
         )
-        before = _int_param(request, "events")
-        if before is None:
-            timeline = Timeline(job=job, history=history, now=now, with_payloads=with_payloads, urls=urls)
-            items, pages = timeline.build(), _step_pages(job, history, urls)
-        else:
-            items, pages = _events(job, before, now, with_payloads, urls)
+        timeline = Timeline(job=job, history=history, now=now, with_payloads=with_payloads, urls=urls)
+        entries, pages = timeline.build() if before is None else timeline.build_events(before)
         is_newest = before is None and not history.back
         buttons = JobButtons(request=request, job=job, now=now, has_steps=bool(history.total))
         leading, other = buttons.build()
@@ -161,7 +150,7 @@ class JobDetailAdmin(JobListAdmin):
             "summary": get_summary(job, history.children, now, urls),
             "with_payloads": with_payloads,
             "payloads": _payloads(job, urls) if with_payloads else (),
-            "entries": items,
+            "entries": entries,
             "pages": pages,
             "columns": list(get_columns(job)),
             "follow_url": urls.job(job.pk, "job_progress") if is_newest and not job.is_finished else "",
@@ -173,7 +162,7 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     """Load the job. If payloads are allowed, annotate ``result_size`` and, if small, ``result_content``."""
     if job_id >= 2**63:
         return None
-    queryset = Job.objects.select_related("parent").defer("result", *_PARENT_PAYLOADS)
+    queryset = Job.objects.select_related("parent").defer("result", *(f"parent__{name}" for name in PAYLOADS))
     has_request = Exists(unanswered_requests().filter(job_id=OuterRef("pk")))
     queryset = queryset.annotate(
         is_erased=Q(input=ERASED),
@@ -185,7 +174,7 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
         queryset = queryset.annotate(result_size=Length("result"))
         queryset = queryset.annotate(result_content=Case(is_short, default=None, output_field=BinaryField()))
     else:
-        queryset = queryset.defer("result", "input", "meta", *_PARENT_PAYLOADS)
+        queryset = queryset.defer("input", "meta")
     job: Job | None = queryset.filter(pk=job_id).first()
     return job
 
@@ -215,31 +204,3 @@ def _is_paused(job: Job) -> bool:
         return queues.get(job.queue).is_paused
     except BelayError:  # The queue name is invalid or the storage backend is unavailable.
         return False
-
-
-def _step_pages(job: Job, history: HistoryPage, urls: JobUrls) -> dict[str, Any]:
-    """Return the pagination context for a page of steps."""
-    last = history.total - history.back * STEPS_PER_PAGE
-    return {
-        "first": format_number(max(1, last - STEPS_PER_PAGE + 1)),
-        "last": format_number(last),
-        "total": format_number(history.total) if history.total > STEPS_PER_PAGE else None,
-        "older": urls.job(job.pk, back=history.back + 1) if history.before is not None else None,
-        "newer": urls.job(job.pk, back=history.back - 1 or None) if history.back else None,
-    }
-
-
-def _events(
-    job: Job, before: int, now: datetime, with_payloads: bool, urls: JobUrls
-) -> tuple[list[TimelineEntry], dict[str, Any]]:
-    """Return the timeline entries and pagination context for the events-only page."""
-    rows = read_events(job.pk, before=before or None, with_payloads=with_payloads)
-    page = rows[-2 * EVENTS_PER_PAGE :]
-    older = urls.job(job.pk, events=page[0]["seq"]) if len(rows) > len(page) else None
-    items = add_times(build_event_entries(job, page, with_payloads, urls), now)
-    return items, {"steps": urls.job(job.pk), "older_events": older}
-
-
-def _int_param(request: HttpRequest, name: str) -> int | None:
-    text = request.GET.get(name, "")
-    return int(text) if text.isascii() and text.isdigit() and len(text) < 10 else None

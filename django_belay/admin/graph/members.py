@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from django.db.models import QuerySet
-
-from django_belay.admin.detail.queries import STATES_BY_URGENCY, count_states, urgency_order
+from django_belay.admin.detail.queries import count_states, read_most_urgent
 from django_belay.models import Job
 
 #: Maximum number of jobs loaded. In larger graphs, the jobs in the most urgent states are loaded.
@@ -68,7 +66,8 @@ def read_workflow(workflow_id: str) -> JobGraph:
     members = Job.objects.in_workflow(workflow_id)
     counts = count_states(members)
     is_truncated = sum(counts.values()) > MAX_NODES
-    jobs = list(_most_urgent(members, MAX_NODES) if is_truncated else members.only(*COLUMNS).order_by("id"))
+    in_order = members.only(*COLUMNS).order_by("id")
+    jobs = read_most_urgent(members, COLUMNS, MAX_NODES) if is_truncated else list(in_order)
     # If a name is duplicated, the newest job wins, as it does in settlement.
     key_by_name = {job.wf_name: str(job.pk) for job in jobs if job.wf_name}
     nodes = [Node(key=str(job.pk), name=job.wf_name or job.kind, jobs=[job]) for job in jobs]
@@ -95,7 +94,7 @@ def read_tree(root: Job) -> JobGraph:
         children = Job.objects.filter(parent_id__in=generation)
         counts.update(count_states(children))
         capacity = MAX_NODES - len(by_id)
-        rows = list(_most_urgent(children, capacity + 1))
+        rows = read_most_urgent(children, COLUMNS, capacity + 1)
         is_truncated = is_truncated or len(rows) > capacity
         # Skip jobs that are already loaded, in case bad data contains a cycle.
         unseen = [job for job in rows[:capacity] if job.pk not in by_id]
@@ -147,12 +146,3 @@ def _merge_similar(graph: JobGraph) -> JobGraph:
     ]
     edges = dict.fromkeys((merged_key[source], merged_key[target]) for source, target in graph.edges)
     return replace(graph, nodes=nodes, edges=list(edges))
-
-
-def sort_by_urgency(jobs: Iterable[Job]) -> list[Job]:
-    ranks = {state: rank for rank, state in enumerate(STATES_BY_URGENCY)}
-    return sorted(jobs, key=lambda job: (ranks.get(job.state, -1), job.pk))
-
-
-def _most_urgent(jobs: QuerySet[Any], limit: int) -> QuerySet[Any]:
-    return jobs.only(*COLUMNS).order_by(urgency_order(), "id")[:limit]

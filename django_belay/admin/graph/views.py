@@ -7,13 +7,13 @@ from datetime import datetime
 from typing import Any, Final
 
 from django.http import Http404, HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import BelayModelAdmin
+from django_belay.admin.detail.queries import get_urgency
 from django_belay.admin.detail.status import format_state_counts
 from django_belay.admin.formatting import format_cost, format_number, get_now, state_badge
 from django_belay.admin.payload import sanitize
@@ -21,7 +21,7 @@ from django_belay.admin.urls import link, page_url
 from django_belay.contract.state import INCOMPLETE
 from django_belay.models import Job
 
-from .members import JobGraph, condense, read_tree, read_workflow, sort_by_urgency
+from .members import JobGraph, condense, read_tree, read_workflow
 from .svg import Diagram, draw, format_elapsed
 
 #: Graphs with more nodes are condensed, unless the user chooses to show all jobs.
@@ -77,17 +77,19 @@ class JobGraphAdmin(BelayModelAdmin):
         visible = graph if "each" in request.GET else condense(graph, limit=CONDENSE_ABOVE)
         # A diagram of a partially loaded graph would be misleading.
         diagram = None if graph.is_truncated else draw(visible, now)
-        jobs = sort_by_urgency(job for node in graph.nodes for job in node.jobs)
+        jobs = [job for node in graph.nodes for job in node.jobs]
+        jobs.sort(key=lambda job: (get_urgency(job.state), job.pk))
         dependencies = _dependency_names(graph)
         if diagram is None:
             rows = [self._row(job, dependencies, now, is_tree) for job in jobs[:MAX_ROWS]]
         else:
             rows = list(self._rows_by_box(visible, diagram, dependencies, now, is_tree))
         failed = [job for job in jobs if job.state == "failed"]
-        hidden = sum(len(node.jobs) for node in graph.nodes) - sum(len(node.jobs) for node in visible.nodes)
+        hidden = len(jobs) - sum(len(node.jobs) for node in visible.nodes)
         refresh_s = REFRESH_LARGE_S if len(visible.nodes) > CONDENSE_ABOVE else REFRESH_S
-        context = self.get_page_context(
+        return self.render_page(
             request,
+            "graph_page",
             title,
             state_counts=format_state_counts(graph.counts),
             buttons=() if is_tree else list(_workflow_buttons(request, graph)),
@@ -104,7 +106,6 @@ class JobGraphAdmin(BelayModelAdmin):
             rows=rows,
             follow_s=None if all(job.is_finished for job in jobs) else refresh_s,
         )
-        return TemplateResponse(request, "django_belay/admin/graph_page.html", context)
 
     def _rows_by_box(
         self, visible: JobGraph, diagram: Diagram, dependencies: DependencyNames, now: datetime, is_tree: bool

@@ -60,8 +60,7 @@ class OverviewAdmin(PageAdmin):
 
     @method_decorator(transaction.non_atomic_requests)  # The page must render even after a storage error.
     def overview_view(self, request: HttpRequest) -> HttpResponse:
-        context = self.get_page_context(request, _("Overview"), **self._context(request))
-        return TemplateResponse(request, "django_belay/admin/overview.html", context)
+        return self.render_page(request, "overview", _("Overview"), **self._context(request))
 
     @method_decorator(transaction.non_atomic_requests)
     def fragment_view(self, request: HttpRequest) -> HttpResponse:
