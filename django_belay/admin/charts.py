@@ -176,41 +176,19 @@ MEASURES: Final = (
 )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class Series:
-    """A measure, its value for the whole period, and the SVG path of its bars or line."""
-
-    measure: Measure
-    total: str
-    path: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Chart:
-    """A chart, which ``history_chart.html`` draws. The ticks and tooltips are pairs of a position and a text."""
-
-    title: str
-    has_lines: bool
-    series: list[Series]
-    x_ticks: list[tuple[str, str]]
-    y_ticks: list[tuple[str, str]]
-    tooltips: list[tuple[str, str]]
-    slot_width: str
-
-
-def build_chart(
-    title: str,
-    measures: Sequence[Measure],
+def _build_chart(
     slots: Slots,
     counts: Sequence[Counts],
     total: Counts,
-    *,
+    title: str,
+    *measures: Measure,
     steps: Sequence[float] = NUMBER_STEPS,
     has_lines: bool = False,
-) -> Chart:
+) -> dict[str, Any]:
     """Lay out one line per measure, or stacked bars. Negative values are drawn as zero.
 
     Coordinates are percentages of the plot area, so that a chart fills any width without scaling its text.
+    The result is the context of ``history_chart.html``. Its ticks and tooltips are (position, text) pairs.
     """
     values = [[measure.compute(slot) for slot in counts] for measure in measures]
     heights = [[max(value or 0, 0) for value in column] for column in zip(*values, strict=True)]
@@ -218,25 +196,25 @@ def build_chart(
     step = next((step for step in steps if step * MAX_INTERVALS >= highest), highest / MAX_INTERVALS)
     intervals = max(int(-(-highest // step)), 1)
     scale, width = 100 / (step * intervals), 100 / len(counts)
-    paths = [
-        _line(values[number], scale, width) if has_lines else _bars(heights, number, scale, width)
-        for number in range(len(measures))
-    ]
-    return Chart(
-        title=title,
-        has_lines=has_lines,
-        series=[Series(item, item.display(total), path) for item, path in zip(measures, paths, strict=True)],
-        x_ticks=[(_percent((number + 0.5) * width), text) for number, text in slots.ticks.items()],
-        y_ticks=[
+    series = []
+    for number, measure in enumerate(measures):
+        path = _line(values[number], scale, width) if has_lines else _bars(heights, number, scale, width)
+        series.append({"measure": measure, "total": measure.display(total), "path": path})
+    return {
+        "title": title,
+        "has_lines": has_lines,
+        "series": series,
+        "x_ticks": [(_percent((number + 0.5) * width), text) for number, text in slots.ticks.items()],
+        "y_ticks": [
             (_percent(100 - 100 * number / intervals), measures[0].format(number * step))
             for number in range(intervals + 1 if highest else 1)
         ],
-        tooltips=[
+        "tooltips": [
             (_percent(number * width), _describe(slots.labels[number], measures, slot))
             for number, slot in enumerate(counts)
         ],
-        slot_width=_percent(width),
-    )
+        "slot_width": _percent(width),
+    }
 
 
 def _bars(heights: Sequence[Sequence[float]], layer: int, scale: float, width: float) -> str:
@@ -340,19 +318,12 @@ def _get_choices(current: str | None, names: Iterable[str]) -> list[tuple[str, s
     return [(name, sanitize(name)) for name in sorted({*names, current or ""}) if name]
 
 
-def _build_charts(slots: Slots, counts: Sequence[Counts], total: Counts) -> list[Chart]:
-    def chart(title: str, *items: Measure, **options: Any) -> Chart:
-        return build_chart(title, items, slots, counts, total, **options)
-
+def _build_charts(slots: Slots, counts: Sequence[Counts], total: Counts) -> list[dict[str, Any]]:
+    chart = partial(_build_chart, slots, counts, total)
     unit = {"per_unit": slots.unit}
     charts = [
         # Translators: The placeholder is "per minute", "per hour" or "per day".
-        chart(
-            _("Throughput (attempts %(per_unit)s)") % unit,
-            SUCCEEDED,
-            RETRIED,
-            FAILED,
-        ),
+        chart(_("Throughput (attempts %(per_unit)s)") % unit, SUCCEEDED, RETRIED, FAILED),
         chart(_("Failure rate"), FAILURE_RATE, steps=PERCENT_STEPS, has_lines=True),
         chart(_("Wait time"), WAIT_P50, WAIT_P95, steps=TIME_STEPS, has_lines=True),
         chart(_("Run time"), RUN_P50, RUN_P95, steps=TIME_STEPS, has_lines=True),
@@ -364,11 +335,7 @@ def _build_charts(slots: Slots, counts: Sequence[Counts], total: Counts) -> list
 
 
 def _break_down(
-    series: Mapping[tuple[str, str], Counts],
-    parameter: str,
-    title: str,
-    heading: str,
-    selection: Selection,
+    series: Mapping[tuple[str, str], Counts], parameter: str, title: str, heading: str, selection: Selection
 ) -> dict[str, Any]:
     """Return a table with one row per queue or kind, ordered by spend and then by attempts."""
     groups: defaultdict[str, list[Counts]] = defaultdict(list)

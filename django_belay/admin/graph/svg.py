@@ -6,7 +6,7 @@ import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -49,27 +49,16 @@ class Box:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stroke:
-    """A line between boxes."""
-
-    path: str
-    is_back: bool
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Diagram:
-    """The data for the SVG template. Boxes are in reading order."""
+    """The data for the SVG template. Boxes are in reading order, and ``strokes`` are the lines between them."""
 
     width: int
     height: int
     boxes: Sequence[Box]
-    strokes: Sequence[Stroke]
+    strokes: Sequence[dict[str, Any]]
+    has_cycle: bool
     box_width: int
     box_height: int = HEIGHT
-
-    @property
-    def has_cycle(self) -> bool:
-        return any(stroke.is_back for stroke in self.strokes)
 
 
 def draw(graph: JobGraph, now: datetime) -> Diagram | None:
@@ -92,7 +81,8 @@ def draw(graph: JobGraph, now: datetime) -> Diagram | None:
             )
             for box in boxes
         ],
-        strokes=[Stroke(path=grid.path(line, positions), is_back=line.is_back) for line in layout.lines],
+        strokes=[{"path": grid.path(line, positions), "is_back": line.is_back} for line in layout.lines],
+        has_cycle=any(line.is_back for line in layout.lines),
         box_width=grid.width,
     )
 

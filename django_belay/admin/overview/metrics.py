@@ -8,10 +8,10 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 
 from django.db.models import Q
-from django.utils.timezone import get_default_timezone, is_aware, make_aware
 
 from django_belay import client, conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
+from django_belay._api.timezones import to_aware
 from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.job import JSON
@@ -154,9 +154,7 @@ def _reporting_window() -> timedelta:
 def _oldest_expired_lease(now: datetime) -> datetime | None:
     oldest = Job.objects.running().filter(lease_until__lte=now).order_by("lease_until")
     expiry: datetime | None = oldest.values_list("lease_until", flat=True).first()
-    if expiry is None or is_aware(expiry):
-        return expiry
-    return make_aware(expiry, get_default_timezone())  # Without USE_TZ, model fields hold local times.
+    return expiry and to_aware(expiry)  # Without USE_TZ, model fields hold local times.
 
 
 def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) -> list[QueueMetrics]:

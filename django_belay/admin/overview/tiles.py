@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 from urllib.parse import quote
 
 from django.utils.html import format_html
@@ -29,42 +28,11 @@ WIDTH = 120
 HEIGHT = 24
 RATIO_HEIGHT = 10
 
-
-@dataclass(slots=True, frozen=True)
-class Cell:
-    """A job count with a link to the jobs. ``url`` is empty if the count is zero."""
-
-    label: str
-    count: str
-    url: str
+#: The template context of a tile, or of a part of one.
+Context = dict[str, Any]
 
 
-@dataclass(slots=True, frozen=True)
-class Usage:
-    """The current usage of a concurrency or rate limit."""
-
-    text: str
-    used: int
-    limit: int
-
-
-@dataclass(slots=True, kw_only=True, frozen=True)
-class Tile:
-    """The display data for one queue. ``tone`` is one of ``TONES``."""
-
-    name: str
-    url: str
-    change_url: str
-    tone: str
-    badges: Sequence[str]
-    cells: Sequence[Cell]
-    longest_wait: str
-    chart: SafeString | None
-    finished: str
-    usages: Sequence[Usage]
-
-
-def make_tiles(queues: Sequence[QueueMetrics], alerts: Sequence[Alert], *, now: datetime) -> list[Tile]:
+def make_tiles(queues: Sequence[QueueMetrics], alerts: Sequence[Alert], *, now: datetime) -> list[Context]:
     """Build the tiles, sorted by tone. Within a tone they keep their order, so refreshes are stable."""
     levels = {alert.queue: alert.level for alert in reversed(alerts) if alert.queue is not None}
     # Translate the labels once, since there may be hundreds of tiles.
@@ -82,27 +50,28 @@ def make_tiles(queues: Sequence[QueueMetrics], alerts: Sequence[Alert], *, now: 
     tiles = [
         _tile(queue, levels.get(queue.name), now, base_url + quote(queue.name), labels) for queue in queues
     ]
-    return sorted(tiles, key=lambda tile: TONES.index(tile.tone))
+    return sorted(tiles, key=lambda tile: TONES.index(tile["tone"]))
 
 
-def _tile(queue: QueueMetrics, level: str | None, now: datetime, url: str, labels: Mapping[str, str]) -> Tile:
+def _tile(
+    queue: QueueMetrics, level: str | None, now: datetime, url: str, labels: Mapping[str, str]
+) -> Context:
     finished = queue.outcomes
     has_finished = any(finished.succeeded) or any(finished.failed)
     oldest = queue.stats.oldest_ready_at
-    return Tile(
-        name=sanitize(queue.name),
-        change_url=page_url("queue_change", queue.name),
-        url=url,
-        tone=level or ("still" if queue.is_idle and not has_finished else "run"),
-        badges=list(_badges(queue)),
-        cells=[] if queue.is_idle else _cells(queue, url, labels),
-        longest_wait=_("Longest wait: %(duration)s") % {"duration": format_duration(now - oldest)}
-        if oldest and queue.stats.ready
-        else "",
-        chart=_chart(queue) if has_finished else None,
-        finished=_describe_finished(queue) if has_finished else "",
-        usages=[] if queue.is_idle else list(_usages(queue)),
-    )
+    waited = format_duration(now - oldest) if oldest and queue.stats.ready else ""
+    return {
+        "name": sanitize(queue.name),
+        "change_url": page_url("queue_change", queue.name),
+        "url": url,
+        "tone": level or ("still" if queue.is_idle and not has_finished else "run"),
+        "badges": list(_badges(queue)),
+        "cells": [] if queue.is_idle else list(_cells(queue, url, labels)),
+        "longest_wait": _("Longest wait: %(duration)s") % {"duration": waited} if waited else "",
+        "chart": _chart(queue) if has_finished else None,
+        "finished": _describe_finished(queue) if has_finished else "",
+        "usages": [] if queue.is_idle else list(_usages(queue)),
+    }
 
 
 def _badges(queue: QueueMetrics) -> Iterator[str]:
@@ -114,17 +83,18 @@ def _badges(queue: QueueMetrics) -> Iterator[str]:
         yield _("invalid options")
 
 
-def _cells(queue: QueueMetrics, url: str, labels: Mapping[str, str]) -> list[Cell]:
-    cells, stats = [], queue.stats
+def _cells(queue: QueueMetrics, url: str, labels: Mapping[str, str]) -> Iterator[Context]:
+    """Yield each job count with a link to the jobs. ``url`` is empty if the count is zero."""
+    stats = queue.stats
     split = {"scheduled": max(stats.scheduled - queue.retrying, 0), "retrying": queue.retrying}
     for name, label in labels.items():
         count: int = split[name] if name in split else getattr(stats, name)
         if count:
             has_more = getattr(stats, name, count) == stats.stopped_at and name != "running"
-            cells.append(Cell(label, str(DisplayCount(count, has_more=has_more)), f"{url}&state={name}"))
+            text = str(DisplayCount(count, has_more=has_more))
+            yield {"label": label, "count": text, "url": f"{url}&state={name}"}
         elif name not in ("paused", "retrying"):
-            cells.append(Cell(label, "0", ""))
-    return cells
+            yield {"label": label, "count": "0", "url": ""}
 
 
 def _chart(queue: QueueMetrics) -> SafeString:
@@ -145,7 +115,8 @@ def _describe_finished(queue: QueueMetrics) -> str:
     return _("%(finished)s, %(percent)s%% failed") % {"finished": text, "percent": percent}
 
 
-def _usages(queue: QueueMetrics) -> Iterator[Usage]:
+def _usages(queue: QueueMetrics) -> Iterator[Context]:
+    """Yield the current usage of each concurrency or rate limit."""
     limits, running = queue.info.effective.limits, queue.stats.running
     if limits.global_limit is not None and limits.partition is None:
         text = _("Global concurrency: %(used)s of %(max)s")
@@ -154,7 +125,7 @@ def _usages(queue: QueueMetrics) -> Iterator[Usage]:
         yield _usage(_("Slots in use: %(used)s of %(max)s"), running, queue.slots)
     if limits.partition is not None and limits.global_limit is not None:
         params = {"max": format_number(limits.global_limit), "key": limits.partition.key}
-        yield Usage(_("Global concurrency: %(max)s per %(key)s") % params, 0, 0)
+        yield {"text": _("Global concurrency: %(max)s per %(key)s") % params, "used": 0, "limit": 0}
     if limits.rate is not None:
         text = _("Rate limit: %(used)s of %(max)s %(unit)s per %(period)s s")
         unit = limits.rate.resource or _("jobs")
@@ -162,8 +133,9 @@ def _usages(queue: QueueMetrics) -> Iterator[Usage]:
         yield _usage(text, queue.rate_spent, limits.rate.allowed, unit=unit, period=period)
 
 
-def _usage(text: str, used: int, limit: int, **params: object) -> Usage:
-    return Usage(text % {"used": format_number(used), "max": format_number(limit), **params}, used, limit)
+def _usage(text: str, used: int, limit: int, **params: object) -> Context:
+    text %= {"used": format_number(used), "max": format_number(limit), **params}
+    return {"text": text, "used": used, "limit": limit}
 
 
 def render_bars(values: Sequence[int], *, ratios: Sequence[float] = ()) -> SafeString:

@@ -87,7 +87,7 @@ class OverviewAdmin(PageAdmin):
             "can_view_queues": has_perm(request, "view_queue"),
             "tiles": tiles[:VISIBLE_TILES],
             "more_tiles": tiles[VISIBLE_TILES:],
-            "has_charts": any(tile.chart for tile in tiles),
+            "has_charts": any(tile["chart"] for tile in tiles),
             "legend": _legend(metrics),
             "workers": list(_workers(metrics)),
             "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
