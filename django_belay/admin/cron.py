@@ -39,6 +39,10 @@ from .typed_fields import TypedIntegerField
 from .urls import UNROUTABLE_NAMES, jobs_url, link, page_url
 
 _CATCH_UP: Final = {"latest": _("Run the latest only"), "all": _("Run all"), "none": _("Skip all")}
+_UNREGISTERED: Final = _(
+    "This schedule’s job is not registered in this project and may be run by another application. To save "
+    "changes, select a registered job."
+)
 
 #: Number of upcoming runs previewed before a schedule is saved.
 PREVIEW_RUNS: Final = 10
@@ -229,16 +233,6 @@ def _hidden_values(request: HttpRequest, schedule: Schedule) -> Iterator[tuple[s
         yield "meta", schedule.options["meta"]
 
 
-def get_unregistered_notice(schedule: Schedule) -> str:
-    """Return a notice if the schedule's job is not registered, or an empty string."""
-    if schedule.is_registered:
-        return ""
-    return gettext(
-        "This schedule’s job is not registered in this project and may be run by another application. To "
-        "save changes, select a registered job."
-    )
-
-
 def _pause(name: str, data: dict[str, Any]) -> str:
     schedules.pause(name)
     return gettext("Schedule paused.")
@@ -362,7 +356,7 @@ class CronAdmin(NamedObjectAdmin):
             "jobs_url": jobs_url(cron=schedule.name),
             "summary": _summary(schedule, now),
             "is_external": schedule.is_external,
-            "note": get_unregistered_notice(schedule),
+            "note": "" if schedule.is_registered else _UNREGISTERED,
             "action_buttons": self.get_action_buttons(request, schedule.name, _available_actions(schedule)),
         }
 

@@ -47,7 +47,7 @@ def _integer_field(label: Any, maximum: int, *, minimum: int = 1, **options: Any
 
 
 class QueueForm(forms.Form):
-    """A form for a queue's runtime options, as ``queues.put()`` takes them. Blank fields fall back to settings."""
+    """A form for a queue's runtime options. Blank fields fall back to settings."""
 
     limit_max = _integer_field(
         _("Concurrency"),
@@ -103,11 +103,6 @@ class QueueForm(forms.Form):
     )
     partition_key = forms.CharField(label=_("Partition key"), required=False)
 
-    @classmethod
-    def from_options(cls, opts: object) -> QueueForm:
-        """Return an unbound form populated from stored options, ignoring invalid values."""
-        return cls(initial=_to_initial(queue_opts.parse(opts)[0]))
-
     def clean(self) -> dict[str, Any]:
         """Validate the options with the parser that workers use."""
         data = super().clean() or {}
@@ -131,8 +126,9 @@ class QueueForm(forms.Form):
         return data
 
 
-def _to_initial(opts: QueueOpts) -> dict[str, Any]:
-    """Convert queue options to initial form data."""
+def _to_initial(stored: object) -> dict[str, Any]:
+    """Convert stored queue options to initial form data, ignoring invalid values."""
+    opts = queue_opts.parse(stored)[0]
     limits = opts.limits
     initial: dict[str, Any] = {"global_limit": limits.global_limit}
     if opts.limit is not None:
@@ -149,19 +145,14 @@ def _to_initial(opts: QueueOpts) -> dict[str, Any]:
 
 def _to_options(data: Mapping[str, Any]) -> dict[str, Any]:
     """Convert cleaned form data to queue options, omitting blank fields."""
-    rate = {
-        key: data[f"rate_{key}"]
-        for key in queue_opts.RATE_KEYS
-        if data[f"rate_{key}"] is not None and data[f"rate_{key}"] != ""
-    }
+    rate = {key: value for key in queue_opts.RATE_KEYS if (value := data[f"rate_{key}"]) not in (None, "")}
     minimum, maximum = data["limit_min"], data["limit_max"]
+    partition = [data["partition_column"], data["partition_key"]]
     opts = {
         "limit": maximum if minimum is None else {"min": minimum, "max": maximum},
         "global_limit": data["global_limit"],
         "rate": rate or None,
-        "partition": [data["partition_column"], data["partition_key"]]
-        if data["partition_column"] or data["partition_key"]
-        else None,
+        "partition": partition if any(partition) else None,
     }
     return {key: value for key, value in opts.items() if value is not None}
 
@@ -253,8 +244,9 @@ class QueueAdmin(NamedObjectAdmin):
         return queues.get(name)
 
     def edit(self, request: HttpRequest, obj: QueueInfo, extra: dict[str, Any]) -> HttpResponse:
-        form = QueueForm(request.POST) if request.method == "POST" else QueueForm.from_options(obj.opts or {})
-        if form.is_bound and form.is_valid() and self._save(request, obj.name, form):
+        is_post = request.method == "POST"
+        form = QueueForm(request.POST) if is_post else QueueForm(initial=_to_initial(obj.opts or {}))
+        if form.is_valid() and self._save(request, obj.name, form):
             return HttpResponseRedirect(self.change_url(obj.name))
         has_overrides = queues.has_overrides(obj)
         paused = obj.is_paused or bool(obj.paused_nodes)

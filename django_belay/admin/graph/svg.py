@@ -50,7 +50,7 @@ class Box:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Diagram:
-    """The data for the SVG template. Boxes are in reading order, and ``strokes`` are the lines between them."""
+    """The data for the SVG template. Boxes are in reading order, and ``strokes`` connect them."""
 
     width: int
     height: int
