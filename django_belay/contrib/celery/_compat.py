@@ -21,10 +21,10 @@ from celery.utils.imports import symbol_by_name
 from django_belay.engine.telemetry import worker_log
 
 
-def extend_component(app: Celery, name: str, mixin: type, **attributes: Any) -> None:
+def extend_component(app: Celery, name: str, mixin: type) -> None:
     """Add a mixin to the class of ``app.amqp`` or ``app.control``, without loading the configuration."""
     base = symbol_by_name(getattr(app, f"{name}_cls"))
-    setattr(app, f"{name}_cls", type(base.__name__, (mixin, base), attributes))
+    setattr(app, f"{name}_cls", type(base.__name__, (mixin, base), {}))
     vars(app).pop(name, None)
 
 

@@ -11,9 +11,8 @@ from celery.platforms import signals as process_signals
 
 from django_belay import conf
 from django_belay.contrib.celery import unique_key
-from django_belay.contrib.celery.current import find_job
+from django_belay.contrib.celery.current import find_job, with_storage
 from django_belay.contrib.celery.routing import get_settings
-from django_belay.contrib.celery.storage import with_storage
 from django_belay.storage.base import Storage
 
 REVOKED = "revoked"

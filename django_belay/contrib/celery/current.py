@@ -1,21 +1,30 @@
-"""The running task, and the link between a task ID and its job."""
+"""The running task, the link between a task ID and its job, and storage access inside or outside a task."""
 
 from __future__ import annotations
 
-from contextvars import ContextVar
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 from uuid import UUID
+
+from django.db import connections
 
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
+from django_belay.db import storage_for_client
+from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Storage
 
 #: The first 32 bits of the task IDs that are derived from jobs.
 _DERIVED_PREFIX = 0x0000BE1A
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -57,3 +66,31 @@ def find_job(storage: Storage, task_id: str) -> Job | None:
     except (JobNotFound, ValueError):
         job = None
     return job if job and derive_task_id(job) == task_id else storage.find_by_unique_key(unique_key(task_id))
+
+
+def with_storage(operation: Callable[[Storage], T]) -> T:
+    """Call a storage operation. In a task, it does not join the task's own database transaction."""
+    run = current_task_run.get()
+    if run is None:
+        return call_outside_event_loop(lambda: operation(storage_for_client().storage))
+    engine_run, services = run.context._run, run.context._services
+    with engine_run.uninterrupted():
+        return retry_during_outage(
+            engine_run, lambda: operation(services.storage), timeout_s=services.options.ack_retry_s
+        )
+
+
+def call_outside_event_loop(function: Callable[[], T]) -> T:
+    """Call a function outside any event loop. Celery allows calls from one, but the ORM rejects them."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        with ThreadPoolExecutor(1) as thread:
+            context = copy_context()
+            try:
+                return thread.submit(context.run, function).result()
+            finally:
+                thread.submit(context.run, connections.close_all)
+    return function()

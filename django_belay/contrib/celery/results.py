@@ -24,8 +24,12 @@ from django_belay._api import results
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, unique_key
-from django_belay.contrib.celery.current import current_task_run, find_job
-from django_belay.contrib.celery.storage import call_outside_event_loop, with_storage
+from django_belay.contrib.celery.current import (
+    call_outside_event_loop,
+    current_task_run,
+    find_job,
+    with_storage,
+)
 from django_belay.exceptions import BelayError
 
 STATE, GROUP = "state", "group"

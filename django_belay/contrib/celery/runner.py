@@ -17,11 +17,10 @@ from django_belay._api.run_signals import task_listeners
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.control import clear_revocation, find_revocation
-from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id
+from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
 from django_belay.contrib.celery.message import Message, read_input
 from django_belay.contrib.celery.monitor import Terminated, monitor
 from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
-from django_belay.contrib.celery.storage import with_storage
 from django_belay.db import storage_for_client
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.outcomes import mark_expected, set_retry_time

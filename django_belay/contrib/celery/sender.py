@@ -15,10 +15,9 @@ from django_belay._options import OF_THE_ROW, merge_options
 from django_belay.contract.error_entry import TEXT_BYTES, clean_text
 from django_belay.contract.job import NewJob
 from django_belay.contrib.celery import _compat, unique_key
-from django_belay.contrib.celery.current import current_task_run
+from django_belay.contrib.celery.current import call_outside_event_loop, current_task_run
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
-from django_belay.contrib.celery.storage import call_outside_event_loop
 from django_belay.db import storage_for_client
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import JobOptions, Unique

@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from celery import Celery, Task, signals
@@ -18,12 +18,14 @@ from django_belay import conf
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.message import Message
-from django_belay.contrib.celery.rate_limit import RateLimiter
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.launcher import rss_bytes
 from django_belay.exceptions import Snooze
 from django_belay.registry import JobOptions
+
+#: A reserved start time expires after this long, so that delayed jobs do not start in a burst.
+RESERVATION = timedelta(seconds=2)
 
 
 class Worker:
@@ -99,3 +101,24 @@ def _show_logs(app: Celery) -> None:
 
 def _hostname() -> str:
     return f"belay@{conf.get().node_name}"
+
+
+class RateLimiter:
+    """Spaces the starts of one task's jobs in this process, as Celery does in each worker."""
+
+    def __init__(self) -> None:
+        self._next: datetime | None = None
+        self._reserved: dict[int, datetime] = {}  # In order of time.
+
+    def reserve(self, job_id: int, *, per_second: float, now: datetime) -> datetime | None:
+        """Return when the job may start, or ``None`` if it may start now."""
+        while self._reserved and next(iter(self._reserved.values())) < now - RESERVATION:
+            del self._reserved[next(iter(self._reserved))]
+        if self._reserved.pop(job_id, None) is not None:
+            return None
+        start = max(self._next or now, now)
+        self._next = start + timedelta(seconds=1 / per_second)
+        if start == now:
+            return None
+        self._reserved[job_id] = start
+        return start
