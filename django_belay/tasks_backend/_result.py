@@ -26,17 +26,12 @@ UNKNOWN_WORKER = "unknown"
 MAX_WORKER_IDS = 10_000
 
 _STATUS: Mapping[State, TaskResultStatus] = {
-    "ready": TaskResultStatus.READY,
-    "held": TaskResultStatus.READY,
-    "awaiting": TaskResultStatus.READY,
-    "paused": TaskResultStatus.READY,
     "running": TaskResultStatus.RUNNING,
     "succeeded": TaskResultStatus.SUCCESSFUL,
     "failed": TaskResultStatus.FAILED,
     "cancelled": TaskResultStatus.FAILED,
 }
 
-_EXCEPTIONS_MODULE = "django_belay.exceptions"
 _IMPORT_PATHS = {stored: path for path, stored in STORED_CLASS_PATHS.items()}
 
 
@@ -61,7 +56,7 @@ def flip_priority(priority: int) -> int:
 
 
 def to_task_status(state: State) -> TaskResultStatus:
-    """Return the task status for a job state. An unknown state from another SDK counts as ready."""
+    """Return the task status for a job state. Waiting states and other SDKs' unknown ones count as ready."""
     return _STATUS.get(state, TaskResultStatus.READY)
 
 
@@ -69,8 +64,9 @@ def build_task_result(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) ->
     """Build the ``TaskResult`` for a job. The recorded ``steps`` identify the worker of each attempt."""
     attempts = {step.name: step for step in steps if step.name.startswith(ATTEMPT_STEP)}
     args, kwargs = get_task_arguments(job)
+    task = _as_enqueued(task, job)
     result: AnyResult = TaskResult(
-        task=_as_enqueued(task, job),
+        task=task,
         id=str(job.id),
         status=to_task_status(job.state),
         enqueued_at=to_project_time(job.inserted_at),
@@ -79,8 +75,8 @@ def build_task_result(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) ->
         last_attempted_at=_project_time(_last_attempt(job, attempts)),
         args=args,
         kwargs=kwargs,
-        backend=get_backend_alias(job) or task.backend,
-        errors=_errors(job.errors),
+        backend=task.backend,
+        errors=list(_read_errors(job.errors)),
         worker_ids=_worker_ids(job, attempts),
     )
     if job.state == "succeeded":
@@ -103,12 +99,6 @@ def get_task_arguments(job: Job) -> tuple[list[Any], dict[str, Any]]:
     return args if isinstance(args, list) else [], kwargs if isinstance(kwargs, dict) else {}
 
 
-def get_backend_alias(job: Job) -> str | None:
-    """Return the ``TASKS`` alias through which the job was enqueued."""
-    alias = job.meta.get(META_BACKEND) if isinstance(job.meta, dict) else None
-    return alias if isinstance(alias, str) else None
-
-
 def worker_id(leased_by: str) -> str:
     """Return the worker process's ID by removing the claim round from ``leased_by``."""
     return leased_by.rpartition(":")[0] or leased_by
@@ -121,7 +111,7 @@ def build_task_error(path: str, text: str) -> TaskError:
 
 def build_belay_error(name: str, text: str) -> TaskError:
     """Return a ``TaskError`` for the class ``name`` in ``django_belay.exceptions``."""
-    return build_task_error(f"{_EXCEPTIONS_MODULE}.{name}", text)
+    return build_task_error(f"django_belay.exceptions.{name}", text)
 
 
 def _as_enqueued(task: AnyTask, job: Job) -> AnyTask:
@@ -129,11 +119,12 @@ def _as_enqueued(task: AnyTask, job: Job) -> AnyTask:
 
     Validation is skipped, because an operator may have moved the job to a queue that tasks cannot use.
     """
+    alias = job.meta.get(META_BACKEND) if isinstance(job.meta, dict) else None
     changes = {
         "queue_name": job.queue,
         "priority": flip_priority(job.priority),
         "run_after": _project_time(_run_after(job)),
-        "backend": get_backend_alias(job) or task.backend,
+        "backend": alias if alias and isinstance(alias, str) else task.backend,
     }
     copied = object.__new__(type(task))
     for field in fields(task):
@@ -171,14 +162,10 @@ def _worker(step: Step | None) -> str:
     return worker if isinstance(worker, str) else UNKNOWN_WORKER
 
 
-def _errors(entries: Any) -> list[TaskError]:
-    if not isinstance(entries, list):
-        return []
-    return list(_read_errors(entry for entry in entries if isinstance(entry, dict)))
-
-
-def _read_errors(entries: Iterable[dict[str, Any]]) -> Iterable[TaskError]:
-    for entry in entries:
+def _read_errors(entries: Any) -> Iterable[TaskError]:
+    for entry in entries if isinstance(entries, list) else ():
+        if not isinstance(entry, dict):
+            continue
         text = str(entry.get("error", entry.get("reason", "")))
         detail = f"{text}: {entry['detail']}" if "detail" in entry else text
         if "type" in entry:
