@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.db import models
-from django.db.models.fields import json as json_field
 from django.db.models.fields.json import (
     ContainedBy,
     DataContains,
@@ -25,6 +24,7 @@ from django.db.models.fields.json import (
 from django.db.models.functions.datetime import TruncBase
 from django.utils import timezone
 
+from django_belay._compat.django import compile_json_path
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import flatten_text_array
 from django_belay.contract.json_value import JsonError, json_text, loads
@@ -152,16 +152,7 @@ class _SqliteOrder:
         document, document_params, path = lookup.lhs.preprocess_lhs(compiler, connection)
         types = "('text')" if isinstance(lookup.rhs, str) else "('integer', 'real')"
         typed = f"JSON_TYPE({document}, %s) IN {types}"
-        return f"({sql} AND {typed})", [*params, *document_params, _json_path(connection, path)]
-
-
-def _json_path(connection: Any, path: list[Any]) -> str:
-    compiled: str = (
-        connection.ops.compile_json_path(path)
-        if hasattr(connection.ops, "compile_json_path")
-        else json_field.compile_json_path(path)  # type: ignore[attr-defined]  # before Django 6.0
-    )
-    return compiled
+        return f"({sql} AND {typed})", [*params, *document_params, compile_json_path(connection, path)]
 
 
 for _lookup in (KeyTransformLt, KeyTransformLte, KeyTransformGt, KeyTransformGte):

@@ -14,6 +14,7 @@ from typing import Any
 
 from django.conf import settings
 from django.db import connections, router
+from django.db.models.fields import json as json_fields
 from django.dispatch import Signal
 
 Callback = Callable[[], Any]
@@ -164,6 +165,12 @@ class StoredInUtcMixin:
         if settings.USE_TZ:
             return super()._convert_tznames_to_sql(tzname)  # type: ignore[misc]
         return settings.TIME_ZONE, "UTC"
+
+
+def compile_json_path(connection: Any, keys: list[Any]) -> str:
+    """Return the SQLite JSON path for a list of keys. Django 6.0 moved this function to the backend."""
+    owner: Any = connection.ops if hasattr(connection.ops, "compile_json_path") else json_fields
+    return owner.compile_json_path(keys)
 
 
 def prepend_router(instance: object, path: str) -> None:

@@ -318,15 +318,12 @@ class PostgresClient:
         self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: InsertCallback
     ) -> Insertion:
         """Insert a workflow atomically. If it is rejected, the caller's transaction remains usable."""
-
-        def work(_: object = None) -> list[Inserted]:
-            return self._insert_members(jobs, workflow_id, now)
-
+        work = partial(self._insert_members, jobs, workflow_id, now)
         if self.session.is_joined():
             with transaction.atomic(using=self.session.alias):  # a savepoint
                 inserted = work()
         else:
-            inserted = atomically(self.session, work)
+            inserted = atomically(self.session, lambda _: work())
         then(inserted)
         return Insertion(inserted)
 
@@ -441,9 +438,9 @@ def postgres_connection(alias: str) -> Any:
 
 @lru_cache(maxsize=1)
 def _client_storage() -> PostgresClient:
-    config = conf.get()
-    postgres_connection(config.postgres.database)
-    session = DjangoSession(config.postgres.database, prepare=config.postgres.prepare)
+    options = conf.get().postgres
+    postgres_connection(options.database)
+    session = DjangoSession(options.database, prepare=options.prepare)
     return PostgresClient(_postgres_store(session), session)
 
 

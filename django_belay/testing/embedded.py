@@ -204,7 +204,7 @@ def _locked(path: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-@dataclass(kw_only=True)
+@dataclass(kw_only=True, eq=False)
 class Cluster:
     """A PostgreSQL data directory and its server."""
 
@@ -313,7 +313,27 @@ class Cluster:
         self._run(self.installation / "bin" / "pg_ctl", *command)
 
     def _run(self, program: Path, *arguments: str) -> None:
-        run_as_server([str(program), *arguments], account=self.account, base=self.base)
+        """Run a program as the server's user, or raise ``ClusterError`` with its output and the log."""
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("PG")}
+        user = {"user": self.account.uid, "group": self.account.gid, "extra_groups": []}
+        result = subprocess.run(  # noqa: S603 - our own programs with our own arguments
+            [str(program), *arguments],
+            cwd=self.base,
+            env=environment | {"LC_ALL": "C"},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            timeout=COMMAND_TIMEOUT_S,
+            text=True,
+            check=False,
+            **(user if self.account.is_other_user else {}),  # type: ignore[call-overload]
+        )
+        if result.returncode != 0:
+            log = self.base / "log"
+            output = result.stdout + (log.read_text(errors="replace") if log.exists() else "")
+            raise ClusterError(
+                f"{program.name} {arguments[0]} exited with code {result.returncode}:\n{output[-2000:].strip()}"
+            )
 
     def _is_last_user(self) -> bool:
         try:
@@ -321,33 +341,6 @@ class Cluster:
         except OSError:
             return False
         return True
-
-    __hash__ = object.__hash__
-
-
-def run_as_server(command: Sequence[str], *, account: Account, base: Path) -> None:
-    """Run a program as the server's user. If it fails, raise ``ClusterError`` with its output and the log."""
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("PG")}
-    run_as = {"user": account.uid, "group": account.gid, "extra_groups": []} if account.is_other_user else {}
-    result = subprocess.run(  # noqa: S603 - our own programs with our own arguments
-        command,
-        cwd=base,
-        env=environment | {"LC_ALL": "C"},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        timeout=COMMAND_TIMEOUT_S,
-        text=True,
-        check=False,
-        **run_as,  # type: ignore[call-overload]
-    )
-    if result.returncode != 0:
-        name = Path(command[0]).name
-        log = base / "log"
-        output = result.stdout + (log.read_text(errors="replace") if log.exists() else "")
-        raise ClusterError(
-            f"{name} {command[1]} exited with code {result.returncode}:\n{output[-2000:].strip()}"
-        )
 
 
 def start_cluster(

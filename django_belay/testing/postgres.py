@@ -7,9 +7,8 @@ import gc
 import logging
 import os
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from types import TracebackType
 from typing import Any, Final, Literal, Self, get_args
 from urllib.parse import quote, urlencode
 
@@ -86,9 +85,7 @@ class PostgresServer:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
     def __str__(self) -> str:
@@ -225,7 +222,8 @@ def _ask_version(dsn: str) -> int:
 
 
 def _start_container() -> PostgresServer:
-    with _third_party_warnings_ignored():
+    # docker-py's deprecation and resource warnings would fail under -W error.
+    with warnings.catch_warnings(action="ignore"):
         container = _make_container()
         try:
             container.start()
@@ -259,14 +257,6 @@ def _make_container() -> Any:
         raise PostgresNotFound(f"Docker is unavailable ({reason}). Start it, or use --postgres=embedded.")
     container = PostgresContainer(CONTAINER_IMAGE, driver=None)
     return container.with_command("postgres -c max_connections=200")
-
-
-@contextlib.contextmanager
-def _third_party_warnings_ignored() -> Iterator[None]:
-    """Suppress docker-py's deprecation and resource warnings, which would fail under ``-W error``."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        yield
 
 
 def _start_embedded(keep_as: str | None) -> PostgresServer:
