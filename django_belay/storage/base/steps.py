@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final, Protocol
 
 from django_belay.contract.job import JSON, Event, RunStatus, Step
-from django_belay.storage.base.marks import local, read, write
+from django_belay.storage.base.marks import read, write
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
 SHORT_HISTORY_STEPS: Final = 16
@@ -73,12 +73,6 @@ class StepStorage(Protocol):
         Raises:
             JobNotFound: The job does not exist. Nothing was written.
         """
-
-    @local
-    def put_shared_step(
-        self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
-    ) -> StepWritten:
-        """Like :meth:`put_step`, but atomically charge the cost to the ancestors that still exist too."""
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         """Append an event to a job's stream and return its ``seq``, or raise ``JobNotFound``."""

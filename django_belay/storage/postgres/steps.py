@@ -66,11 +66,6 @@ class StepMixin(PinMixin):
             return self._step_writer.submit(write)
         return _put_step(self.session, write, ancestor_ids)
 
-    def put_shared_step(
-        self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
-    ) -> StepWritten:
-        return self.put_step(job_id, step, ancestor_ids=ancestor_ids, now=now)
-
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         params = {**self._pin(job_id).params, "payload": json_text(payload), "now": now}
         for _ in range(MAX_TRIES):

@@ -83,7 +83,9 @@ def test_nothing_is_spent_with_older_journal_owner(
 def test_retry_continues_only_descendants_that_the_budget_stopped(store: Storage, clock: SimClock) -> None:
     [root] = add_running(store, clock, budget_usd_micros=7, budget_tokens=5, meta=SHARED)
     stopped, broken, exhausted = add_running(store, clock, 3, parent_id=root.id, budget_tokens=8)
-    store.put_shared_step(exhausted.id, NewStep(name="a", value=b"1", tokens=9), [root.id], now=clock.now())
+    store.put_step(
+        exhausted.id, NewStep(name="a", value=b"1", tokens=9), ancestor_ids=[root.id], now=clock.now()
+    )
     ack_job(store, clock, broken, Failed(error={"error": "boom"}))
     for job in (stopped, exhausted, root):
         ack_job(store, clock, job, EXCEEDED)
@@ -113,12 +115,12 @@ def test_budget_is_retained_until_descendants_finish(store: Storage, clock: SimC
     for job in (root, child):
         ack_job(store, clock, job)
     step = NewStep(name="a", value=b"1", tokens=1)
-    store.put_shared_step(leaf.id, step, [root.id], now=clock.now())
+    store.put_step(leaf.id, step, ancestor_ids=[root.id], now=clock.now())
     assert store.prune_jobs({"succeeded": timedelta(0)}, now=clock.advance(1)) == 0
     ack_job(store, clock, leaf, EXCEEDED)
     assert store.prune_jobs({"succeeded": timedelta(0)}, now=clock.advance(1)) == 2
     assert store.get_run_statuses([root.id]) == {}
-    assert store.put_shared_step(leaf.id, step, [root.id], now=clock.now()).status.spent_tokens == 2
+    assert store.put_step(leaf.id, step, ancestor_ids=[root.id], now=clock.now()).status.spent_tokens == 2
 
 
 def test_reading_children_decodes_their_insert_once(journal_store: Storage, clock: SimClock) -> None:
@@ -127,7 +129,7 @@ def test_reading_children_decodes_their_insert_once(journal_store: Storage, cloc
     children = add_running(journal_store, clock, 40, parent_id=root.id)
     for child in children:
         step = NewStep(name="a", value=b"1", tokens=1)
-        journal_store.put_shared_step(child.id, step, [root.id], now=clock.now())
+        journal_store.put_step(child.id, step, ancestor_ids=[root.id], now=clock.now())
         ack_job(journal_store, clock, child)
     with mock.patch.object(reader, "read_columns_by_job", wraps=reader.read_columns_by_job) as decode:
         journal_store.children(root.id)

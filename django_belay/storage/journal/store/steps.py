@@ -57,11 +57,6 @@ class StepOperations(Operations):
             return replace(written, value=recorded.value)
         return written
 
-    def put_shared_step(
-        self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
-    ) -> StepWritten:
-        return self.put_step(job_id, step, ancestor_ids=ancestor_ids, now=now)
-
     @atomic("put_step")
     def _put_step(
         self, txn: Transaction, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
