@@ -8,8 +8,8 @@ from typing import Any, Final, TypeAlias
 import psycopg
 from psycopg import IsolationLevel, pq
 
+from django_belay._compat.psycopg import BoundedConnection
 from django_belay.contract.masking import mask_secrets
-from django_belay.storage.postgres.bounded import BoundedConnection
 
 #: psycopg's connection parameters, or a function that takes default parameters and opens a connection.
 ConnectionSource: TypeAlias = Mapping[str, Any] | Callable[[Mapping[str, Any]], psycopg.Connection[Any]]

@@ -14,10 +14,10 @@ import psycopg
 from psycopg import errors as pg
 from psycopg_pool import ConnectionPool, PoolTimeout
 
+from django_belay._compat.psycopg import BoundedConnection
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base.job_transaction import find_job_transaction
-from django_belay.storage.postgres.bounded import BoundedConnection
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rows import array_parameter, register_adapters

@@ -14,8 +14,9 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay._compat import psycopg as bounded
 from django_belay.exceptions import StorageError, Unavailable
-from django_belay.storage.postgres import bounded, pool
+from django_belay.storage.postgres import pool
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.testing.postgres import PostgresServer
 from soak.proxy import Proxy, dial
