@@ -89,8 +89,9 @@ def confirm_settlement(
 
 def find_unsettled(run: Run, workflow_ids: Sequence[str]) -> list[str]:
     """Return the workflows that have a member to release or cancel, without taking locks."""
-    members = _read_members(run, workflow_ids, ()).members
-    return [workflow_id for workflow_id, by_id in members.items() if settle(by_id.values()) != Settlement()]
+    loaded = _MemberSet()
+    loaded.add(_read_members(run, workflow_ids, ()))
+    return [id_ for id_, by_id in loaded.members.items() if settle(by_id.values()) != Settlement()]
 
 
 def _get_new_states(rows: Mapping[int, JobRow], changes: Mapping[int, Changes]) -> dict[int, State]:
@@ -120,14 +121,16 @@ class _MemberSet:
     members: dict[str, dict[int, Member]] = field(default_factory=dict)
     parents: dict[int, int] = field(default_factory=dict)
 
-    def add(self, other: _MemberSet) -> None:
-        """Merge another query's result, keeping any dependencies that are already loaded."""
-        self.parents |= other.parents
-        for workflow_id, members in other.members.items():
-            existing = self.members.setdefault(workflow_id, {})
-            for job_id, member in members.items():
-                if job_id not in existing or not existing[job_id].deps:
-                    existing[job_id] = member
+    def add(self, rows: Rows) -> None:
+        """Merge a query's result, keeping any dependencies that are already loaded."""
+        for workflow_id, job_id, name, state, deps, ignore, parent_id in rows:
+            known = self.members.setdefault(workflow_id, {})
+            if job_id not in known or not known[job_id].deps:
+                known[job_id] = Member(
+                    job_id=job_id, name=name, state=state, deps=tuple(deps), ignore=tuple(ignore)
+                )
+            if parent_id is not None:
+                self.parents[job_id] = parent_id
 
 
 def _read_affected(run: Run, finished: Sequence[JobRow], written: Mapping[int, State]) -> _MemberSet | None:
@@ -148,19 +151,8 @@ def _read_affected(run: Run, finished: Sequence[JobRow], written: Mapping[int, S
         if len(terminal) > MAX_FINISHED:
             return None
         workflow_ids, member_names, states = zip(*terminal.values(), strict=True)
-        loaded.add(
-            _parse_members(
-                run(
-                    "affected_members",
-                    {
-                        "workflow_ids": list(workflow_ids),
-                        "names": list(member_names),
-                        "states": list(states),
-                        "ids": list(terminal),
-                    },
-                )
-            )
-        )
+        params = {"workflow_ids": list(workflow_ids), "names": list(member_names), "states": list(states)}
+        loaded.add(run("affected_members", {**params, "ids": list(terminal)}))
         doomed = _find_doomed(loaded, written)
         if doomed.keys() <= terminal.keys():
             return loaded
@@ -179,22 +171,8 @@ def _find_doomed(loaded: _MemberSet, written: Mapping[int, State]) -> dict[int, 
     }
 
 
-def _read_members(run: Run, workflow_ids: Sequence[str], reheld: Sequence[int]) -> _MemberSet:
-    return _parse_members(
-        run("workflow_members", {"workflow_ids": list(workflow_ids), "reheld": list(reheld)})
-    )
-
-
-def _parse_members(rows: Rows) -> _MemberSet:
-    loaded = _MemberSet()
-    for workflow_id, job_id, name, state, deps, ignore, parent_id in rows:
-        member = Member(job_id=job_id, name=name, state=state, deps=tuple(deps), ignore=tuple(ignore))
-        known = loaded.members.setdefault(workflow_id, {})
-        if job_id not in known or not known[job_id].deps:
-            known[job_id] = member
-        if parent_id is not None:
-            loaded.parents[job_id] = parent_id
-    return loaded
+def _read_members(run: Run, workflow_ids: Sequence[str], reheld: Sequence[int]) -> Rows:
+    return run("workflow_members", {"workflow_ids": list(workflow_ids), "reheld": list(reheld)})
 
 
 def _settle(workflows: Mapping[str, Mapping[int, Member]], written: Mapping[int, State]) -> Settlement:

@@ -197,7 +197,8 @@ class JournalDirectory:
             return False
         check_store_path(str(self.store), durability, validated=validated_filesystem)
         self.prepare()
-        with self._hold_lock("make.lock"):
+        with contextlib.closing(_Lock(self.run / "make.lock")) as lock:
+            fcntl.flock(lock.fd, fcntl.LOCK_EX)
             if self.store.exists():
                 return False
             for leftover in self.directory.glob(f"store.*{_TEMP_SUFFIX}"):
@@ -354,36 +355,14 @@ class JournalDirectory:
 
         This check briefly takes the lock if it's free, so a process that is opening the store must retry.
         """
-        try:
-            lock = os.open(self.store / layout.LOCK, os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:
-            return False
-        try:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except OSError:
-            return True
-        finally:
-            os.close(lock)
-        return False
-
-    @contextlib.contextmanager
-    def _hold_lock(self, name: str) -> Iterator[None]:
-        lock = _Lock(self.run / name)
-        try:
-            fcntl.flock(lock.fd, fcntl.LOCK_EX)
-            yield
-        finally:
-            lock.close()
+        return _is_held(self.store / layout.LOCK)
 
     @contextlib.contextmanager
     def try_start_lock(self) -> Iterator[bool]:
         """Try to take the lock for starting an owner, and yield whether it was acquired."""
         self.prepare()
-        lock = _Lock(self.run / "start.lock")
-        try:
+        with contextlib.closing(_Lock(self.run / "start.lock")) as lock:
             yield lock.try_acquire()
-        finally:
-            lock.close()
 
     def read_id_limit(self) -> int | None:
         """Return the upper bound on the job IDs allocated so far, or ``None`` if none is recorded."""
@@ -412,19 +391,8 @@ class JournalDirectory:
 
     def read_startup_status(self) -> dict[str, Any] | None:
         """Return the progress of an owner that is still starting, or ``None`` if there is no such owner."""
-        try:
-            lock = os.open(self.run / _STATUS_LOCK, os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:
-            return None
-        try:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        if not _is_held(self.run / _STATUS_LOCK):
             return None  # The owner has exited or finished starting.
-        except BlockingIOError:
-            return self._read_status_file()
-        finally:
-            os.close(lock)
-
-    def _read_status_file(self) -> dict[str, Any] | None:
         try:
             status = json.loads((self.run / _STATUS_FILE).read_bytes())
             return {"pid": status["pid"], "doing": status["doing"], **status}
@@ -498,6 +466,21 @@ class _Lock:
     def close(self) -> None:
         forked.unregister_fd(self.fd)
         os.close(self.fd)
+
+
+def _is_held(path: Path) -> bool:
+    """Return whether a process holds an exclusive lock on this file."""
+    try:
+        lock = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except OSError:
+        return False
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError:
+        return True
+    finally:
+        os.close(lock)
+    return False
 
 
 @contextlib.contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterable
 
 from django_belay.contract.notification import Ended, Notification, Poke
@@ -69,12 +68,7 @@ class LocalListener:
             if self._is_new:
                 self._is_new = False
                 return None
-            deadline = time.monotonic() + timeout_s
-            while not self._notifications and not self._is_closed:
-                remaining_s = deadline - time.monotonic()
-                if remaining_s <= 0:
-                    break
-                self._condition.wait(remaining_s)
+            self._condition.wait_for(lambda: self._notifications or self._is_closed, timeout_s)
             notifications = list(self._notifications)
             self._notifications.clear()
             return notifications
