@@ -98,12 +98,12 @@ def job_from_row(row: tuple[Any, ...]) -> Job:
 
 def from_row(cls: type[T], row: Sequence[Any]) -> T:
     """Build a dataclass from a row whose columns are in the order of its fields."""
-    return cls(**dict(zip(_get_field_names(cls), row, strict=True)))
+    return cls(**dict(zip(_get_field_names(cls), row, strict=True)))  # type: ignore[arg-type]
 
 
 def to_params(record: object) -> dict[str, Any]:
     """Return a dataclass's fields as statement parameters."""
-    return {name: getattr(record, name) for name in _get_field_names(type(record))}
+    return {name: getattr(record, name) for name in _get_field_names(type(record))}  # type: ignore[arg-type]
 
 
 @cache

@@ -44,9 +44,7 @@ class StepOperations(Operations):
 
     @locked
     def find_step(self, txn: Transaction, job_id: int, name: str) -> Step | None:
-        key = txn.indexes.steps.get(job_id, {}).get(name)
-        row = None if key is None else txn.table_row("steps", key)
-        return None if row is None else _to_step(row)
+        return _find_step(txn, job_id, name)
 
     def put_step(
         self, job_id: int, step: NewStep, *, ancestor_ids: Sequence[int] = (), now: datetime
@@ -79,7 +77,7 @@ class StepOperations(Operations):
                 charged["spent_usd_micros"] += step.usd_micros
                 charged["spent_tokens"] += step.tokens
                 check_numbers(charged)
-        existing = self.find_step(job_id, step.name)
+        existing = _find_step(txn, job_id, step.name)
         if existing is not None:
             return StepWritten(value=existing.value, inserted=False, status=to_run_status(row))
         add_steps(txn, job_id, [step])
@@ -138,6 +136,12 @@ def add_steps(txn: Transaction, job_id: int, steps: Sequence[NewStep]) -> None:
             "inserted_at": txn.now_ms,
         }
         txn.put("steps", f"{job_id}/{seq}", row)
+
+
+def _find_step(txn: Transaction, job_id: int, name: str) -> Step | None:
+    key = txn.indexes.steps.get(job_id, {}).get(name)
+    row = None if key is None else txn.table_row("steps", key)
+    return None if row is None else _to_step(row)
 
 
 def _to_step(row: dict[str, Any]) -> Step:
