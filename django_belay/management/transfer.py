@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from datetime import datetime, timedelta
+from datetime import timedelta
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Final
 
@@ -51,38 +52,31 @@ def load(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
             return counts
         now = conf.clock().now()
         for table, rows in _batches(path):
-            _load(target, table, rows, now)
+            try:
+                target.load(table, rows, now=now)
+            except (KeyError, TypeError, ValueError, AttributeError) as error:
+                raise TransferError(
+                    f"{path} is not a valid export: a row of {table} is invalid ({type(error).__name__}). "
+                    "Export the data again, and import it into a new database or journal."
+                ) from error
             done += len(rows)
             progress(table, done, total)
         target.finish(now=now)
         imported = target.count()
         if imported != counts:
             raise TransferError(
-                f"The imported row counts {imported} do not match those in the file: {counts}"
+                f"The imported row counts {imported} do not match those in {path}: {counts}. "
+                "Stop all processes that use the storage, and import into a new database or journal."
             )
     return counts
 
 
-def _load(target: Transferable, table: str, rows: list[Row], now: datetime) -> None:
-    try:
-        target.load(table, rows, now=now)
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise TransferError(
-            f"The file is not a valid export: a row of {table} is invalid ({type(error).__name__})."
-        ) from error
-
-
 def _batches(path: Path) -> Iterator[tuple[str, list[Row]]]:
     """Yield the file's rows in batches, each from a single table."""
-    table, batch = "", list[Row]()
-    for name, row in transfer_file.read_rows(path):
-        if batch and (name != table or len(batch) == BATCH_SIZE):
+    for table, pairs in groupby(transfer_file.read_rows(path), key=lambda pair: pair[0]):
+        rows = (row for _, row in pairs)
+        while batch := list(islice(rows, BATCH_SIZE)):
             yield table, batch
-            batch = []
-        table = name
-        batch.append(row)
-    if batch:
-        yield table, batch
 
 
 def _check_not_in_use(storage: Transferable) -> None:
@@ -110,8 +104,13 @@ def _open_storage(*, is_importing: bool) -> Iterator[Transferable]:
     """Open the configured storage for exclusive use by this process."""
     options = conf.get().journal
     if options is None:
-        with _postgres_rows() as rows:
-            yield rows
+        from django_belay.db.postgres import DjangoSession
+        from django_belay.storage.postgres.transfer import PostgresRows
+
+        session = DjangoSession(conf.get().postgres.database)
+        with session.transaction() as transaction:
+            transaction.run("load_begin")
+            yield PostgresRows(session, transaction)
         return
     from django_belay.db import journal_connection
     from django_belay.storage.journal.store.transfer import JournalRows
@@ -136,14 +135,3 @@ def _open_storage(*, is_importing: bool) -> Iterator[Transferable]:
         _check_empty(rows)
         with journal.importing():
             yield rows
-
-
-@contextmanager
-def _postgres_rows() -> Iterator[Transferable]:
-    from django_belay.db.postgres import DjangoSession
-    from django_belay.storage.postgres.transfer import PostgresRows
-
-    session = DjangoSession(conf.get().postgres.database)
-    with session.transaction() as transaction:
-        transaction.run("load_begin")
-        yield PostgresRows(session, transaction)

@@ -7,7 +7,6 @@ The first line holds the format, the version and each table's row count. The row
 from __future__ import annotations
 
 import codecs
-import contextlib
 import hashlib
 import json
 import os
@@ -24,6 +23,9 @@ VERSION: Final = 1
 MAX_HEADER_BYTES: Final = 65_536
 #: A longer line is read into memory only if the file's checksum is correct.
 MAX_UNVERIFIED_BYTES: Final = 2**20
+
+_AGAIN: Final = "Export the data again."
+_NOT_AN_EXPORT: Final = "is not a django_belay export. Use a file that 'belay_journal export' wrote."
 
 #: A callback that receives the current table, the number of rows processed and the total number of rows.
 Progress: TypeAlias = Callable[[str, int, int], None]
@@ -45,13 +47,19 @@ def write(path: Path, source: Transferable, *, storage: str, progress: Progress)
     part = path.with_name(f"{path.name}.part")
     try:
         with open(part, "xb", opener=_open_private) as file:
-            _write_lines(_HashingWriter(file.write), source, counts, storage, progress)
+            digest = hashlib.sha256()
+            for line in _generate_lines(source, counts, storage, progress):
+                data = _encode_line(line)
+                digest.update(data)
+                file.write(data)
+            file.write(_encode_line({"end": True, "sha256": digest.hexdigest()}))
             file.flush()
             os.fsync(file.fileno())
         os.link(part, path)  # Unlike a rename, this never overwrites an existing file.
     except FileExistsError:
         raise TransferError(
-            f"{path} or {part} already exists. Another export is running or was interrupted."
+            f"{path} or {part} already exists. Another export is running or was interrupted. Wait for it, "
+            "or remove the file."
         ) from None
     except BaseException:
         part.unlink(missing_ok=True)
@@ -65,15 +73,19 @@ def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _write_lines(
-    out: _HashingWriter, source: Transferable, counts: Mapping[str, int], storage: str, progress: Progress
-) -> None:
+def _encode_line(content: Mapping[str, Any]) -> bytes:
+    return json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+
+
+def _generate_lines(
+    source: Transferable, counts: Mapping[str, int], storage: str, progress: Progress
+) -> Iterator[dict[str, Any]]:
     total, done = sum(counts.values()), 0
-    out.write_line({"format": FORMAT, "version": VERSION, "storage": storage, "counts": counts})
+    yield {"format": FORMAT, "version": VERSION, "storage": storage, "counts": counts}
     for table in TABLES:
         before = done
         for row in source.dump(table):
-            out.write_line({"table": table, "row": row})
+            yield {"table": table, "row": row}
             done += 1
             progress(table, done, total)
         if done - before != counts[table]:
@@ -81,24 +93,6 @@ def _write_lines(
                 f"The row count of {table} changed from {counts[table]:,} to {done - before:,} during the "
                 "export. Stop all processes that use the storage backend and export again."
             )
-    digest = out.hexdigest()
-    out.write_line({"end": True, "sha256": digest})
-
-
-class _HashingWriter:
-    """A JSON Lines writer that computes the SHA-256 of its output."""
-
-    def __init__(self, write: Callable[[bytes], Any]) -> None:
-        self._write = write
-        self._hash = hashlib.sha256()
-
-    def write_line(self, content: Mapping[str, Any]) -> None:
-        data = json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
-        self._hash.update(data)
-        self._write(data)
-
-    def hexdigest(self) -> str:
-        return self._hash.hexdigest()
 
 
 def check(path: Path) -> dict[str, int]:
@@ -113,21 +107,18 @@ def check(path: Path) -> dict[str, int]:
     try:
         file = path.open("rb")
     except OSError as error:
-        raise TransferError(f"Cannot read {path}: {error.strerror}") from error
-    with contextlib.closing(file):
+        raise TransferError(
+            f"Cannot read {path}: {error.strerror}. Check the path and its permissions."
+        ) from error
+    with file:
         for number, data in enumerate(_read_lines(path, file), 1):
             line = _parse_line(path, number, data)
             if header is None:
                 header = _check_header(path, line)
             elif "end" in line:
-                _check_footer(
-                    path,
-                    line,
-                    digest.hexdigest(),
-                    counts,
-                    header,
-                    is_last=not file.read(MAX_HEADER_BYTES).strip(),
-                )
+                is_last = not file.read(MAX_HEADER_BYTES).strip()
+                if line.get("sha256") != digest.hexdigest() or counts != header["counts"] or not is_last:
+                    raise TransferError(f"{path} is corrupt: its contents changed after the export. {_AGAIN}")
                 return counts
             else:
                 counts[_get_table(path, number, line)] += 1
@@ -163,7 +154,7 @@ def _verify_checksum(path: Path) -> None:
                 return
             digest.update(piece.replace(b"\r", b""))
             piece = file.readline(MAX_UNVERIFIED_BYTES)
-    raise TransferError(f"{path} is corrupt or truncated. Export the data again.")
+    raise TransferError(f"{path} is corrupt or truncated. {_AGAIN}")
 
 
 def _parse_line(path: Path, number: int, data: bytes) -> dict[str, Any]:
@@ -173,8 +164,8 @@ def _parse_line(path: Path, number: int, data: bytes) -> dict[str, Any]:
         line = None
     if not isinstance(line, dict):
         if number == 1:
-            raise TransferError(f"{path} is not a django_belay export.")
-        raise TransferError(f"{path} is corrupt: line {number:,} is not a JSON object.")
+            raise TransferError(f"{path} {_NOT_AN_EXPORT}")
+        raise TransferError(f"{path} is corrupt: line {number:,} is not a JSON object. {_AGAIN}")
     return line
 
 
@@ -182,7 +173,7 @@ def _check_header(path: Path, line: dict[str, Any]) -> dict[str, Any]:
     counts = line.get("counts")
     has_counts = isinstance(counts, dict) and all(type(count) is int for count in counts.values())
     if line.get("format") != FORMAT or not has_counts:
-        raise TransferError(f"{path} is not a django_belay export.")
+        raise TransferError(f"{path} {_NOT_AN_EXPORT}")
     if line.get("version") != VERSION:
         raise TransferError(
             f"{path} has format version {line.get('version')!r}, but only version {VERSION} is supported. "
@@ -194,23 +185,8 @@ def _check_header(path: Path, line: dict[str, Any]) -> dict[str, Any]:
 def _get_table(path: Path, number: int, line: dict[str, Any]) -> str:
     table = line.get("table")
     if table not in TABLES or not isinstance(line.get("row"), dict):
-        raise TransferError(f"{path} is corrupt: line {number:,} is not a row of a known table.")
+        raise TransferError(f"{path} is corrupt: line {number:,} is not a row of a known table. {_AGAIN}")
     return str(table)
-
-
-def _check_footer(
-    path: Path,
-    line: dict[str, Any],
-    digest: str,
-    counts: Mapping[str, int],
-    header: dict[str, Any],
-    *,
-    is_last: bool,
-) -> None:
-    if line.get("sha256") != digest or counts != header["counts"] or not is_last:
-        raise TransferError(
-            f"{path} is corrupt: its contents changed after the export. Export the data again."
-        )
 
 
 def read_rows(path: Path) -> Iterator[tuple[str, Row]]:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from django.core.management.base import CommandError, CommandParser
 
@@ -25,14 +25,14 @@ from django_belay.management.progress import ProgressBar
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
-from django_belay.storage.journal.files.diagnosis import diagnose_path, diagnose_permissions
+from django_belay.storage.journal.files.diagnosis import diagnose
 from django_belay.storage.journal.files.disk import io_error
 from django_belay.storage.journal.files.inspection import error_as_json, inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.recovery import Progress, ReadBudgets
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.describe import KINDS, describe, is_known_kind
-from django_belay.storage.journal.format.errors import with_advice, with_diagnosis
+from django_belay.storage.journal.format.errors import with_location
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Retention
 from django_belay.storage.journal.rpc.directory import JournalDirectory
@@ -42,25 +42,10 @@ from django_belay.storage.journal.store.retention import prune_offline
 EXIT_FAILURE = 1
 EXIT_USAGE = 2
 
-# Error codes that suggest a wrong path. Their messages are extended with a description of the path.
-_WRONG_PATH_CODES = frozenset(
-    {
-        "already_initialized",
-        "eloop",
-        "enotdir",
-        "existing_root_or_lock_missing",
-        "initialization_required",
-        "missing_history",
-        "missing_metadata",
-        "store_v1_unsupported",
-    }
-)
 _SUMMARY_FIELDS = ("store_id", "segments", "records", "bytes", "retention", "extension_records")
 # Replaces the usual advice to preserve the directory, which does not apply to "decode".
-_DECODE_ADVICE = "see docs/reference/store-v2.md for the expected format"
+_DECODE_ADVICE = "Check KIND and the bytes. See docs/reference/store-v2.md for the expected format."
 _HOUR = timedelta(hours=1)
-_METHODS = {"import": "load"}
-_PERMISSION_CODES = frozenset({"eacces", "eperm"})
 _STDIN_CHUNK = 1 << 20
 
 
@@ -102,21 +87,22 @@ class Command(PrintingCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        action = options["action"]
         self.bar = ProgressBar(self.stderr) if options["format"] == "text" and self.stderr.isatty() else None
         try:
-            report = getattr(self, f"do_{_METHODS.get(action, action)}")(options)
+            try:
+                report = getattr(self, f"do_{options['action']}")(options)
+            finally:
+                if self.bar is not None:
+                    self.bar.finish()
         except JournalError as error:
-            self._end_bar()
             self._fail(error, options)
         except OSError as error:
-            self._end_bar()
-            self._fail(
-                io_error(error, str(options.get("path") or options.get("source") or error.filename or "")),
-                options,
-            )
+            path = options.get("path") or options.get("source") or error.filename or ""
+            self._fail(io_error(error, str(path)), options)
+        except (ConfigurationError, Unavailable) as error:
+            status = EXIT_FAILURE if options["action"] == "adopt" else EXIT_USAGE
+            raise to_command_error(error, returncode=status) from error
         else:
-            self._end_bar()
             self._print({"ok": True, **report}, options)
 
     def do_init(self, options: dict[str, Any]) -> dict[str, Any]:
@@ -133,7 +119,7 @@ class Command(PrintingCommand):
     def do_inspect(self, options: dict[str, Any]) -> dict[str, Any]:
         path = self._path(options)
         release_idle_owner(path)
-        return asdict(inspect(path, _get_read_budgets(), progress=self._read_progress()))
+        return asdict(inspect(path, _get_read_budgets(), progress=self._record_progress("read")))
 
     do_verify = do_inspect
 
@@ -156,12 +142,12 @@ class Command(PrintingCommand):
         try:
             return {"kind": kind, "value": describe(kind, data)}
         except JournalError as error:
-            raise with_advice(error, _DECODE_ADVICE) from None
+            raise with_location(error, advice=_DECODE_ADVICE) from None
 
     def do_compact(self, options: dict[str, Any]) -> dict[str, Any]:
         path = self._path(options)
         journal_options = JournalOptions(**_get_write_settings(path, options), budgets=_get_read_budgets())
-        progress = self._read_progress()
+        progress = self._record_progress("read")
         release_idle_owner(path)
         with open_journal(path, journal_options, progress=progress) as journal:
             stored = journal.recovered.manifest.terminal_retention
@@ -202,7 +188,7 @@ class Command(PrintingCommand):
             destination,
             **_get_write_settings(options["destination"], options),
             budgets=_get_read_budgets(),
-            progress=self._read_progress(),
+            progress=self._record_progress("read"),
             write_progress=self._record_progress("written"),
             verify_progress=self._record_progress("checked"),
         )
@@ -216,14 +202,11 @@ class Command(PrintingCommand):
         }
 
     def _replace_store(self) -> dict[str, Any]:
-        try:
-            journal = conf.get().journal
-            if journal is None:
-                return {"replaced": False, "reason": "The storage backend is not the journal."}
-            directory = JournalDirectory(Path(journal.directory))
-            return recover_journal(directory, self._read_progress(), journal.read_budgets)
-        except (ConfigurationError, Unavailable) as error:
-            raise to_command_error(error, returncode=EXIT_USAGE) from error
+        journal = conf.get().journal
+        if journal is None:
+            return {"replaced": False, "reason": "The storage backend is not the journal."}
+        directory = JournalDirectory(Path(journal.directory))
+        return recover_journal(directory, self._record_progress("read"), journal.read_budgets)
 
     def do_serve(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.management.journal_server import serve  # The other actions do not need it.
@@ -232,47 +215,27 @@ class Command(PrintingCommand):
             with suppress(OSError):  # Keep serving if the terminal has been closed.
                 self.stderr.write(text, str)
 
-        try:
-            served = serve(options["path"], idle_exit_s=options["idle_exit"], log=log)
-        except (ConfigurationError, Unavailable) as error:
-            raise to_command_error(error, returncode=EXIT_USAGE) from error
-        return {"served": served}
+        return {"served": serve(options["path"], idle_exit_s=options["idle_exit"], log=log)}
 
     def do_adopt(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.db.journal import adopt_database
 
-        try:
-            return {"cancelled": adopt_database(discard_jobs=options["discard_jobs"])}
-        except (ConfigurationError, Unavailable) as error:
-            raise to_command_error(error) from error
+        return {"cancelled": adopt_database(discard_jobs=options["discard_jobs"])}
 
     def do_export(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.management import transfer
 
-        return self._run_transfer(transfer.export, options)
-
-    def do_load(self, options: dict[str, Any]) -> dict[str, Any]:
-        from django_belay.management import transfer
-
-        return self._run_transfer(transfer.load, options)
-
-    def _run_transfer(
-        self, transfer: Callable[..., dict[str, int]], options: dict[str, Any]
-    ) -> dict[str, Any]:
+        run = transfer.export if options["action"] == "export" else transfer.load
         path = Path(_absolute(options["file"], "FILE"))
         try:
-            counts = transfer(path, dry_run=options["dry_run"], progress=self._show_transfer_progress)
+            counts = run(path, dry_run=options["dry_run"], progress=self._show_transfer_progress)
         except JournalError:
             raise
         except BelayError as error:
-            self._end_bar()
-            if options["format"] == "json":
-                self.stdout.write(json.dumps({"ok": False, "message": str(error)}))
-                sys.exit(EXIT_FAILURE)
-            raise CommandError(
-                printable(f"{options['action'].capitalize()} failed: {error}"), returncode=EXIT_FAILURE
-            ) from error
+            self._fail(error, options)
         return {"file": str(path), "dry_run": options["dry_run"], "storage": conf.get().backend, **counts}
+
+    do_import = do_export
 
     def _show_transfer_progress(self, table: str, done: int, total: int) -> None:
         if self.bar is not None:
@@ -378,10 +341,7 @@ class Command(PrintingCommand):
     def _path(self, options: dict[str, Any]) -> str:
         if options["path"] is not None:
             return _absolute(options["path"], "PATH")
-        try:
-            journal = conf.get().journal
-        except ConfigurationError as error:
-            raise to_command_error(error, returncode=EXIT_USAGE) from error
+        journal = conf.get().journal
         if journal is None or not journal.directory:
             raise CommandError("No journal is configured. Specify the store's path.", returncode=EXIT_USAGE)
         return os.path.join(os.path.realpath(journal.directory), "store")
@@ -424,21 +384,16 @@ class Command(PrintingCommand):
         encoding = getattr(self.stdout, "encoding", None) or "utf-8"
         return printable(text).encode(encoding, "backslashreplace").decode(encoding)
 
-    def _fail(self, error: JournalError, options: dict[str, Any]) -> None:
-        error = _add_diagnosis(error, options)
-        message = str(error) + _describe_leftovers(error, options)
+    def _fail(self, error: BelayError, options: dict[str, Any]) -> NoReturn:
+        report: dict[str, Any] = {"ok": False, "message": str(error)}
+        if isinstance(error, JournalError):
+            error = diagnose(error, options.get("path") or options.get("source"))
+            report = {**error_as_json(error), "message": f"{error}{_describe_leftovers(error, options)}"}
         if options["format"] == "json":
-            self.stdout.write(json.dumps({**error_as_json(error), "message": message}))
+            self.stdout.write(json.dumps(report))
             sys.exit(EXIT_FAILURE)
-        text = printable(f"{options['action'].capitalize()} failed: {message}")
+        text = printable(f"{options['action'].capitalize()} failed: {report['message']}")
         raise CommandError(text, returncode=EXIT_FAILURE) from error
-
-    def _end_bar(self) -> None:
-        if self.bar is not None:
-            self.bar.finish()
-
-    def _read_progress(self) -> Progress | None:
-        return self._record_progress("read")
 
     def _record_progress(self, phase: str) -> Progress | None:
         bar = self.bar
@@ -517,20 +472,6 @@ def _absolute(path: str, name: str) -> str:
     return os.path.abspath(path)
 
 
-def _add_diagnosis(error: JournalError, options: dict[str, Any]) -> JournalError:
-    """Add a description of the path to an error caused by a wrong path or missing permissions."""
-    path = options.get("path") or options.get("source")
-    if error.refusal in _PERMISSION_CODES and error.path is not None:
-        diagnosis = diagnose_permissions(error.path)
-    elif error.refusal in _WRONG_PATH_CODES and path:
-        diagnosis = diagnose_path(os.path.abspath(path))
-        if error.refusal == "already_initialized":
-            return with_diagnosis(error, "a store" if diagnosis is None else diagnosis.description)
-    else:
-        return error
-    return error if diagnosis is None else with_diagnosis(error, diagnosis.description, diagnosis.advice)
-
-
 def _describe_leftovers(error: JournalError, options: dict[str, Any]) -> str:
     """Return a sentence that lists the files left by a failed copy or salvage. They are never reused."""
     destination = options.get("destination")
@@ -546,7 +487,7 @@ def _describe_leftovers(error: JournalError, options: dict[str, Any]) -> str:
     leftovers = [os.path.join(parent, entry) for entry in leftovers]
     leftovers += [os.path.abspath(catalog)] if catalog and os.path.lexists(catalog) else []
     paths = " and ".join(leftovers)
-    return f". Remove the incomplete output before trying again: {paths}"
+    return f" Remove the incomplete output before trying again: {paths}"
 
 
 def _standard_input() -> Iterator[str]:

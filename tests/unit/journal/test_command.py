@@ -186,7 +186,8 @@ def test_full_disk_error_lists_path_and_incomplete_output(
     with failpoints.arm(FullDisk(point)):
         code, report = run_json(*(arg.format(b=base) for arg in args), "--durability", "write")
     assert (code, report["refusal"], report["path"]) == (1, "enospc", path.format(b=base))
-    assert "the file system is full; free some space" in report["message"]
+    assert "No space left on device" in report["message"]
+    assert "Free some space" in report["message"]
     for leftover in leftovers:
         assert leftover.format(b=base) in report["message"].split("Remove the incomplete output")[1]
     assert run_json("verify", f"{base}/store")[0] == 0
@@ -264,7 +265,7 @@ def test_output_escapes_control_and_unencodable_characters() -> None:
 
 def test_decode_error_omits_directory_advice() -> None:
     _, report = run_json("decode", "value", "0a")
-    assert report["message"].startswith("unknown_tag")
+    assert report["message"].startswith("A value has the unknown type tag 10 (unknown_tag).")
     assert "directory" not in report["message"]
 
 

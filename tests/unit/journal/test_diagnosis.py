@@ -100,7 +100,7 @@ def create_path(base: str, case: str) -> str:
 
 
 MISSING = "existing_root_or_lock_missing"
-USE_ROOT = "use a directory that contains STORE-V2"
+USE_ROOT = "Use a directory that contains STORE-V2"
 CASES = [
     ("missing", MISSING, "no such directory (the nearest existing parent is {base})", "`belay_journal init`"),
     ("file", "enotdir", "a 2-byte file, not a directory", USE_ROOT),
@@ -108,9 +108,9 @@ CASES = [
     ("git", MISSING, "a git checkout (.git, README.md)", USE_ROOT),
     ("postgres", MISSING, "a PostgreSQL data directory (PG_VERSION, base)", USE_ROOT),
     ("other", MISSING, "a directory of unrelated files (a, b, c, d, …)", USE_ROOT),
-    ("above", MISSING, "the parent directory of a store", "use {base}/target/store"),
-    ("inside", MISSING, "a subdirectory of a store", "use {base}/target/store"),
-    ("segment", "enotdir", "a 44-byte file inside a store", "use {base}/target/store"),
+    ("above", MISSING, "the parent directory of a store", "Use {base}/target/store"),
+    ("inside", MISSING, "a subdirectory of a store", "Use {base}/target/store"),
+    ("segment", "enotdir", "a 44-byte file inside a store", "Use {base}/target/store"),
     ("v1 with lock", "store_v1_unsupported", "the Store v1 format", "migrate it with Tay 1.4.x first"),
     ("v1 without lock", MISSING, "the Store v1 format", "migrate it with Tay 1.4.x first"),
     ("lock alone", "initialization_required", "left by an interrupted `init`", "--use-empty"),
@@ -161,7 +161,7 @@ def test_init_describes_existing_path(base: str, case: str, name: str, descripti
 def test_init_reports_existing_store(base: str) -> None:
     code, report = run_json("init", init(base), "--durability", "write")
     assert (code, report["refusal"], report["details"]) == (1, "already_initialized", ["a store"])
-    assert "nothing was changed" in report["message"]
+    assert "Nothing was changed" in report["message"]
 
 
 def test_missing_lock_file_is_reported(base: str) -> None:
@@ -180,7 +180,7 @@ def test_symlink_in_path_is_reported(base: str) -> None:
     os.symlink(base, f"{base}/link")
     code, report = run_json("verify", f"{base}/link/store")
     assert (code, report["kind"]) == (1, "ownership_unavailable")
-    assert f"a symbolic link at {base}/link;" in report["message"]
+    assert f"a symbolic link at {base}/link (" in report["message"]
     assert f"use the real path {path}" in report["message"]
 
 

@@ -6,20 +6,33 @@ The codes are collected from the source, so a new code fails here until a test m
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
 import pytest
 
+from django_belay.exceptions import JournalError
 from django_belay.storage import journal
+from django_belay.storage.journal.format import messages
 from django_belay.storage.journal.format.errors import journal_error
 from tests.prerequisites import ROOT
 
 PACKAGE = Path(journal.__path__[0])
 TESTS = ROOT / "tests"
 # The functions and methods that build errors, with the position of their error code argument.
-BUILDERS = {journal_error.__name__: 1, "_error": 1, "_incomplete": 0}
+BUILDERS = {
+    journal_error.__name__: 1, "_error": 1, "_block_error": 1, "_incomplete": 0, "_field_error": 0,
+    "_check_range": 0, "_check_id": 0,
+}  # fmt: skip
+# The codes that reach a builder through a variable, with typical details.
+INDIRECT = {
+    "availability_frontier": (), "id_or_store_mismatch": ("mismatch", "id", 1, 2), "snapshot_order": ("jobs",),
+    "renamed_candidate_mismatch": (), "sequence_exhausted": (), "unexpected_directory": (),
+    "unexpected_epoch_segment_entry": (), "current_format": (), "manifest_format": (), "marker_format": (),
+    "sealed_history_error": ("earlier_active_segment",), "enospc": ("No space left on device",),
+}  # fmt: skip
 
 KINDS = (
     "argument", "ownership_busy", "ownership_unavailable", "initialization_required", "discovery",
@@ -60,14 +73,14 @@ def find_raised_codes() -> dict[str, str]:
     """Return each error code in the source with the name of a file that raises it."""
     codes, builders = {}, set()
     for path, source in read_sources().items():
-        for builder, code in _find_builder_calls(ast.parse(source)):
+        for builder, code, _ in _find_builder_calls(ast.parse(source)):
             builders.add(builder)
             codes[code] = path.name
     assert builders == set(BUILDERS), "Found no error codes for a function in BUILDERS. Was it renamed?"
     return codes
 
 
-def _find_builder_calls(tree: ast.AST) -> Iterator[tuple[str, str]]:
+def _find_builder_calls(tree: ast.AST) -> Iterator[tuple[str, str, ast.Call]]:
     for call in ast.walk(tree):
         if not isinstance(call, ast.Call):
             continue
@@ -77,7 +90,7 @@ def _find_builder_calls(tree: ast.AST) -> Iterator[tuple[str, str]]:
             continue
         for node in ast.walk(call.args[position]):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
-                yield builder, node.value
+                yield builder, node.value, call
 
 
 def test_every_error_code_appears_in_a_test() -> None:
@@ -101,8 +114,42 @@ def test_unused_code_is_not_raised(name: str) -> None:
     assert name not in find_raised_codes()
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_every_error_kind_has_advice(kind: str) -> None:
-    message = str(journal_error(kind, "some_name"))
-    assert message.startswith("some_name: ")
-    assert len(message) > len("some_name: ") + 10
+def test_every_error_kind_has_advice() -> None:
+    assert set(messages.ADVICE_BY_KIND) == set(KINDS)
+
+
+def _build_errors() -> Iterator[JournalError]:
+    """Build the error of each raise site, with 7 in place of each detail that is not a literal."""
+    for source in read_sources().values():
+        for builder, code, call in _find_builder_calls(ast.parse(source)):
+            kind = getattr(call.args[0], "value", "") if BUILDERS[builder] else ""
+            arguments = call.args[BUILDERS[builder] + 1 :]
+            details = [
+                node.value if isinstance(node, ast.Constant) else 7
+                for node in arguments
+                if not ast.unparse(node).endswith("job_id.hex()")  # This becomes part of the location.
+            ]
+            if builder == "_block_error" or code == "sealed_history_error":
+                details = ["checksum"]
+            elif any(isinstance(node, ast.Starred) for node in arguments):
+                details.append(7)
+            yield journal_error(kind if kind in KINDS else "physical_corruption", code, *details)
+    for code, indirect_details in INDIRECT.items():
+        yield journal_error("physical_corruption", code, *indirect_details)
+
+
+def test_every_error_code_has_words() -> None:
+    """Add a new code to ``format/messages.py``, with a placeholder for no more details than it is given."""
+    bare = re.compile(r"[{}]|the operation failed|^The data is in a newer format \(", re.IGNORECASE)
+    assert [str(error) for error in _build_errors() if bare.search(str(error))] == []
+
+
+def test_words_are_only_kept_for_codes_in_use() -> None:
+    sources = [source for path, source in read_sources().items() if path.name != "messages.py"]
+    codes = {re.split("[:/]", key)[0] for key in (*messages.FINDINGS, *messages.UNSUPPORTED_FINDINGS)}
+    assert {code for code in codes if not any(f'"{code}"' in source for source in sources)} == set()
+
+
+def test_unexpected_details_do_not_hide_the_error() -> None:
+    error = journal_error("physical_corruption", "base_size", "one", path="/store/segment")
+    assert "one (base_size in /store/segment). The store cannot be salvaged" in str(error)

@@ -42,4 +42,4 @@ def test_disk_space_errors_advise_freeing_space(root: str) -> None:
     ) as journal:
         full = catch_error(compact, journal, now_ms=1, retention=INFINITY)
     assert (limited.refusal, full.refusal) == ("candidate_limit", "insufficient_headroom")
-    assert all("free some space" in str(error) for error in (limited, full))
+    assert all("Free some space" in str(error) for error in (limited, full))

@@ -17,15 +17,13 @@ from crc32c import crc32c
 from django_belay.exceptions import JournalFull
 from django_belay.storage.journal.files import backup as backup_module
 from django_belay.storage.journal.files import base as base_module
-from django_belay.storage.journal.files import catalog as catalog_module
 from django_belay.storage.journal.files import compaction as compaction_module
 from django_belay.storage.journal.files import delta as delta_module
 from django_belay.storage.journal.files import failpoints, layout, writer_process
 from django_belay.storage.journal.files import journal as journal_module
 from django_belay.storage.journal.files import tail as tail_module
-from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
+from django_belay.storage.journal.files.backup import CopyOptions, backup, decode_catalog, restore
 from django_belay.storage.journal.files.base import BaseWriter
-from django_belay.storage.journal.files.catalog import decode_catalog
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.filesystem import DiskSpace
@@ -455,7 +453,7 @@ def test_invalid_catalog(data: bytes) -> None:
 def test_oversized_catalog(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     parent = root.parent
     backup(str(root), f"{parent}/copy", f"{parent}/c.json", COPY_OPTIONS)
-    monkeypatch.setattr(catalog_module, "MAX_BYTES", 10)
+    monkeypatch.setattr(backup_module, "MAX_CATALOG_BYTES", 10)
     error = catch_error(
         restore, f"{parent}/copy", f"{parent}/b", f"{parent}/b.json", f"{parent}/c.json", COPY_OPTIONS
     )

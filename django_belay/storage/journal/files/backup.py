@@ -1,5 +1,7 @@
 """Offline backup and restore. Both copy a store, but a restore first verifies it against a catalog.
 
+A catalog is a JSON file that lists the size and digest of each copied file.
+
 The source is locked during the copy, so it must not be in use. Records are not validated, so verify the
 copy before opening it. Never run both the source and the copy, because they have the same store ID.
 """
@@ -8,26 +10,35 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import json
 import os
 import secrets
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
+from django_belay.exceptions import JournalLocked
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.segment import parse_segment_name
 
-from . import disk, failpoints, layout, writer_process
-from .catalog import Entry, encode_catalog, read_catalog, write_catalog
-from .disk import Directory, File
-from .failpoints import Step
+from . import disk, layout
+from .disk import Directory
 from .filesystem import Durability, check_durable, get_filesystem_type
 from .ownership import acquire
 
 _CHUNK: Final = 1 << 20
 _MAX_DEPTH: Final = 8
+MAX_CATALOG_BYTES: Final = 67_108_864
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Entry:
+    """The size and digest of a file in a backup."""
+
+    size: int
+    sha256: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,56 +103,51 @@ def _copy(
     _check_paths(source, destination, catalog, verify)
     try:
         ownership = acquire(source)
-    except Exception as error:
-        if getattr(error, "refusal", "") == "store_busy":
-            raise journal_error("ownership_busy", "source_owned", path=source) from error
-        raise
+    except JournalLocked as error:
+        raise journal_error("ownership_busy", "source_owned", path=source) from error
     with (
         ownership,
-        _open_directory(os.path.dirname(destination)) as parent,
-        _open_directory(os.path.dirname(catalog)) as folder,
+        closing(_open_parent(destination)) as parent,
+        closing(_open_parent(catalog)) as folder,
+        disk.wrap_os_errors(destination),
     ):
-        try:
-            check_durable(parent, options.durability, validated=options.validated_filesystem)
-            files = _list_files(ownership.root, options)
-            if verify is not None:
-                _check_catalog(files, read_catalog(verify), verify)
-            synced = options.durability == "sync"
-            total = sum(item.size for item in files.values())
-            _copy_tree(ownership.root, parent, destination, files, synced=synced, progress=progress)
-            if _list_files(ownership.root, options) != files:
-                raise journal_error("changed_view", "source_changed", path=source)
-            data = encode_catalog(files, synced=synced, filesystem=get_filesystem_type(parent))
-            with disk.wrap_os_errors(catalog):
-                write_catalog(folder, os.path.basename(catalog), data)
-        except OSError as error:
-            raise disk.io_error(error, destination) from error
+        check_durable(parent, options.durability, validated=options.validated_filesystem)
+        files = _list_files(ownership.root, options)
+        if verify is not None:
+            _check_catalog(files, verify)
+        synced = options.durability == "sync"
+        _copy_tree(ownership.root, parent, destination, files, synced=synced, progress=progress)
+        if _list_files(ownership.root, options) != files:
+            raise journal_error("changed_view", "source_changed", path=source)
+        content = _build_catalog(files, synced=synced, filesystem=get_filesystem_type(parent))
+        data = (json.dumps(content, sort_keys=True, separators=(",", ":")) + "\n").encode()
+        with disk.wrap_os_errors(catalog):
+            disk.write_new(folder, os.path.basename(catalog), data, "copy.catalog")
+            disk.fsync_dir(folder, "copy.catalog.fsync_dir")
+    total = sum(item.size for item in files.values())
     return CopyReport(files=len(files), bytes=total, destination=destination, catalog=catalog)
 
 
 def _check_paths(source: str, destination: str, catalog: str, verify: str | None) -> None:
-    for path in (source, destination, catalog, *([] if verify is None else [verify])):
+    catalogs = [catalog] if verify is None else [catalog, verify]
+    for path in (source, destination, *catalogs):
         parts = path.split("/")
         if not os.path.isabs(path) or "\x00" in path or ".." in parts or os.path.normpath(path) != path:
             raise journal_error("argument", "unsafe_path", path=path)
     if (
-        _is_within(source, destination)
-        or _is_within(destination, source)
+        layout.is_within(source, destination)
+        or layout.is_within(destination, source)
         or layout.find_enclosing_store(destination)
     ):
         raise journal_error("argument", "overlapping_paths", path=destination)
-    for path in (catalog, *([] if verify is None else [verify])):
-        if _is_within(path, source) or _is_within(path, destination):
+    for path in catalogs:
+        if layout.is_within(path, source) or layout.is_within(path, destination):
             raise journal_error("argument", "catalog_must_be_external", path=path)
     if layout.find_enclosing_store(catalog):
         raise journal_error("argument", "catalog_must_be_external", path=catalog)
     for path in (destination, catalog):
         if os.path.lexists(path):
             raise journal_error("argument", "destination_exists", path=path)
-
-
-def _is_within(inner: str, outer: str) -> bool:
-    return inner == outer or inner.startswith(outer.rstrip("/") + "/")
 
 
 def _list_files(root: Directory, options: CopyOptions) -> dict[str, Entry]:
@@ -156,7 +162,8 @@ def _list_files(root: Directory, options: CopyOptions) -> dict[str, Entry]:
         budget -= info.st_size
         if budget < 0:
             raise journal_error("resource_limit", "byte_budget", options.max_bytes, path=root.path)
-        files[path] = Entry(size=info.st_size, sha256=_digest(directory, name))
+        with closing(disk.open_file(directory, name)) as file:
+            files[path] = Entry(size=info.st_size, sha256=disk.compute_sha256(file).hex())
     for name in (layout.LOCK, layout.MARKER, layout.CURRENT):
         if name not in files:
             raise journal_error("discovery", "missing_metadata", name, path=root.path)
@@ -176,21 +183,62 @@ def _walk(
             raise journal_error("changed_view", "source_changed", path=directory.child(name))
         path = f"{prefix}{name}"
         if stat.S_ISDIR(info.st_mode):
-            child = disk.open_directory(name, within=directory)
-            try:
+            with closing(disk.open_directory(name, within=directory)) as child:
                 yield from _walk(child, f"{path}/", depth + 1)
-            finally:
-                child.close()
         else:
             yield path, directory, name, info
 
 
-def _digest(directory: Directory, name: str) -> str:
-    with closing(disk.open_file(directory, name)) as file:
-        return disk.compute_sha256(file).hex()
+def _build_catalog(files: dict[str, Entry], *, synced: bool, filesystem: str) -> dict[str, Any]:
+    return {
+        "version": 1,
+        "files": {path: {"bytes": item.size, "sha256": item.sha256} for path, item in files.items()},
+        "durability": "synced_copy" if synced else "development_copy",
+        "filesystem": filesystem,
+        "semantic_validation": "required",
+        "source_rpo": "catalog_history_only",
+        "sync_order": ["files", "directories_inside_out", "staged_root", "rename", "parents"],
+        "files_synced": len(files) if synced else 0,
+    }
 
 
-def _check_catalog(files: dict[str, Entry], catalog: dict[str, Entry], path: str) -> None:
+def decode_catalog(data: bytes) -> dict[str, Entry]:
+    """Parse a backup catalog and return its entries, keyed by relative path."""
+    try:
+        content: Any = json.loads(data)
+    except (ValueError, RecursionError):
+        raise journal_error("argument", "invalid_catalog", "json") from None
+    keys = _build_catalog({}, synced=False, filesystem="").keys()
+    if not isinstance(content, dict) or content.keys() != keys or content["version"] != 1:
+        raise journal_error("argument", "invalid_catalog", "keys")
+    files = content["files"]
+    if not isinstance(files, dict):
+        raise journal_error("argument", "invalid_catalog", "files")
+    return {path: _parse_entry(path, item) for path, item in files.items()}
+
+
+def _parse_entry(path: str, item: Any) -> Entry:
+    if not isinstance(item, dict) or item.keys() != {"bytes", "sha256"}:
+        raise journal_error("argument", "invalid_catalog", path)
+    size, digest = item["bytes"], item["sha256"]
+    if type(size) is not int or size < 0 or not isinstance(digest, str) or len(digest) != 64:
+        raise journal_error("argument", "invalid_catalog", path)
+    return Entry(size=size, sha256=digest)
+
+
+def _check_catalog(files: dict[str, Entry], path: str) -> None:
+    """Check the type and size of a catalog file, then compare its entries with ``files``."""
+    with (
+        disk.wrap_os_errors(path),
+        closing(disk.open_path(os.path.dirname(path))) as parent,
+        closing(disk.open_file(parent, os.path.basename(path))) as file,
+    ):
+        info = os.fstat(file.fd)
+        if not disk.is_single_file(info):
+            raise journal_error("argument", "invalid_catalog", "not a regular file")
+        if info.st_size > MAX_CATALOG_BYTES:
+            raise journal_error("resource_limit", "catalog_budget", info.st_size)
+        catalog = decode_catalog(disk.read_exactly(file.fd, 0, MAX_CATALOG_BYTES + 1))
     if files != catalog:
         mismatch = min(name for name in files.keys() | catalog.keys() if files.get(name) != catalog.get(name))
         raise journal_error("physical_corruption", "archive_checksum_mismatch", mismatch, path=path)
@@ -207,101 +255,70 @@ def _copy_tree(
 ) -> None:
     name = os.path.basename(destination)
     stage_name = f".{name}.tay-copy-{secrets.token_hex(12)}"
-    stage = disk.mkdir(parent, stage_name, "copy.mkdir")
     total = sum(item.size for item in files.values())
     copied = 0
-    lock: File | None = None
     # Copy CURRENT last so that a partial copy cannot be opened as a store.
     order = [path for path in files if path != layout.CURRENT] + [layout.CURRENT]
-    try:
+    with closing(disk.mkdir(parent, stage_name, "copy.mkdir")) as stage, ExitStack() as locks:
         for path in order:
             _copy_file(source, stage, path, files[path], synced=synced)
             copied += files[path].size
             if path == layout.LOCK:
-                lock = disk.open_file(stage, layout.LOCK)
+                lock = locks.enter_context(closing(disk.open_file(stage, layout.LOCK)))
                 fcntl.flock(lock.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if progress is not None:
                 progress(copied, total)
         if synced:
             _sync_directories(stage)
-        _rename(parent, stage_name, name)
+        try:
+            disk.rename_new(parent, stage_name, name, "copy.rename")
+        except FileExistsError as error:
+            raise journal_error("argument", "destination_exists", path=destination) from error
         if synced:
             disk.fsync_dir(parent, "copy.parent.fsync_dir")
             disk.fsync_ancestors(parent.path, "copy.ancestor.fsync_dir")
-    finally:
-        if lock is not None:
-            lock.close()
-        stage.close()
 
 
 def _copy_file(source: Directory, stage: Directory, path: str, expected: Entry, *, synced: bool) -> None:
     *folders, name = path.split("/")
-    with _descend(source, folders) as origin, _descend(stage, folders, create=True) as target:
-        source_file = disk.open_file(origin, name)
-        try:
-            target_file = disk.create(target, name, "copy.file.create")
-            try:
-                digest, position = hashlib.sha256(), 0
-                while chunk := os.pread(source_file.fd, _CHUNK, position):
-                    disk.write(target_file, position, chunk, "copy.file.write")
-                    digest.update(chunk)
-                    position += len(chunk)
-                if (position, digest.hexdigest()) != (expected.size, expected.sha256):
-                    raise journal_error("changed_view", "source_changed", path=source_file.path)
-                if synced:
-                    disk.fsync(target_file, "copy.file.fsync")
-            finally:
-                target_file.close()
-        finally:
-            source_file.close()
+    with (
+        _descend(source, folders) as origin,
+        _descend(stage, folders, create=True) as target,
+        closing(disk.open_file(origin, name)) as source_file,
+        closing(disk.create(target, name, "copy.file.create")) as target_file,
+    ):
+        digest, position = hashlib.sha256(), 0
+        while chunk := os.pread(source_file.fd, _CHUNK, position):
+            disk.write(target_file, position, chunk, "copy.file.write")
+            digest.update(chunk)
+            position += len(chunk)
+        if (position, digest.hexdigest()) != (expected.size, expected.sha256):
+            raise journal_error("changed_view", "source_changed", path=source_file.path)
+        if synced:
+            disk.fsync(target_file, "copy.file.fsync")
 
 
 @contextmanager
-def _descend(root: Directory, folders: list[str], *, create: bool = False) -> Iterator[Directory]:
-    current = Directory(fd=os.dup(root.fd), path=root.path)
-    try:
+def _descend(directory: Directory, folders: list[str], *, create: bool = False) -> Iterator[Directory]:
+    with ExitStack() as stack:
         for folder in folders:
-            if create and disk.entry_stat(current, folder) is None:
-                child = disk.mkdir(current, folder, "copy.mkdir")
+            if create and disk.entry_stat(directory, folder) is None:
+                directory = disk.mkdir(directory, folder, "copy.mkdir")
             else:
-                child = disk.open_directory(folder, within=current)
-            current.close()
-            current = child
-        yield current
-    finally:
-        current.close()
-
-
-@contextmanager
-def _open_directory(path: str) -> Iterator[Directory]:
-    try:
-        directory = disk.open_path(path)
-    except OSError as error:
-        raise disk.io_error(error, path) from error
-    try:
+                directory = disk.open_directory(folder, within=directory)
+            stack.callback(directory.close)
         yield directory
-    finally:
-        directory.close()
+
+
+def _open_parent(path: str) -> Directory:
+    with disk.wrap_os_errors(os.path.dirname(path)):
+        return disk.open_path(os.path.dirname(path))
 
 
 def _sync_directories(directory: Directory) -> None:
     for name in layout.list_names(directory):
         info = disk.entry_stat(directory, name)
         if info is not None and stat.S_ISDIR(info.st_mode):
-            child = disk.open_directory(name, within=directory)
-            try:
+            with closing(disk.open_directory(name, within=directory)) as child:
                 _sync_directories(child)
-            finally:
-                child.close()
     disk.fsync_dir(directory, "copy.fsync_dir")
-
-
-def _rename(parent: Directory, stage: str, name: str) -> None:
-    failpoints.point("copy.rename")
-    try:
-        writer_process.rename_noreplace(parent.fd, stage, parent.fd, name)
-    except FileExistsError as error:
-        raise journal_error("argument", "destination_exists", path=parent.child(name)) from error
-    failpoints.done(
-        Step(action="rename", point="copy.rename", path=parent.child(stage), target=parent.child(name))
-    )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.segment import parse_segment_name
@@ -26,16 +26,11 @@ def remove_previous_generation(root: Directory, generation: Generation) -> bool:
         info = disk.entry_stat(generation.epochs, name)
         if info is None:
             return True
-        if read_metadata(root, layout.CURRENT) != generation.current_bytes:
+        if read_metadata(root, layout.CURRENT) != generation.current_bytes or not stat.S_ISDIR(info.st_mode):
             return False
-        if not stat.S_ISDIR(info.st_mode):
-            return False
-        epoch = disk.open_directory(name, within=generation.epochs)
-        try:
+        with closing(disk.open_directory(name, within=generation.epochs)) as epoch:
             if not _remove_contents(epoch):
                 return False
-        finally:
-            epoch.close()
         disk.rmdir(generation.epochs, name, "reclaim.epoch.rmdir")
         disk.fsync_dir(generation.epochs, "reclaim.epochs.fsync_dir")
     except (OSError, JournalError):
@@ -50,12 +45,9 @@ def _remove_contents(epoch: Directory) -> bool:
     if layout.SEGMENTS in names:
         if layout.MANIFEST not in names:
             return False
-        segments = disk.open_directory(layout.SEGMENTS, within=epoch)
-        try:
+        with closing(disk.open_directory(layout.SEGMENTS, within=epoch)) as segments:
             if not _remove_segments(segments):
                 return False
-        finally:
-            segments.close()
         disk.rmdir(epoch, layout.SEGMENTS, "reclaim.segments.rmdir")
         disk.fsync_dir(epoch, "reclaim.segments.fsync_dir")
     if layout.MANIFEST in names:
@@ -83,19 +75,14 @@ def remove_candidate(epochs: Directory, name: str) -> None:
         candidate = disk.open_directory(name, within=epochs)
     except FileNotFoundError:
         return
-    try:
+    with closing(candidate):
         if layout.SEGMENTS in layout.list_names(candidate):
-            segments = disk.open_directory(layout.SEGMENTS, within=candidate)
-            try:
+            with closing(disk.open_directory(layout.SEGMENTS, within=candidate)) as segments:
                 for entry in layout.list_names(segments):
                     disk.unlink(segments, entry, "abandon.segment.unlink")
-            finally:
-                segments.close()
             disk.rmdir(candidate, layout.SEGMENTS, "abandon.segments.rmdir")
         for entry in layout.list_names(candidate):
             disk.unlink(candidate, entry, "abandon.manifest.unlink")
-    finally:
-        candidate.close()
     disk.rmdir(epochs, name, "abandon.rmdir")
 
 

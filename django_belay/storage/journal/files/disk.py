@@ -11,13 +11,13 @@ import hashlib
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import journal_error
+from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.scan import CHUNK_BYTES
 
 from . import failpoints, writer_process
@@ -27,21 +27,6 @@ DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 # A store's parent directories often allow traversal but not listing.
 TRAVERSAL_FLAGS = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Directory:
-    """An open directory descriptor and its path."""
-
-    fd: int
-    path: str
-
-    def close(self) -> None:
-        os.close(self.fd)
-
-    def child(self, name: str) -> str:
-        """Return the full path of an entry in this directory."""
-        return f"{self.path}/{name}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,21 +40,37 @@ class File:
         os.close(self.fd)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Directory(File):
+    """An open directory descriptor and its path."""
+
+    def child(self, name: str) -> str:
+        """Return the full path of an entry in this directory."""
+        return f"{self.path}/{name}"
+
+
 def io_error(error: OSError, path: str) -> JournalError:
     """Convert an OSError to a JournalError whose code is the errno name, such as ``enoent``."""
     if error.errno == writer_process.MISMATCH:
         return journal_error("io", "write_mismatch", path=path)
-    name = errno.errorcode.get(error.errno or 0, "EIO").lower()
-    return journal_error("io", name, error.strerror or "", path=path)
+    return journal_error("io", get_errno_name(error), error.strerror or "", path=path)
+
+
+def get_errno_name(error: OSError) -> str:
+    return errno.errorcode.get(error.errno or 0, "EIO").lower()
 
 
 @contextmanager
 def wrap_os_errors(path: str) -> Iterator[None]:
-    """Convert any OSError raised in the block to a JournalError."""
+    """Convert an OSError to a JournalError at ``path``, and add ``path`` to a JournalError without one."""
     try:
         yield
     except OSError as error:
         raise io_error(error, path) from error
+    except JournalError as error:
+        if error.path is not None or not error.refusal:
+            raise
+        raise with_location(error, path=path) from error.__cause__
 
 
 def open_directory(name: str, *, within: Directory | None = None) -> Directory:
@@ -100,17 +101,9 @@ def open_file(directory: Directory, name: str, flags: int = READ_FLAGS) -> File:
 def read_exactly(fd: int, offset: int, size: int) -> bytes:
     """Read ``size`` bytes at ``offset``. Return fewer bytes only at the end of the file."""
     data = os.pread(fd, size, offset)
-    if len(data) == size or not data:
-        return data
-    parts = [data]
-    bytes_read = len(data)
-    while bytes_read < size:
-        chunk = os.pread(fd, size - bytes_read, offset + bytes_read)
-        if not chunk:
-            break
-        parts.append(chunk)
-        bytes_read += len(chunk)
-    return b"".join(parts)
+    while 0 < len(data) < size and (chunk := os.pread(fd, size - len(data), offset + len(data))):
+        data += chunk
+    return data
 
 
 def compute_sha256(file: File) -> bytes:
@@ -170,10 +163,8 @@ def fsync_ancestors(path: str, point: str) -> None:
             directory = open_path(path)
         except PermissionError:
             continue
-        try:
+        with closing(directory):
             fsync_dir(directory, point)
-        finally:
-            directory.close()
 
 
 def mkdir(directory: Directory, name: str, point: str) -> Directory:
@@ -225,12 +216,9 @@ def rmdir(directory: Directory, name: str, point: str) -> None:
 
 def write_new(directory: Directory, name: str, data: bytes, prefix: str) -> None:
     """Create, write, verify and sync a small file. Failpoint names start with ``prefix``."""
-    file = create(directory, name, f"{prefix}.create")
-    try:
+    with closing(create(directory, name, f"{prefix}.create")) as file:
         write(file, 0, data, f"{prefix}.write")
         fsync(file, f"{prefix}.fsync")
-    finally:
-        file.close()
 
 
 def entry_stat(directory: Directory, name: str) -> os.stat_result | None:
@@ -248,5 +236,5 @@ def is_single_file(info: os.stat_result | None) -> bool:
 
 def is_same_entry(directory: Directory, name: str, fd: int) -> bool:
     """Return whether ``name`` still refers to the file or directory that is open as ``fd``."""
-    info, open_info = entry_stat(directory, name), os.fstat(fd)
-    return info is not None and (info.st_dev, info.st_ino) == (open_info.st_dev, open_info.st_ino)
+    info = entry_stat(directory, name)
+    return info is not None and os.path.samestat(info, os.fstat(fd))

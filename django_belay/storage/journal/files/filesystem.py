@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
@@ -30,12 +31,16 @@ def get_filesystem_type(directory: Directory) -> str:
         return "unknown"
     device = os.fstat(directory.fd).st_dev
     device_id = f"{os.major(device)}:{os.minor(device)}"
-    fs_type = "unknown"
+    by_device = by_path = "unknown"
+    longest = ""
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields = line.split(" ")
+        mount, kind = fields[4].rstrip("/"), fields[fields.index("-") + 1]
         if fields[2] == device_id:
-            fs_type = fields[fields.index("-") + 1]
-    return fs_type if fs_type != "unknown" else _get_type_by_mount_point(directory.path)
+            by_device = kind
+        if layout.is_within(directory.path, mount) and len(mount) >= len(longest):
+            longest, by_path = mount, kind
+    return by_device if by_device != "unknown" else by_path
 
 
 def check_durable(directory: Directory, durability: Durability, *, validated: bool) -> None:
@@ -45,16 +50,10 @@ def check_durable(directory: Directory, durability: Durability, *, validated: bo
     kind = get_filesystem_type(directory)
     if kind in VOLATILE:
         raise journal_error("argument", "filesystem_not_durable", kind, path=directory.path)
-    if any(directory.path == temp or directory.path.startswith(temp + "/") for temp in TEMP_DIRECTORIES):
+    if any(layout.is_within(directory.path, temp) for temp in TEMP_DIRECTORIES):
         kind = f"{kind} in a temporary directory"
     if kind not in KNOWN_GOOD and not validated:
-        raise journal_error(
-            "argument",
-            "filesystem_not_validated",
-            kind,
-            "set validated_filesystem to allow it",
-            path=directory.path,
-        )
+        raise journal_error("argument", "filesystem_not_validated", kind, path=directory.path)
 
 
 def check_store_path(path: str, durability: Durability, *, validated: bool) -> None:
@@ -67,14 +66,8 @@ def check_store_path(path: str, durability: Durability, *, validated: bool) -> N
     parent = path
     while not os.path.isdir(parent):
         parent = os.path.dirname(parent)
-    try:
-        directory = disk.open_path(parent)
-    except OSError as error:
-        raise disk.io_error(error, parent) from error
-    try:
+    with disk.wrap_os_errors(parent), closing(disk.open_path(parent)) as directory:
         check_durable(Directory(fd=directory.fd, path=path), durability, validated=validated)
-    finally:
-        directory.close()
 
 
 class DiskSpace:
@@ -132,13 +125,3 @@ class DiskSpace:
         self._refreshed_at = time.monotonic()
         info = os.fstatvfs(self._directory.fd)
         self._available = info.f_bavail * info.f_frsize - self.reserved
-
-
-def _get_type_by_mount_point(path: str) -> str:
-    best, kind = "", "unknown"
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        fields = line.split(" ")
-        mount = fields[4].rstrip("/")
-        if (path == mount or path.startswith(mount + "/")) and len(mount) >= len(best):
-            best, kind = mount, fields[fields.index("-") + 1]
-    return kind

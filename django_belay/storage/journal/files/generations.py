@@ -5,13 +5,12 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
-from django_belay.exceptions import CorruptRecord, JournalError
-from django_belay.storage.journal.format.errors import journal_error, with_location
+from django_belay.exceptions import CorruptRecord
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.limits import MAX_MANIFEST_BYTES
 from django_belay.storage.journal.format.manifest import Manifest, decode_manifest
 from django_belay.storage.journal.format.metadata import (
@@ -26,7 +25,6 @@ from django_belay.storage.journal.format.metadata import (
 from . import disk, layout
 from .disk import Directory
 
-T = TypeVar("T")
 LIMITS: Final = {
     layout.MARKER: MARKER_BYTES,
     layout.CURRENT: CURRENT_BYTES,
@@ -57,21 +55,33 @@ def open_generation(root: Directory) -> Generation:
     """Open the current generation, checking that STORE-V2, CURRENT and MANIFEST are consistent."""
     marker_bytes = read_metadata(root, layout.MARKER)
     current_bytes = read_metadata(root, layout.CURRENT)
-    store_id = _decode(decode_marker, marker_bytes, root.child(layout.MARKER))
-    current = _decode(decode_current, current_bytes, root.child(layout.CURRENT))
-    if current.store_id != store_id:
-        raise journal_error("physical_corruption", "store_id_mismatch", path=root.child(layout.CURRENT))
-    epochs = _open(layout.EPOCHS, root)
-    try:
-        epoch = _open(layout.epoch_name(current.epoch_id), epochs)
-        try:
-            return _read_epoch(epochs, epoch, current, current_bytes, marker_bytes)
-        except BaseException:
-            epoch.close()
-            raise
-    except BaseException:
-        epochs.close()
-        raise
+    with disk.wrap_os_errors(root.child(layout.MARKER)):
+        store_id = decode_marker(marker_bytes)
+    with disk.wrap_os_errors(root.child(layout.CURRENT)):
+        current = decode_current(current_bytes)
+        _check_id("store_id_mismatch", store_id, current.store_id)
+    with ExitStack() as on_error:
+
+        def open_directory(name: str, within: Directory) -> Directory:
+            with disk.wrap_os_errors(within.child(name)):
+                return on_error.enter_context(closing(disk.open_directory(name, within=within)))
+
+        epochs = open_directory(layout.EPOCHS, root)
+        epoch = open_directory(layout.epoch_name(current.epoch_id), epochs)
+        manifest, manifest_bytes = _read_manifest(epoch, current)
+        segments = open_directory(layout.SEGMENTS, epoch)
+        on_error.pop_all()
+    return Generation(
+        store_id=store_id,
+        current=current,
+        current_bytes=current_bytes,
+        marker_bytes=marker_bytes,
+        manifest=manifest,
+        manifest_bytes=manifest_bytes,
+        epochs=epochs,
+        epoch=epoch,
+        segments=segments,
+    )
 
 
 def recheck_generation(root: Directory, generation: Generation) -> None:
@@ -100,63 +110,36 @@ def read_metadata(directory: Directory, name: str) -> bytes:
         if error.errno not in (errno.ENOENT, errno.ELOOP, errno.EISDIR, errno.ENXIO):
             raise disk.io_error(error, path) from error
         raise journal_error("physical_corruption", "metadata_missing_or_invalid", path=path) from error
-    try:
+    with disk.wrap_os_errors(path), closing(file):
         info = os.fstat(file.fd)
         if disk.is_single_file(info) and LIMITS[name] < info.st_size <= MAX_MANIFEST_BYTES:
-            _decode(check_version, disk.read_exactly(file.fd, 0, info.st_size), path)
+            check_version(disk.read_exactly(file.fd, 0, info.st_size))
         if not disk.is_single_file(info) or not 0 < info.st_size <= LIMITS[name]:
-            raise journal_error("physical_corruption", "metadata_missing_or_invalid", info.st_size, path=path)
+            raise journal_error("physical_corruption", "metadata_missing_or_invalid", info.st_size)
         data = disk.read_exactly(file.fd, 0, info.st_size + 1)
         if len(data) != info.st_size:
-            raise journal_error("io", "changed_file_or_short_read", path=path)
+            raise journal_error("io", "changed_file_or_short_read", info.st_size, len(data))
         return data
-    except OSError as error:
-        raise disk.io_error(error, path) from error
-    finally:
-        file.close()
 
 
-def _read_epoch(
-    epochs: Directory, epoch: Directory, current: Current, current_bytes: bytes, marker_bytes: bytes
-) -> Generation:
-    path = epoch.child(layout.MANIFEST)
-    try:
-        layout.check_epoch(epoch)
-    except CorruptRecord:
-        # A newer manifest explains the unexpected files, such as the RECOVERY index of Tay 2.
-        with suppress(CorruptRecord):
-            _decode(decode_manifest, read_metadata(epoch, layout.MANIFEST), path)
-        raise
-    manifest_bytes = read_metadata(epoch, layout.MANIFEST)
-    manifest = _decode(decode_manifest, manifest_bytes, path)
-    if manifest.store_id != current.store_id:
-        raise journal_error("physical_corruption", "store_id_mismatch", path=path)
-    if manifest.epoch_id != current.epoch_id:
-        raise journal_error("physical_corruption", "epoch_mismatch", path=path)
-    if hashlib.sha256(manifest_bytes).digest() != current.manifest_sha256:
-        raise journal_error("physical_corruption", "manifest_digest", path=path)
-    return Generation(
-        store_id=current.store_id,
-        current=current,
-        current_bytes=current_bytes,
-        marker_bytes=marker_bytes,
-        manifest=manifest,
-        manifest_bytes=manifest_bytes,
-        epochs=epochs,
-        epoch=epoch,
-        segments=_open(layout.SEGMENTS, epoch),
-    )
+def _read_manifest(epoch: Directory, current: Current) -> tuple[Manifest, bytes]:
+    with disk.wrap_os_errors(epoch.child(layout.MANIFEST)):
+        try:
+            layout.check_epoch(epoch)
+        except CorruptRecord:
+            # A newer manifest explains the unexpected files, such as the RECOVERY index of Tay 2.
+            with suppress(CorruptRecord):
+                decode_manifest(read_metadata(epoch, layout.MANIFEST))
+            raise
+        data = read_metadata(epoch, layout.MANIFEST)
+        manifest = decode_manifest(data)
+        _check_id("store_id_mismatch", current.store_id, manifest.store_id)
+        _check_id("epoch_mismatch", current.epoch_id, manifest.epoch_id)
+        if hashlib.sha256(data).digest() != current.manifest_sha256:
+            raise journal_error("physical_corruption", "manifest_digest")
+    return manifest, data
 
 
-def _decode(decode: Callable[[bytes], T], data: bytes, path: str) -> T:
-    try:
-        return decode(data)
-    except JournalError as error:
-        raise with_location(error, path=path) from None
-
-
-def _open(name: str, within: Directory) -> Directory:
-    try:
-        return disk.open_directory(name, within=within)
-    except OSError as error:
-        raise disk.io_error(error, within.child(name)) from error
+def _check_id(code: str, expected: bytes, actual: bytes) -> None:
+    if actual != expected:
+        raise journal_error("physical_corruption", code, expected.hex(), actual.hex())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,7 +10,7 @@ from django_belay.exceptions import JournalError
 
 from . import disk
 from .ownership import acquire
-from .recovery import Progress, ReadBudgets, RecoveredStore, recover
+from .recovery import Progress, ReadBudgets, recover
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,36 +44,32 @@ def inspect(path: str, budgets: ReadBudgets | None = None, *, progress: Progress
     Raises:
         JournalError: The store is locked, unreadable or invalid.
     """
-    with acquire(path) as ownership, disk.wrap_os_errors(ownership.root.path):
-        recovered = recover(ownership, budgets, progress=progress)
-        try:
-            return summarize(recovered)
-        finally:
-            recovered.close()
-
-
-def summarize(recovered: RecoveredStore) -> Summary:
-    manifest, state = recovered.manifest, recovered.state
-    return Summary(
-        store_id=recovered.generation.store_id.hex(),
-        epoch_id=manifest.epoch_id.hex(),
-        segments=len(recovered.segments),
-        base_segments=len(manifest.base_segments),
-        bytes=sum(segment.size for segment in recovered.segments),
-        records=recovered.records,
-        next_sequence=recovered.next_sequence,
-        next_availability_order=state.next_order,
-        jobs=state.count_states(),
-        extended_jobs=len(state.extended),
-        results=len(state.results),
-        schedules=len(state.schedules),
-        open_frame=state.open_frame is not None,
-        captured_at=manifest.captured_at,
-        retention=str(manifest.terminal_retention),
-        highest=recovered.segments[-1].state,
-        extension_records=recovered.extension_records,
-        portable=recovered.extension_records == 0 and not state.has_nonstandard_schedules,
-    )
+    with (
+        acquire(path) as ownership,
+        disk.wrap_os_errors(ownership.root.path),
+        closing(recover(ownership, budgets, progress=progress)) as recovered,
+    ):
+        manifest, state = recovered.manifest, recovered.state
+        return Summary(
+            store_id=recovered.generation.store_id.hex(),
+            epoch_id=manifest.epoch_id.hex(),
+            segments=len(recovered.segments),
+            base_segments=len(manifest.base_segments),
+            bytes=sum(segment.size for segment in recovered.segments),
+            records=recovered.records,
+            next_sequence=recovered.next_sequence,
+            next_availability_order=state.next_order,
+            jobs=state.count_states(),
+            extended_jobs=len(state.extended),
+            results=len(state.results),
+            schedules=len(state.schedules),
+            open_frame=state.open_frame is not None,
+            captured_at=manifest.captured_at,
+            retention=str(manifest.terminal_retention),
+            highest=recovered.segments[-1].state,
+            extension_records=recovered.extension_records,
+            portable=recovered.extension_records == 0 and not state.has_nonstandard_schedules,
+        )
 
 
 def error_as_json(error: JournalError) -> dict[str, Any]:

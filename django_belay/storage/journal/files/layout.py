@@ -62,6 +62,11 @@ def segment_stage_name(segment_id: int) -> str:
     return f".tay-new-{segment_id:020d}-{secrets.token_hex(16)}.tmp"
 
 
+def is_within(inner: str, outer: str) -> bool:
+    """Return whether the absolute path ``inner`` is ``outer`` or lies below it."""
+    return inner == outer or inner.startswith(outer.rstrip("/") + "/")
+
+
 def find_enclosing_store(path: str) -> str | None:
     """Return the root of the store that contains an absolute path, or None."""
     while path != "/":
@@ -96,9 +101,7 @@ def check_root(root: Directory, limit: int = MAX_ENTRIES) -> list[str]:
     info = {name: entry_stat(root, name) for name in names}
     is_v2 = bool(info.keys() & {MARKER, CURRENT, EPOCHS})
     if LEGACY_MARKER in info and not is_v2:
-        raise journal_error(
-            "unsupported_semantics", "store_v1_unsupported", "migrate it with Tay 1.4.x first", path=root.path
-        )
+        raise journal_error("unsupported_semantics", "store_v1_unsupported", path=root.path)
     if SEGMENTS in info:
         raise journal_error("discovery", "v2_root_has_v1_segments", path=root.path)
     if not is_v2:

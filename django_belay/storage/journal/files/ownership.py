@@ -6,6 +6,7 @@ import errno
 import fcntl
 import os
 import stat
+from contextlib import closing
 
 from django_belay.storage.journal.format.errors import journal_error
 
@@ -29,13 +30,10 @@ class Ownership:
         """Raise JournalError if the root directory or lock file has been replaced since locking."""
         unchanged = disk.is_same_entry(self.root, layout.LOCK, self.lock.fd)
         try:
-            reopened = disk.open_path(self.root.path)
+            with closing(disk.open_path(self.root.path)) as reopened:
+                unchanged = unchanged and os.path.sameopenfile(self.root.fd, reopened.fd)
         except OSError:
             unchanged = False
-        else:
-            locked, current = os.fstat(self.root.fd), os.fstat(reopened.fd)
-            unchanged = unchanged and (locked.st_dev, locked.st_ino) == (current.st_dev, current.st_ino)
-            reopened.close()
         if not unchanged:
             raise journal_error("changed_view", "path_or_extent_changed", path=self.root.path)
 
@@ -73,7 +71,7 @@ def acquire(path: str) -> Ownership:
     try:
         root = disk.open_path(path)
     except FileNotFoundError as error:
-        raise _missing_error(path) from error
+        raise journal_error("ownership_unavailable", "existing_root_or_lock_missing", path=path) from error
     except OSError as error:
         raise _translate_error(error, path) from error
     try:
@@ -84,19 +82,20 @@ def acquire(path: str) -> Ownership:
 
 
 def create_lock(root: Directory, point: str) -> Ownership:
-    """Lock the directory of a new store, creating the lock file if necessary."""
-    if disk.entry_stat(root, layout.LOCK) is not None:
-        return Ownership(root, _lock_existing(root))
-    lock = disk.create(root, layout.LOCK, f"{point}.create")
-    _flock(root, lock)
-    return Ownership(root, lock)
+    """Lock the directory of a new store, creating the lock file if necessary. Close ``root`` on failure."""
+    try:
+        if disk.entry_stat(root, layout.LOCK) is not None:
+            return Ownership(root, _lock_existing(root))
+        return Ownership(root, _flock(root, disk.create(root, layout.LOCK, f"{point}.create")))
+    except BaseException:
+        root.close()
+        raise
 
 
 def _lock_existing(root: Directory) -> File:
-    info = disk.entry_stat(root, layout.LOCK)
+    info, path = disk.entry_stat(root, layout.LOCK), root.child(layout.LOCK)
     if info is None:
-        raise _missing_error(root.child(layout.LOCK))
-    path = root.child(layout.LOCK)
+        raise journal_error("ownership_unavailable", "existing_root_or_lock_missing", path=path)
     if stat.S_ISLNK(info.st_mode):
         raise journal_error("ownership_unavailable", "eloop", path=path)
     if stat.S_ISDIR(info.st_mode):
@@ -109,11 +108,10 @@ def _lock_existing(root: Directory) -> File:
         lock = disk.open_file(root, layout.LOCK)
     except OSError as error:
         raise _translate_error(error, path) from error
-    _flock(root, lock)
-    return lock
+    return _flock(root, lock)
 
 
-def _flock(root: Directory, lock: File) -> None:
+def _flock(root: Directory, lock: File) -> File:
     try:
         fcntl.flock(lock.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -124,14 +122,11 @@ def _flock(root: Directory, lock: File) -> None:
     if not disk.is_same_entry(root, layout.LOCK, lock.fd):
         lock.close()
         raise journal_error("changed_view", "path_or_extent_changed", path=root.path)
-
-
-def _missing_error(path: str) -> Exception:
-    return journal_error("ownership_unavailable", "existing_root_or_lock_missing", path=path)
+    return lock
 
 
 def _translate_error(error: OSError, path: str) -> Exception:
-    name = errno.errorcode.get(error.errno or 0, "EIO").lower()
+    name = disk.get_errno_name(error)
     # Opening a symbolic link as a directory gives ENOTDIR or ELOOP, depending on the platform.
     if name == "enotdir" and os.path.islink(path.rstrip("/")):
         name = "eloop"

@@ -16,7 +16,7 @@ from contextlib import closing
 from typing import Final
 
 from django_belay.exceptions import CorruptRecord, JournalError
-from django_belay.storage.journal.format.errors import with_advice
+from django_belay.storage.journal.format.errors import with_location
 from django_belay.storage.journal.format.torn import is_interrupted_write
 
 from . import disk, layout
@@ -28,8 +28,8 @@ from .recovery import Progress, ReadBudgets, recover
 from .salvage import read_prefix, write_store
 
 _OTHER_DAMAGE: Final = (
-    "this is not an interrupted last write, so nothing was changed; restore a backup, or copy the records "
-    "before the damage with `belay_journal salvage SOURCE DESTINATION`"
+    "This is not an interrupted last write, so nothing was changed. Restore a backup, or copy the records "
+    "before the damage with `belay_journal salvage SOURCE DESTINATION`."
 )
 
 
@@ -62,7 +62,7 @@ def replace_store(
         fault = prefix.fault
         assert fault is not None
         if not _is_last_write(prefix.generation, fault):
-            raise with_advice(fault, _OTHER_DAMAGE)
+            raise with_location(fault, advice=_OTHER_DAMAGE)
         before_writing(os.stat(str(fault.path)).st_mtime_ns // 1_000_000)
         shutil.rmtree(stage, ignore_errors=True)  # Left by an interrupted replacement. Never an original.
         try:

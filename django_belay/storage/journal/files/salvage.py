@@ -7,19 +7,18 @@ instead of being treated as corrupt.
 
 from __future__ import annotations
 
-import hashlib
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from crc32c import crc32c
 
 from django_belay.exceptions import CorruptRecord, JournalError
 from django_belay.storage.journal.format.errors import journal_error, with_location
-from django_belay.storage.journal.format.manifest import BaseSegment, Manifest, encode_manifest
-from django_belay.storage.journal.format.metadata import Current, encode_marker
+from django_belay.storage.journal.format.manifest import Manifest, encode_manifest
 from django_belay.storage.journal.format.payloads import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.format.scan import ScannedRecord, SegmentScan
@@ -34,8 +33,8 @@ from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, layout
 from .base import BaseWriter
-from .creation import make_root, publish_current
-from .disk import Directory, File
+from .creation import add_first_generation, make_root, publish_current, write_marker
+from .disk import Directory
 from .filesystem import DiskSpace, Durability, check_store_path
 from .generations import Generation, open_generation
 from .inspection import Summary, inspect
@@ -102,7 +101,7 @@ class IntactPrefix:
         listing = layout.list_segments(self.generation.segments, contiguous=False)
         total, bytes_read = sum(size for _, _, size in listing), 0
         if len(listing) <= base:
-            raise journal_error("discovery", "tail_missing", path=self.generation.segments.path)
+            raise journal_error("discovery", "tail_missing", base + 1, path=self.generation.segments.path)
         for number, (segment_id, name, size) in enumerate(listing):
             if segment_id == base + 1:
                 self._state.finish_base(self.generation.manifest.availability_frontier)
@@ -120,7 +119,7 @@ class IntactPrefix:
                 # Unreadable or unsupported data may still be intact, so do not skip it.
                 if number < base or not isinstance(fault, CorruptRecord):
                     raise fault from error.__cause__
-                self.fault = fault
+                self.fault = with_location(fault, advice="The records from this point on were not copied.")
                 self.bytes_behind = (
                     size - (fault.offset or 0) + sum(item[2] for item in listing[number + 1 :])
                 )
@@ -168,7 +167,7 @@ def salvage(
             a limit is exceeded or the format is unsupported.
     """
     source, destination = os.path.abspath(source), os.path.abspath(destination)
-    if destination == source or destination.startswith(source.rstrip("/") + "/"):
+    if layout.is_within(destination, source):
         raise journal_error("argument", "overlapping_paths", path=destination)
     if os.path.lexists(destination):
         raise journal_error("argument", "destination_exists", path=destination)
@@ -202,81 +201,49 @@ def read_prefix(
 def scan_segment(generation: Generation, segment_id: int, *, is_last: bool) -> Iterator[ScannedRecord]:
     """Yield a segment's records. Base segments are first verified against the manifest."""
     name = segment_name(segment_id)
-    try:
-        file = disk.open_file(generation.segments, name)
-        try:
-            yield from _scan_file(generation, file, segment_id, is_last=is_last)
-        finally:
-            file.close()
-    except OSError as error:
-        raise disk.io_error(error, generation.segments.child(name)) from error
-
-
-def _scan_file(
-    generation: Generation, file: File, segment_id: int, *, is_last: bool
-) -> Iterator[ScannedRecord]:
-    size = os.fstat(file.fd).st_size
-    bases = generation.manifest.base_segments
-    if segment_id <= len(bases):
-        _check_base(file, size, bases[segment_id - 1])
-    yield from SegmentScan(
-        lambda position, count: disk.read_exactly(file.fd, position, count),
-        size,
-        expected_id=segment_id,
-        expected_store=generation.store_id,
-        is_last=is_last,
-    )
-
-
-def _check_base(file: File, size: int, base: BaseSegment) -> None:
-    digest = disk.compute_sha256(file)
-    if size != base.size:
-        raise journal_error("physical_corruption", "base_size", base.size, size)
-    if digest != base.sha256:
-        raise journal_error("physical_corruption", "base_digest")
+    segments, bases = generation.segments, generation.manifest.base_segments
+    with disk.wrap_os_errors(segments.child(name)), closing(disk.open_file(segments, name)) as file:
+        size = os.fstat(file.fd).st_size
+        if segment_id <= len(bases):
+            base = bases[segment_id - 1]
+            if size != base.size:
+                raise journal_error("physical_corruption", "base_size", base.size, size)
+            if disk.compute_sha256(file) != base.sha256:
+                raise journal_error("physical_corruption", "base_digest")
+        yield from SegmentScan(
+            lambda position, count: disk.read_exactly(file.fd, position, count),
+            size,
+            expected_id=segment_id,
+            expected_store=generation.store_id,
+            is_last=is_last,
+        )
 
 
 def write_store(prefix: IntactPrefix, destination: str, store_id: bytes, progress: Progress | None) -> None:
     """Write and sync a new store that holds the intact records."""
-    root = make_root(destination, use_empty=False)
-    try:
-        ownership = create_lock(root, "salvage.lock")
-    except BaseException:
-        root.close()
-        raise
     epoch_id = layout.generate_id()
-    with ownership:
+    with create_lock(make_root(destination, use_empty=False), "salvage.lock") as ownership:
         ownership.check_noreplace()
         disk.fsync(ownership.lock, "salvage.lock.fsync")
-        stage = layout.marker_stage_name()
-        disk.write_new(root, stage, encode_marker(store_id), "salvage.marker")
-        disk.rename_new(root, stage, layout.MARKER, "salvage.marker.rename")
-        epochs = disk.mkdir(root, layout.EPOCHS, "salvage.epochs.mkdir")
-        try:
-            disk.fsync_dir(root, "salvage.root.fsync_dir")
-            name = layout.candidate_name()
-            manifest = _write_generation(prefix, epochs, name, store_id, epoch_id, progress)
-            disk.rename_new(epochs, name, layout.epoch_name(epoch_id), "salvage.generation.rename")
-            disk.fsync_dir(epochs, "salvage.generation.fsync_dir")
-        finally:
-            epochs.close()
-        digest = hashlib.sha256(manifest).digest()
-        current = Current(store_id=store_id, epoch_id=epoch_id, manifest_sha256=digest)
-        publish_current(root, current, point="salvage.current", replacing=False)
+        write_marker(ownership.root, store_id, "salvage.marker")
+        write = partial(_write_generation, prefix, store_id, epoch_id, progress)
+        current = add_first_generation(ownership.root, store_id, epoch_id, write, "salvage.generation")
+        publish_current(ownership.root, current, point="salvage.current", replacing=False)
 
 
 def _write_generation(
     prefix: IntactPrefix,
-    epochs: Directory,
-    name: str,
     store_id: bytes,
     epoch_id: bytes,
     progress: Progress | None,
+    epochs: Directory,
+    name: str,
 ) -> bytes:
     source = prefix.generation.manifest
-    candidate = disk.mkdir(epochs, name, "salvage.mkdir")
-    segments = disk.mkdir(candidate, layout.SEGMENTS, "salvage.segments.mkdir")
-    try:
+    with (
+        closing(disk.mkdir(epochs, name, "salvage.mkdir")) as candidate,
+        closing(disk.mkdir(candidate, layout.SEGMENTS, "salvage.segments.mkdir")) as segments,
+    ):
         space = DiskSpace(epochs)
         writer = BaseWriter(segments, store_id, target=ROTATION_TARGET_BYTES, space=space)
         for base in source.base_segments:
@@ -300,9 +267,6 @@ def _write_generation(
         _write_tail(prefix, segments, manifest, space, progress)
         disk.fsync_dir(segments, "salvage.segments.fsync_dir")
         disk.fsync_dir(candidate, "salvage.fsync_dir")
-    finally:
-        segments.close()
-        candidate.close()
     return encoded
 
 
@@ -320,7 +284,7 @@ def _write_tail(
     disk.write_new(segments, segment_name(manifest.tail_segment_id), header, "salvage.tail")
     position = Position(manifest.tail_segment_id, HEADER_BYTES, first, first)
     tail = Tail(InlineWriter(), segments, manifest.store_id, position, crc=crc32c(header), sync=False)
-    try:
+    with closing(tail):
         runs: list[PendingWrite] = []
         size = 0
         for item in _tail_records(prefix):
@@ -334,8 +298,6 @@ def _write_tail(
                 runs, size = [], 0
         tail.write(runs)
         tail.sync()
-    finally:
-        tail.close()
 
 
 def _tail_records(prefix: IntactPrefix) -> Iterator[ScannedRecord]:

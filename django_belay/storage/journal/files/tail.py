@@ -7,7 +7,8 @@ in the same order.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -165,36 +166,31 @@ class Tail:
             JournalError: This write or an earlier one failed. Some of the data may have reached the
                 disk, and it is not removed.
         """
-        if self.poisoned:
-            raise journal_error("io", "poisoned", path=self.file.path)
-        try:
+        with self._poison_on_error():
             for run in runs:
                 if run.segment_id != self.written.segment_id:
                     self._rotate()
                 self._append(run)
-        except OSError as error:
-            self.poisoned = True
-            raise disk.io_error(error, self.file.path) from error
-        except BaseException:
-            self.poisoned = True
-            raise
 
     def rotate(self) -> None:
         """Seal the active segment and start a new one. Do nothing if the segment is empty."""
         self._check_counters()
+        with self._poison_on_error():
+            if self.written.size != HEADER_BYTES:
+                self._rotate()
+                self.planned = self.written
+
+    @contextmanager
+    def _poison_on_error(self) -> Iterator[None]:
         if self.poisoned:
             raise journal_error("io", "poisoned", path=self.file.path)
-        if self.written.size == HEADER_BYTES:
-            return
         try:
-            self._rotate()
-        except OSError as error:
+            yield
+        except BaseException as error:
             self.poisoned = True
-            raise disk.io_error(error, self.file.path) from error
-        except BaseException:
-            self.poisoned = True
+            if isinstance(error, OSError):
+                raise disk.io_error(error, self.file.path) from error
             raise
-        self.planned = self.written
 
     def sync(self) -> None:
         """Sync the active segment to disk, regardless of the durability setting."""
@@ -215,7 +211,7 @@ class Tail:
             (run.segment_id, run.offset, run.sequence),
         )
         if actual != planned:
-            raise journal_error("io", "writer_state_mismatch", *actual, *planned)
+            raise journal_error("io", "writer_state_mismatch", *actual, *planned, path=self.file.path)
         self._writer.append(self.file, run.offset, data, cuts, sync=self._sync)
         self._crc = crc32c(data, self._crc)
         self.written = Position(

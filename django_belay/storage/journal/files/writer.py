@@ -123,7 +123,7 @@ class SubprocessWriter:
         self._call("S", writer_process.SLOT.pack(self._slots[file.fd]))
 
     def create(self, directory: Directory, name: str, data: bytes, point: str) -> None:
-        self.register(File(fd=directory.fd, path=directory.path))
+        self.register(directory)
         folder = self._slots[directory.fd]
         slot = self._call("N", writer_process.SLOT.pack(folder) + os.fsencode(name))
         self._call("W", writer_process.WRITE.pack(slot, 0, True, 1) + struct.pack(">I", len(data)) + data)
@@ -133,7 +133,7 @@ class SubprocessWriter:
         folder = writer_process.SLOT.pack(self._slots[directory.fd])
         self._call("R", folder + os.fsencode(old) + b"\x00" + os.fsencode(new))
         self._call("S", folder)
-        self.release(File(fd=directory.fd, path=directory.path))
+        self.release(directory)
 
     def release(self, file: File) -> None:
         self._call("C", writer_process.SLOT.pack(self._slots.pop(file.fd)))

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final, TypeAlias, get_args
 
 from .definition import JobDefinition, parse_definition
 from .errors import journal_error
 from .limits import READ_LIMITS, ValueLimits
 from .validators import is_attempt, is_id, is_seq, is_time
 from .value import Value, decode_value
-from .versions import check_supported
 
 COMPLETED: Final = 0
 RETRYABLE: Final = 1
@@ -24,6 +23,16 @@ SUCCESS: Final = 0
 FAILURE: Final = 1
 TIMEOUT: Final = 2
 INTERRUPTED: Final = 3
+MAX_OUTCOME: Final = 3
+MAX_DIAGNOSTIC: Final = 7
+# The highest value of each version number and enumeration in Tay 1.8, by its path in a record.
+_HIGHEST: Final = {
+    ("definition", "definition_version"): 1,
+    ("definition", "retry_policy", "version"): 1,
+    ("outcome",): MAX_OUTCOME,
+    ("diagnostic", "version"): 1,
+    ("diagnostic", "code"): MAX_DIAGNOSTIC,
+}
 _CODES_BY_OUTCOME: Final = {
     SUCCESS: frozenset({None}),
     FAILURE: frozenset({1, 2, 3, 4, 6}),
@@ -50,6 +59,12 @@ class Inserted:
     eligible_at: int
     availability_order: int | None = None
 
+    def is_valid(self) -> bool:
+        if type(self.definition) is not JobDefinition or not is_time(self.eligible_at):
+            return False
+        scheduled = self.definition.scheduled_at
+        return self.eligible_at == (self.at if scheduled is None else scheduled)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Available:
@@ -61,6 +76,9 @@ class Available:
     at: int
     due_at: int
     availability_order: int | None = None
+
+    def is_valid(self) -> bool:
+        return is_time(self.due_at) and self.due_at <= self.at
 
 
 # Every attempt creates a Started and a Finished, which frozen=True and keyword arguments would slow down.
@@ -75,6 +93,9 @@ class Started:
     at: int
     attempt: int
     cycle_token: int
+
+    def is_valid(self) -> bool:
+        return is_attempt(self.attempt) and is_seq(self.cycle_token)
 
 
 @dataclass(slots=True)
@@ -92,6 +113,18 @@ class Finished:
     next_due_at: int | None
     outcome: int
 
+    def is_valid(self) -> bool:
+        outcome, disposition = self.outcome, self.disposition
+        if type(outcome) is not int or outcome not in _CODES_BY_OUTCOME or type(disposition) is not int:
+            return False
+        if self.diagnostic not in _CODES_BY_OUTCOME[outcome]:
+            return False
+        if disposition not in _DISPOSITIONS_BY_OUTCOME[outcome] or not is_seq(self.execution_token):
+            return False
+        if disposition == RETRYABLE:
+            return is_attempt(self.next_attempt) and is_time(self.next_due_at)
+        return self.next_attempt is None and self.next_due_at is None
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cancelled:
@@ -102,6 +135,9 @@ class Cancelled:
     expected_revision: int
     at: int
     execution_token: int | None
+
+    def is_valid(self) -> bool:
+        return self.execution_token is None or is_seq(self.execution_token)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,25 +152,18 @@ class Retried:
     new_due_at: int
     availability_order: int | None = None
 
+    def is_valid(self) -> bool:
+        is_due_now = type(self.new_due_at) is int and self.new_due_at == self.at
+        return type(self.mode) is int and self.mode in (0, 1) and is_due_now
+
 
 JobEvent: TypeAlias = Inserted | Available | Started | Finished | Cancelled | Retried
 
 COMMON_KEYS: Final = frozenset({"at", "expected_revision", "job_id"})
+CLASSES: Final[dict[int, Callable[..., JobEvent]]] = {cls.kind: cls for cls in get_args(JobEvent)}
 BODY_KEYS: Final[dict[int, frozenset[str]]] = {
-    1: frozenset({"definition", "eligible_at"}),
-    2: frozenset({"due_at"}),
-    3: frozenset({"attempt", "cycle_token"}),
-    4: frozenset({"diagnostic", "disposition", "execution_token", "next_attempt", "next_due_at", "outcome"}),
-    5: frozenset({"execution_token"}),
-    6: frozenset({"mode", "new_due_at"}),
-}
-CLASSES: Final[dict[int, Callable[..., JobEvent]]] = {
-    1: Inserted,
-    2: Available,
-    3: Started,
-    4: Finished,
-    5: Cancelled,
-    6: Retried,
+    cls.kind: frozenset(cls.__annotations__) - COMMON_KEYS - {"kind", "availability_order"}
+    for cls in get_args(JobEvent)
 }
 
 
@@ -165,6 +194,23 @@ def event_from_fields(event_type: int, fields: Mapping[str, Value], order: Value
     event = CLASSES[event_type](**arguments)
     check_event(event)
     return event
+
+
+def check_supported(fields: Mapping[str, Value], code: str | None = None) -> None:
+    """Raise UnsupportedFormat if a job event or snapshot has a value that a later format defines.
+
+    Tay 2.1 adds such values without changing the record's type or schema. Such a record must not be
+    treated as corrupt and salvaged away.
+
+    Args:
+        code: The error code. It defaults to the name of the field.
+    """
+    for path, highest in _HIGHEST.items():
+        value = fields.get(path[0])
+        for key in path[1:]:
+            value = value.get(key) if type(value) is dict else None
+        if type(value) is int and value > highest:
+            raise journal_error("unsupported_semantics", code or path[0], f"{'.'.join(path)} is {value}")
 
 
 def get_body_fields(event: JobEvent) -> dict[str, Value]:
@@ -201,55 +247,5 @@ def check_event(event: JobEvent) -> None:
     expected = event.expected_revision
     common = is_id(event.job_id) and is_time(event.at)
     revision = (type(expected) is int and expected == 0) if event.kind == 1 else is_seq(expected)
-    if not (common and revision and _VALIDATORS[event.kind](event)):
+    if not (common and revision and event.is_valid()):
         raise journal_error("invalid_payload", "invalid_event", event.kind)
-
-
-def _is_valid_inserted(event: Inserted) -> bool:
-    if type(event.definition) is not JobDefinition or not is_time(event.eligible_at):
-        return False
-    scheduled = event.definition.scheduled_at
-    return event.eligible_at == (event.at if scheduled is None else scheduled)
-
-
-def _is_valid_available(event: Available) -> bool:
-    return is_time(event.due_at) and event.due_at <= event.at
-
-
-def _is_valid_started(event: Started) -> bool:
-    return is_attempt(event.attempt) and is_seq(event.cycle_token)
-
-
-def _is_valid_finished(event: Finished) -> bool:
-    outcome, disposition = event.outcome, event.disposition
-    if type(outcome) is not int or outcome not in _CODES_BY_OUTCOME or type(disposition) is not int:
-        return False
-    if event.diagnostic not in _CODES_BY_OUTCOME[outcome]:
-        return False
-    if disposition not in _DISPOSITIONS_BY_OUTCOME[outcome] or not is_seq(event.execution_token):
-        return False
-    if disposition == RETRYABLE:
-        return is_attempt(event.next_attempt) and is_time(event.next_due_at)
-    return event.next_attempt is None and event.next_due_at is None
-
-
-def _is_valid_cancelled(event: Cancelled) -> bool:
-    return event.execution_token is None or is_seq(event.execution_token)
-
-
-def _is_valid_retried(event: Retried) -> bool:
-    return type(event.mode) is int and event.mode in (0, 1) and _equals_int(event.new_due_at, event.at)
-
-
-def _equals_int(value: object, expected: int) -> bool:
-    return type(value) is int and value == expected
-
-
-_VALIDATORS: Final[dict[int, Callable[[Any], bool]]] = {
-    1: _is_valid_inserted,
-    2: _is_valid_available,
-    3: _is_valid_started,
-    4: _is_valid_finished,
-    5: _is_valid_cancelled,
-    6: _is_valid_retried,
-}

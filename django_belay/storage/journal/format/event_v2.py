@@ -51,6 +51,10 @@ class ScheduleRegistered:
     next_at: int
     schedule_id: str
 
+    def is_valid(self) -> bool:
+        valid_identity = is_name(self.schedule_id) and is_u64(self.expected_revision)
+        return valid_identity and is_time(self.next_at) and is_schedule_definition(self.definition)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleAdvanced:
@@ -63,6 +67,9 @@ class ScheduleAdvanced:
     next_at: int
     schedule_id: str
 
+    def is_valid(self) -> bool:
+        return _is_valid_advanced(self)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleCancelled:
@@ -70,6 +77,9 @@ class ScheduleCancelled:
     at: int
     expected_revision: int
     schedule_id: str
+
+    def is_valid(self) -> bool:
+        return is_name(self.schedule_id) and is_seq(self.expected_revision)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,6 +91,9 @@ class ResultRecorded:
     expected_revision: int
     job_id: bytes
     result: Value
+
+    def is_valid(self) -> bool:
+        return is_id(self.job_id) and is_seq(self.expected_revision) and not contains_bytes(self.result)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,6 +107,13 @@ class OccurrenceDelivered:
     expected_revision: int
     next_at: int
     schedule_id: str
+
+    def is_valid(self) -> bool:
+        return (
+            _is_valid_advanced(self)
+            and self.expected_revision < MAX_U64
+            and _is_optional_id(self.active_job_id)
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,6 +132,11 @@ class ScheduleCheckpoint:
     revision: int
     schedule_id: str
 
+    def is_valid(self) -> bool:
+        if not (_has_valid_state(self) and _is_optional_id(self.active_job_id)):
+            return False
+        return self.last_at is None or self.last_at < self.next_at
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleState(ScheduleCheckpoint):
@@ -120,6 +145,9 @@ class ScheduleState(ScheduleCheckpoint):
     event_type: ClassVar[int] = 13
     active_job_ids: tuple[str, ...]
     membership_complete: bool
+
+    def is_valid(self) -> bool:
+        return ScheduleCheckpoint.is_valid(self) and _has_valid_members(self, _is_hex_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,6 +167,9 @@ class NonstandardScheduleState:
     revision: int
     schedule_id: str
 
+    def is_valid(self) -> bool:
+        return _has_valid_state(self) and _has_valid_members(self, is_id)
+
 
 EventV2: TypeAlias = (
     ScheduleRegistered
@@ -152,13 +183,7 @@ EventV2: TypeAlias = (
 )
 
 CLASSES: Final[dict[int, Callable[..., EventV2]]] = {
-    7: ScheduleRegistered,
-    8: ScheduleAdvanced,
-    9: ScheduleCancelled,
-    10: ResultRecorded,
-    11: OccurrenceDelivered,
-    12: ScheduleCheckpoint,
-    13: ScheduleState,
+    cls.event_type: cls for cls in get_args(EventV2) if cls is not NonstandardScheduleState
 }
 _KEYS: Final = {cls: frozenset(f.name for f in fields(cls)) for cls in get_args(EventV2)}
 _HEX_ID: Final = re.compile("(?!0{32})[0-9a-f]{32}")
@@ -213,7 +238,7 @@ def _match_result(payload: bytes) -> ResultRecorded | None:
         return None  # The full decoder reports the error.
     job_id = payload[_ID_OFFSET : _ID_OFFSET + ID_BYTES]
     event = ResultRecorded(at=at, expected_revision=expected, job_id=job_id, result=result)
-    return event if end == len(payload) and is_time(at) and _is_valid_result(event) else None
+    return event if end == len(payload) and is_time(at) and event.is_valid() else None
 
 
 def encode_event_v2(event: EventV2, limits: ValueLimits = READ_LIMITS) -> bytes:
@@ -261,7 +286,7 @@ def is_schedule_definition(definition: object) -> bool:
 
 def check_event_v2(event: EventV2) -> None:
     """Validate a schedule or result event's fields without reference to other records."""
-    if not (is_time(event.at) and _VALIDATORS[type(event)](event)):
+    if not (is_time(event.at) and event.is_valid()):
         raise journal_error("invalid_payload", "invalid_event", event.event_type)
 
 
@@ -277,33 +302,12 @@ def _is_optional_id(value: object) -> bool:
     return value is None or _is_hex_id(value) or is_id(value)
 
 
-def _is_valid_registered(event: ScheduleRegistered) -> bool:
-    valid_identity = is_name(event.schedule_id) and is_u64(event.expected_revision)
-    return valid_identity and is_time(event.next_at) and is_schedule_definition(event.definition)
-
-
 def _is_valid_advanced(event: ScheduleAdvanced | OccurrenceDelivered) -> bool:
     if not (is_name(event.schedule_id) and is_seq(event.expected_revision)):
         return False
     if not (is_time(event.due_at) and is_time(event.next_at)):
         return False
     return event.due_at <= event.at and event.next_at > event.due_at
-
-
-def _is_valid_delivered(event: OccurrenceDelivered) -> bool:
-    return (
-        _is_valid_advanced(event)
-        and event.expected_revision < MAX_U64
-        and _is_optional_id(event.active_job_id)
-    )
-
-
-def _is_valid_cancelled(event: ScheduleCancelled) -> bool:
-    return is_name(event.schedule_id) and is_seq(event.expected_revision)
-
-
-def _is_valid_result(event: ResultRecorded) -> bool:
-    return is_id(event.job_id) and is_seq(event.expected_revision) and not contains_bytes(event.result)
 
 
 def _has_valid_state(event: ScheduleCheckpoint | NonstandardScheduleState) -> bool:
@@ -323,21 +327,3 @@ def _has_valid_members(
     if type(members) is not tuple or type(event.membership_complete) is not bool:
         return False
     return all(map(is_member, members)) and all(a < b for a, b in pairwise(members))
-
-
-def _is_valid_checkpoint(event: ScheduleCheckpoint) -> bool:
-    if not (_has_valid_state(event) and _is_optional_id(event.active_job_id)):
-        return False
-    return event.last_at is None or event.last_at < event.next_at
-
-
-_VALIDATORS: Final[dict[type, Callable[[Any], bool]]] = {
-    ScheduleRegistered: _is_valid_registered,
-    ScheduleAdvanced: _is_valid_advanced,
-    ScheduleCancelled: _is_valid_cancelled,
-    ResultRecorded: _is_valid_result,
-    OccurrenceDelivered: _is_valid_delivered,
-    ScheduleCheckpoint: _is_valid_checkpoint,
-    ScheduleState: lambda event: _is_valid_checkpoint(event) and _has_valid_members(event, _is_hex_id),
-    NonstandardScheduleState: lambda event: _has_valid_state(event) and _has_valid_members(event, is_id),
-}

@@ -36,6 +36,10 @@ class Operation:
     op: str
     request: int
 
+    def is_valid(self) -> bool:
+        valid_names = is_name(self.op) and is_key(self.client)
+        return valid_names and is_time(self.at) and is_u64(self.request) and _is_body(self.effects)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
@@ -44,6 +48,9 @@ class Row:
     record_type: ClassVar[int] = 129
     job_id: bytes
     row: bytes
+
+    def is_valid(self) -> bool:
+        return is_id(self.job_id) and _is_body(self.row)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +61,9 @@ class TableRows:
     rows: bytes
     table: str
 
+    def is_valid(self) -> bool:
+        return type(self.table) is str and self.table in TABLES and _is_body(self.rows)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Frame:
@@ -62,6 +72,9 @@ class Frame:
     record_type: ClassVar[int] = 131
     mark: Literal["begin", "commit", "abort"]
     operation: str
+
+    def is_valid(self) -> bool:
+        return type(self.mark) is str and self.mark in MARKS and is_name(self.operation)
 
 
 Extension: TypeAlias = Operation | Row | TableRows | Frame
@@ -101,9 +114,7 @@ def encode_body(content: object) -> bytes:
     try:
         body = text.encode()
     except UnicodeEncodeError:
-        raise journal_error(
-            "argument", "invalid_extension", "lone surrogate cannot be encoded as UTF-8"
-        ) from None
+        raise journal_error("argument", "invalid_extension", "surrogate") from None
     if len(body) > MAX_BODY_BYTES:
         raise journal_error("argument", "extension_body_too_large", len(body), MAX_BODY_BYTES)
     return body
@@ -136,34 +147,9 @@ _JSON: Final = json.JSONDecoder(parse_constant=_reject_number, parse_float=_pars
 
 def check_extension(extension: Extension) -> None:
     """Validate an extension record's fields without parsing its JSON body or reading other records."""
-    if not _VALIDATORS[extension.record_type](extension):
+    if not extension.is_valid():
         raise journal_error("invalid_payload", "invalid_extension", extension.record_type)
 
 
 def _is_body(body: object) -> bool:
     return type(body) is bytes and 0 < len(body) <= MAX_BODY_BYTES
-
-
-def _is_valid_operation(value: Operation) -> bool:
-    valid_names = is_name(value.op) and is_key(value.client)
-    return valid_names and is_time(value.at) and is_u64(value.request) and _is_body(value.effects)
-
-
-def _is_valid_row(value: Row) -> bool:
-    return is_id(value.job_id) and _is_body(value.row)
-
-
-def _is_valid_table(value: TableRows) -> bool:
-    return type(value.table) is str and value.table in TABLES and _is_body(value.rows)
-
-
-def _is_valid_frame(value: Frame) -> bool:
-    return type(value.mark) is str and value.mark in MARKS and is_name(value.operation)
-
-
-_VALIDATORS: Final[dict[int, Callable[[Any], bool]]] = {
-    128: _is_valid_operation,
-    129: _is_valid_row,
-    130: _is_valid_table,
-    131: _is_valid_frame,
-}

@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias, cast
 
 from .errors import journal_error
 from .limits import MAX_MANIFEST_BYTES, MAX_SEALED_BYTES, ValueLimits
-from .metadata import append_crc, check_crc, check_length, check_version
+from .metadata import append_crc, check_file
 from .validators import is_id, is_seq, is_time, is_u64
 from .value import Value, decode_value, encode_value
 
@@ -19,20 +19,6 @@ HEAD: Final = struct.Struct(">4sB3sI")
 FRAMING_BYTES: Final = 16
 MAX_HOURS: Final = 2_562_047_788_015
 MAX_MINUTES: Final = 153_722_867_280_912
-_REQUIRED: Final = frozenset(
-    {
-        "base_segments",
-        "captured_at",
-        "epoch_id",
-        "source_epoch_id",
-        "source_frontier",
-        "source_segments",
-        "store_id",
-        "tail_first_sequence",
-        "tail_segment_id",
-        "terminal_retention",
-    }
-)
 _FRONTIER: Final = "availability_frontier"
 # The default node limit would reject a manifest of 9,000 segments. Each node of a segment entry takes
 # 13 bytes, so with this limit only the file size matters.
@@ -109,6 +95,9 @@ class Manifest:
     availability_frontier: int | None = None
 
 
+_REQUIRED: Final = frozenset(Manifest.__annotations__) - {_FRONTIER}
+
+
 def make_initial_manifest(
     *, store_id: bytes, epoch_id: bytes, captured_at: int, retention: Retention
 ) -> Manifest:
@@ -121,6 +110,7 @@ def make_initial_manifest(
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
+    retention = manifest.terminal_retention
     value: dict[str, Value] = {
         "base_segments": [_base_value(item) for item in manifest.base_segments],
         "captured_at": manifest.captured_at,
@@ -133,7 +123,9 @@ def encode_manifest(manifest: Manifest) -> bytes:
         "store_id": manifest.store_id,
         "tail_first_sequence": manifest.tail_first_sequence,
         "tail_segment_id": manifest.tail_segment_id,
-        "terminal_retention": _retention_value(manifest.terminal_retention),
+        "terminal_retention": "infinity"
+        if retention.unit == "infinity"
+        else {retention.unit: retention.amount},
     }
     if manifest.availability_frontier is not None:
         value[_FRONTIER] = manifest.availability_frontier
@@ -148,12 +140,8 @@ def encode_manifest(manifest: Manifest) -> bytes:
 def decode_manifest(data: bytes | memoryview) -> Manifest:
     if len(data) > MAX_MANIFEST_BYTES:
         raise journal_error("physical_corruption", "metadata_length", len(data))
-    check_version(data)
-    check_length(data, FRAMING_BYTES, exact=False)
-    check_crc(data)
-    magic, version, reserved, length = HEAD.unpack_from(data)
-    if (magic, version, reserved) != (b"TAYM", 1, b"\x00\x00\x00"):
-        raise journal_error("physical_corruption", "manifest_format")
+    check_file(data, b"TAYM", FRAMING_BYTES, MAX_MANIFEST_BYTES)
+    *_, length = HEAD.unpack_from(data)
     if length != len(data) - FRAMING_BYTES:
         raise journal_error("physical_corruption", "manifest_length", length)
     value = decode_value(bytes(data[HEAD.size : -4]), _LIMITS)
@@ -262,9 +250,3 @@ def _base_value(item: BaseSegment) -> Value:
         "id": item.segment_id,
         "last_sequence": item.last_sequence,
     }
-
-
-def _retention_value(retention: Retention) -> Value:
-    if retention.unit == "infinity":
-        return "infinity"
-    return {retention.unit: retention.amount}

@@ -43,12 +43,8 @@ def encode_marker(store_id: bytes) -> bytes:
 
 def decode_marker(data: bytes | memoryview) -> bytes:
     """Decode the STORE-V2 file and return the store ID."""
-    check_version(data)
-    check_length(data, MARKER_BYTES, exact=True)
-    check_crc(data)
-    magic, version, reserved, store_id, _ = MARKER.unpack(data)
-    if (magic, version, reserved) != (b"TAY2", 1, b"\x00\x00\x00"):
-        raise journal_error("physical_corruption", "marker_format")
+    check_file(data, b"TAY2", MARKER_BYTES, MARKER_BYTES)
+    *_, store_id, _ = MARKER.unpack(data)
     if store_id == ZERO_ID:
         raise journal_error("physical_corruption", "store_id")
     return bytes(store_id)
@@ -61,12 +57,8 @@ def encode_current(current: Current) -> bytes:
 
 
 def decode_current(data: bytes | memoryview) -> Current:
-    check_version(data)
-    check_length(data, CURRENT_BYTES, exact=True)
-    check_crc(data)
-    magic, version, reserved, store_id, epoch_id, digest, _ = CURRENT.unpack(data)
-    if (magic, version, reserved) != (b"TAYC", 1, b"\x00\x00\x00"):
-        raise journal_error("physical_corruption", "current_format")
+    check_file(data, b"TAYC", CURRENT_BYTES, CURRENT_BYTES)
+    *_, store_id, epoch_id, digest, _ = CURRENT.unpack(data)
     if ZERO_ID in (store_id, epoch_id):
         raise journal_error("physical_corruption", "current_fields")
     return Current(store_id=store_id, epoch_id=epoch_id, manifest_sha256=digest)
@@ -77,20 +69,23 @@ def append_crc(body: bytes) -> bytes:
     return body + _CRC.pack(crc32c(body))
 
 
+def has_valid_crc(data: bytes | memoryview) -> bool:
+    return append_crc(bytes(data[:-4])) == data
+
+
 def check_version(data: bytes | memoryview) -> None:
     """Reject a metadata file of any length that has a higher version and a valid checksum."""
     code = _FORMAT_CODES.get(bytes(data[:4]))
-    if code is not None and len(data) > 8 and data[4] > 1 and append_crc(bytes(data[:-4])) == data:
+    if code is not None and len(data) > 8 and data[4] > 1 and has_valid_crc(data):
         raise journal_error("unsupported_physical", code, f"version {data[4]}")
 
 
-def check_length(data: bytes | memoryview, size: int, *, exact: bool) -> None:
-    """Reject a metadata file of the wrong size."""
-    if len(data) < size or (exact and len(data) != size):
+def check_file(data: bytes | memoryview, magic: bytes, min_bytes: int, max_bytes: int) -> None:
+    """Validate the version, size, checksum and first eight bytes of a metadata file."""
+    check_version(data)
+    if not min_bytes <= len(data) <= max_bytes:
         raise journal_error("physical_corruption", "metadata_length", len(data))
-
-
-def check_crc(data: bytes | memoryview) -> None:
-    """Verify the checksum in the last four bytes of a metadata file."""
-    if crc32c(bytes(data[:-4])) != _CRC.unpack_from(data, len(data) - 4)[0]:
+    if not has_valid_crc(data):
         raise journal_error("physical_corruption", "metadata_checksum")
+    if data[:8] != magic + b"\x01\x00\x00\x00":
+        raise journal_error("physical_corruption", _FORMAT_CODES[magic])

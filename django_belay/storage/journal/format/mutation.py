@@ -21,6 +21,8 @@ from .definition import match_definition
 from .errors import journal_error
 from .event_v1 import (
     BODY_KEYS,
+    MAX_DIAGNOSTIC,
+    MAX_OUTCOME,
     Available,
     Cancelled,
     Finished,
@@ -36,7 +38,6 @@ from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, MAX_U64, READ_LIMITS, ValueLimi
 from .template import Template, map_header, text
 from .validators import ZERO_ID, is_seq
 from .value import Value, decode_value, encode_value
-from .versions import MAX_DIAGNOSTIC, MAX_OUTCOME
 
 PREFIX: Final = struct.Struct(">16sBQQQ")
 PREFIX_BYTES: Final = 41
@@ -130,7 +131,7 @@ def _decode_full(payload: bytes, limits: ValueLimits) -> JobEvent:
     if job_id == ZERO_ID:
         raise journal_error("invalid_payload", "job_id")
     if expected == MAX_U64 or new != expected + 1 or (expected == 0) != (kind == 1):
-        raise journal_error("invalid_payload", "revision", expected, new)
+        raise journal_error("invalid_payload", "revision", f"{expected} is followed by {new}")
     if at > MAX_TIME:
         raise journal_error("invalid_payload", "timestamp", at)
     keys = BODY_KEYS[kind] | {"availability_order"} if kind in _ORDERED else BODY_KEYS[kind]

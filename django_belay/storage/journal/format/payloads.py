@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final, Literal, TypeAlias
 
+from django_belay.exceptions import JournalError
+
 from . import event_v1, event_v2, extension
 from .errors import journal_error
 from .event_v1 import JobEvent
@@ -12,6 +14,7 @@ from .extension import Extension, decode_extension, encode_extension
 from .limits import READ_LIMITS, ValueLimits
 from .mutation import decode_mutation, encode_mutation
 from .snapshot import Job, decode_snapshot, encode_snapshot
+from .validators import ID_BYTES
 
 Section: TypeAlias = Literal["base", "tail"]
 Payload: TypeAlias = Job | JobEvent | EventV2 | Extension
@@ -34,16 +37,20 @@ def decode_payload(
         UnsupportedFormat: The type and schema are unknown, or not allowed in that kind of segment.
         CorruptRecord: The payload is invalid.
     """
-    if section == "tail" and record_type == 8 and schema == 1:
-        return decode_mutation(payload, limits)
+    try:
+        if section == "tail" and record_type == 8 and schema == 1:
+            return decode_mutation(payload, limits)
+        if section == "base" and record_type == 7 and schema == 1:
+            return decode_snapshot(payload, limits)
+    except JournalError as error:
+        key = [payload[:ID_BYTES].hex()] if len(payload) >= ID_BYTES else []  # Both start with the job's key.
+        raise journal_error(error.kind, error.refusal, *error.details, *key) from None
     if schema not in _SCHEMAS:
         raise journal_error("unsupported_semantics", "payload_schema", record_type, schema)
     if (record_type, schema) not in (BASE_PAIRS if section == "base" else TAIL_PAIRS):
         raise journal_error("unsupported_semantics", "record_profile", record_type, schema, section)
     if schema == 2:
         return decode_event_v2(record_type, schema, payload, limits)
-    if record_type == 7:
-        return decode_snapshot(payload, limits)
     return decode_extension(record_type, schema, payload, limits)
 
 

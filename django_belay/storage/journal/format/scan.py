@@ -136,22 +136,22 @@ class SegmentScan:
                 expected_store=self._expected_store,
             )
         except JournalError as error:
-            raise self._header_error(error) from None
+            raise self._block_error(
+                error, "corrupt_segment_header", mismatch="id_or_store_mismatch"
+            ) from None
         if self._size > MAX_SEALED_BYTES:
             raise self._error("physical_corruption", "corrupt_segment_header", "segment_size_exceeds_format")
         self.header = header
         return header
 
-    def _header_error(self, error: JournalError) -> JournalError:
-        inner = error.refusal
-        if inner == "incomplete":
+    def _block_error(self, error: JournalError, default: str, **names: str) -> JournalError:
+        """Report an invalid header or footer under the name for its code, which becomes the first detail."""
+        if error.refusal == "incomplete":
             return self._incomplete("incomplete_segment_header", *error.details)
-        name = {
-            "unsupported_version": "unsupported_segment_version",
-            "unsupported_flags": "unsupported_segment_flags",
-            "mismatch": "id_or_store_mismatch",
-        }.get(inner, "corrupt_segment_header")
-        return self._error(error.kind, name, inner, *error.details)
+        names.update(
+            unsupported_version="unsupported_segment_version", unsupported_flags="unsupported_segment_flags"
+        )
+        return self._error(error.kind, names.get(error.refusal, default), error.refusal, *error.details)
 
     def _at_record_start(self) -> bool:
         """Return True at the start of a record and False at the end of the segment. Raise otherwise."""
@@ -195,17 +195,8 @@ class SegmentScan:
         try:
             decode_footer(self._buffer[:FOOTER_BYTES], observed=observed)
         except JournalError as error:
-            raise self._footer_error(error) from None
+            raise self._block_error(error, "corrupt_footer", segment_crc="segment_crc") from None
         self._finish("sealed")
-
-    def _footer_error(self, error: JournalError) -> JournalError:
-        inner = error.refusal
-        name = {
-            "unsupported_version": "unsupported_segment_version",
-            "unsupported_flags": "unsupported_segment_flags",
-            "segment_crc": "segment_crc",
-        }.get(inner, "corrupt_footer")
-        return self._error(error.kind, name, inner, *error.details)
 
     def _finish(self, state: Literal["active", "sealed"]) -> None:
         assert self.header is not None
@@ -253,7 +244,7 @@ class SegmentScan:
     def _incomplete(self, name: str, *details: object) -> JournalError:
         if self._is_last:
             return self._error("incomplete_tail", name, *details)
-        return self._error("physical_corruption", "sealed_history_error", name)
+        return self._error("physical_corruption", "sealed_history_error", name, *details)
 
     def _error(self, kind: str, name: str, *details: object) -> JournalError:
         return journal_error(kind, name, *details, offset=self.position)

@@ -41,11 +41,9 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from crc32c import crc32c
-
 from .errors import journal_error
 from .limits import MAX_SEGMENT_RECORDS, MAX_U64
-from .metadata import append_crc
+from .metadata import append_crc, has_valid_crc
 from .validators import ZERO_ID
 
 HEADER_MAGIC: Final = b"TAYS"
@@ -54,7 +52,6 @@ HEADER: Final = struct.Struct(">4sBBHQQ16sI")
 FOOTER: Final = struct.Struct(">4sBBHQQQQ16sII")
 HEADER_BYTES: Final = 44
 FOOTER_BYTES: Final = 64
-_CRC: Final = struct.Struct(">I")
 _NAME: Final = re.compile(r"([0-9]{20})\.tay")
 
 
@@ -80,7 +77,7 @@ class SegmentFooter:
 
 
 def encode_header(header: SegmentHeader) -> bytes:
-    _check_header_fields(header.segment_id, header.first_sequence, header.store_id)
+    _check_header_fields(header)
     body = HEADER.pack(HEADER_MAGIC, 1, 0, 0, header.segment_id, header.first_sequence, header.store_id, 0)
     return append_crc(body[:-4])
 
@@ -93,18 +90,18 @@ def decode_header(
     check_block(view, HEADER_MAGIC, HEADER_BYTES)
     fields = HEADER.unpack_from(view)
     header = SegmentHeader(segment_id=fields[4], first_sequence=fields[5], store_id=fields[6])
-    _check_header_fields(header.segment_id, header.first_sequence, header.store_id)
-    if expected_id is not None and header.segment_id != expected_id:
-        raise journal_error("physical_corruption", "mismatch", "id", expected_id, header.segment_id)
-    if expected_store is not None and header.store_id != expected_store:
-        raise journal_error(
-            "physical_corruption", "mismatch", "store_id", expected_store.hex(), header.store_id.hex()
-        )
+    _check_header_fields(header)
+    if expected_id is not None:
+        _compare("id", expected_id, header.segment_id)
+    if expected_store is not None:
+        _compare("store_id", expected_store.hex(), header.store_id.hex())
     return header
 
 
 def encode_footer(footer: SegmentFooter) -> bytes:
-    _check_footer_fields(footer)
+    _check_footer_ranges(footer)
+    _check_store_id(footer.store_id)
+    _check_record_count(footer)
     body = FOOTER.pack(
         FOOTER_MAGIC, 1, 0, 0, footer.segment_id, footer.first_sequence, footer.last_sequence,
         footer.record_count, footer.store_id, footer.segment_crc, 0,
@@ -129,8 +126,7 @@ def decode_footer(data: bytes | memoryview, *, observed: SegmentFooter) -> Segme
     _check_footer_ranges(footer)
     _compare("id", observed.segment_id, footer.segment_id)
     _compare("first_sequence", observed.first_sequence, footer.first_sequence)
-    if footer.store_id == ZERO_ID:
-        raise journal_error("physical_corruption", "invalid_store_id")
+    _check_store_id(footer.store_id)
     _compare("store_id", observed.store_id.hex(), footer.store_id.hex())
     _check_record_count(footer)
     _compare("record_count", observed.record_count, footer.record_count)
@@ -152,7 +148,7 @@ def check_block(view: memoryview, magic: bytes, size: int) -> None:
         raise journal_error("unsupported_physical", "unsupported_version", view[4])
     if len(view) < size:
         raise journal_error("incomplete_tail", "incomplete", len(view), size)
-    if crc32c(bytes(view[: size - 4])) != _CRC.unpack_from(view, size - 4)[0]:
+    if not has_valid_crc(view[:size]):
         raise journal_error("physical_corruption", "checksum")
     if view[5]:
         raise journal_error("unsupported_physical", "unsupported_flags", view[5])
@@ -170,7 +166,7 @@ def segment_name(segment_id: int) -> str:
 def parse_segment_name(name: str) -> int | None:
     """Return the ID in a segment's file name, or None if the name is not a valid segment name."""
     match = _NAME.fullmatch(name)
-    if match is None or not name.isascii():
+    if match is None:
         return None
     number = int(match[1])
     return number if 1 <= number <= MAX_U64 else None
@@ -191,31 +187,27 @@ def check_continuity(segments: list[tuple[int, int, int]]) -> int:
     return next_sequence
 
 
-def _check_header_fields(segment_id: int, first: int, store_id: bytes) -> None:
-    if not 1 <= segment_id <= MAX_U64:
-        raise journal_error("physical_corruption", "invalid_segment_id", segment_id)
-    if not 1 <= first <= MAX_U64:
-        raise journal_error("physical_corruption", "invalid_first_sequence", first)
-    if len(store_id) != 16 or store_id == ZERO_ID:
-        raise journal_error("physical_corruption", "invalid_store_id")
-
-
-def _check_footer_fields(footer: SegmentFooter) -> None:
-    _check_footer_ranges(footer)
-    if footer.store_id == ZERO_ID:
-        raise journal_error("physical_corruption", "invalid_store_id")
-    _check_record_count(footer)
+def _check_header_fields(header: SegmentHeader) -> None:
+    _check_range("invalid_segment_id", header.segment_id)
+    _check_range("invalid_first_sequence", header.first_sequence)
+    _check_store_id(header.store_id)
 
 
 def _check_footer_ranges(footer: SegmentFooter) -> None:
-    if not 1 <= footer.segment_id <= MAX_U64:
-        raise journal_error("physical_corruption", "invalid_segment_id", footer.segment_id)
-    if not 1 <= footer.first_sequence <= MAX_U64:
-        raise journal_error("physical_corruption", "invalid_first_sequence", footer.first_sequence)
-    if not 1 <= footer.last_sequence <= MAX_U64:
-        raise journal_error("physical_corruption", "invalid_last_sequence", footer.last_sequence)
-    if not 1 <= footer.record_count <= MAX_SEGMENT_RECORDS:
-        raise journal_error("physical_corruption", "invalid_record_count", footer.record_count)
+    _check_range("invalid_segment_id", footer.segment_id)
+    _check_range("invalid_first_sequence", footer.first_sequence)
+    _check_range("invalid_last_sequence", footer.last_sequence)
+    _check_range("invalid_record_count", footer.record_count, MAX_SEGMENT_RECORDS)
+
+
+def _check_range(code: str, number: int, maximum: int = MAX_U64) -> None:
+    if not 1 <= number <= maximum:
+        raise journal_error("physical_corruption", code, number)
+
+
+def _check_store_id(store_id: bytes) -> None:
+    if len(store_id) != 16 or store_id == ZERO_ID:
+        raise journal_error("physical_corruption", "invalid_store_id")
 
 
 def _check_record_count(footer: SegmentFooter) -> None:

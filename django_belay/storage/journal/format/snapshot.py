@@ -16,48 +16,24 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, get_args
 
 from .definition import JobDefinition, match_definition, parse_definition
 from .errors import journal_error
-from .event_v1 import parse_diagnostic, serialize_diagnostic
+from .event_v1 import check_supported, parse_diagnostic, serialize_diagnostic
 from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, READ_LIMITS, ValueLimits
 from .template import Template, map_header, text
 from .validators import is_id, is_optional_time, is_seq, is_time
 from .value import Value, decode_value, encode_value
-from .versions import check_supported
 
 PREFIX: Final = struct.Struct(">16sQQB")
-TOKEN: Final = struct.Struct(">Q")
+_U64: Final = struct.Struct(">Q")
 
 JobState: TypeAlias = Literal[
     "scheduled", "available", "executing", "retryable", "completed", "cancelled", "discarded"
 ]
-STATES: Final[tuple[JobState, ...]] = (
-    "scheduled",
-    "available",
-    "executing",
-    "retryable",
-    "completed",
-    "cancelled",
-    "discarded",
-)
+STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 TERMINAL: Final = frozenset({"completed", "cancelled", "discarded"})
-KEYS: Final = frozenset(
-    {
-        "attempt",
-        "attempted_at",
-        "availability_order",
-        "completed_at",
-        "definition",
-        "diagnostic",
-        "eligible_at",
-        "inserted_at",
-        "next_attempt",
-        "state",
-        "terminal_at",
-    }
-)
 # For each state, whether next_attempt, eligible_at, availability_order, execution and completed_at are set.
 _FIELDS_BY_STATE: Final[dict[str, tuple[bool, bool, bool, bool, bool]]] = {
     "scheduled": (True, True, False, False, False),
@@ -100,6 +76,10 @@ class Job:
         )  # fmt: skip
 
 
+#: The fields that follow the fixed prefix.
+KEYS: Final = frozenset(Job.__annotations__) - {"job_id", "revision", "cycle", "execution"}
+
+
 def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> Job:
     size = len(payload)
     if size > MAX_PAYLOAD_BYTES:
@@ -112,10 +92,10 @@ def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> Job:
     if present > 1:
         raise journal_error("invalid_payload", "execution_token", present)
     if present:
-        if size < start + TOKEN.size:
+        if size < start + _U64.size:
             raise journal_error("invalid_payload", "invalid_snapshot", size)
-        (execution,) = TOKEN.unpack_from(payload, start)
-        start += TOKEN.size
+        (execution,) = _U64.unpack_from(payload, start)
+        start += _U64.size
         if execution == 0:
             raise journal_error("invalid_payload", "execution_token", 0)
     if size <= limits.nodes and size <= limits.binary_bytes and limits.depth >= 64:
@@ -131,7 +111,7 @@ def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> Job:
 def encode_snapshot(job: Job) -> bytes:
     check_job(job)
     prefix = PREFIX.pack(job.job_id, job.revision, job.cycle, job.execution is not None)
-    token = b"" if job.execution is None else TOKEN.pack(job.execution)
+    token = b"" if job.execution is None else _U64.pack(job.execution)
     payload = b"".join(
         (
             prefix, token, _K_ATTEMPT, _U64.pack(job.attempt),
@@ -151,7 +131,7 @@ def encode_snapshot(job: Job) -> bytes:
 def check_job(job: Job) -> None:
     """Check that a job's fields are valid and consistent with its state."""
     if job.state not in STATES:
-        raise journal_error("invalid_payload", "snapshot_state")
+        raise _field_error("snapshot_state", state=job.state)
     if not is_id(job.job_id):
         raise journal_error("invalid_payload", "job_id")
     if type(job.definition) is not JobDefinition:
@@ -159,25 +139,31 @@ def check_job(job: Job) -> None:
     _check_counters(job)
     _check_times(job)
     if not (job.availability_order is None or is_seq(job.availability_order)):
-        raise journal_error("invalid_payload", "availability_order")
+        raise _field_error("availability_order", order=job.availability_order)
     if not (job.execution is None or (is_seq(job.execution) and job.execution <= job.revision)):
-        raise journal_error("invalid_payload", "execution_token")
+        raise _field_error("execution_token", token=job.execution, revision=job.revision)
     if not (job.diagnostic is None or (type(job.diagnostic) is int and 1 <= job.diagnostic <= 7)):
-        raise journal_error("invalid_payload", "diagnostic")
+        raise _field_error("diagnostic")
     _check_terminal(job)
     if not _fields_match_state(job):
         raise journal_error("invalid_payload", "state_fields", job.state)
 
 
+def _field_error(code: str, **values: object) -> Exception:
+    return journal_error(
+        "invalid_payload", code, *(f"{name} is {value!a:.40}" for name, value in values.items())
+    )
+
+
 def _check_counters(job: Job) -> None:
     if not (is_seq(job.revision) and is_seq(job.cycle) and job.cycle <= job.revision):
-        raise journal_error("invalid_payload", "revision")
+        raise _field_error("revision", revision=job.revision, cycle=job.cycle)
     max_attempts = job.definition.max_attempts
     if type(job.attempt) is not int or not 0 <= job.attempt <= max_attempts:
-        raise journal_error("invalid_payload", "attempt")
+        raise _field_error("attempt", attempt=job.attempt, max_attempts=max_attempts)
     next_attempt = job.next_attempt
     if next_attempt is not None and (type(next_attempt) is not int or not 1 <= next_attempt <= max_attempts):
-        raise journal_error("invalid_payload", "next_attempt")
+        raise _field_error("next_attempt", next_attempt=next_attempt, max_attempts=max_attempts)
 
 
 def _check_times(job: Job) -> None:
@@ -199,7 +185,7 @@ def _check_terminal(job: Job) -> None:
     else:
         is_valid = job.terminal_at is None
     if not is_valid:
-        raise journal_error("invalid_payload", "terminal_at")
+        raise _field_error("terminal_at", terminal_at=job.terminal_at, state=job.state)
 
 
 def _fields_match_state(job: Job) -> bool:
@@ -231,7 +217,7 @@ def _from_map(
 ) -> Job:
     state = value["state"]
     if type(state) is not str or state not in STATES:
-        raise journal_error("invalid_payload", "snapshot_state")
+        raise _field_error("snapshot_state", state=state)
     if not is_id(job_id):
         raise journal_error("invalid_payload", "job_id")
     check_supported(value)
@@ -248,7 +234,6 @@ def _from_map(
     return job
 
 
-_U64: Final = struct.Struct(">Q")
 _K_ATTEMPT: Final = map_header(11) + text("attempt") + b"\x04"
 _K_ATTEMPTED: Final = text("attempted_at")
 _K_ORDER: Final = text("availability_order")
