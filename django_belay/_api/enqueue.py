@@ -97,11 +97,6 @@ def insert_many(
     if not jobs:
         return Insertion([])
     client = storage_for_client()
-    insert = (
-        client.insert if workflow_id is None else partial(client.insert_workflow, workflow_id=workflow_id)
-    )
-    if history is not None:
-        insert = partial(client.insert_fork, steps=history)
 
     def after_insert(inserted: Sequence[Inserted]) -> None:
         if any(result.duplicate for result in inserted):
@@ -113,10 +108,11 @@ def insert_many(
         for hook in after_insert_hooks:
             hook()
 
+    insert = partial(client.insert, now=now, then=after_insert, workflow_id=workflow_id, history=history)
     if not (sources := conf.meta_sources()):
-        return insert(jobs, now=now, then=after_insert)
+        return insert(jobs)
     with wrap_insert(jobs, sources) as outgoing:
-        insertion = insert(outgoing.jobs, now=now, then=after_insert)
+        insertion = insert(outgoing.jobs)
         outgoing.inserted = insertion.results
     return insertion
 

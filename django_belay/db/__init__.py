@@ -6,22 +6,82 @@ imported on first use, so the journal backend works without a PostgreSQL driver.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from datetime import datetime
 from functools import cache
 from importlib import import_module
 from types import ModuleType
+from typing import Protocol, TypeAlias
 
 from django_belay import conf
 from django_belay._compat.django import is_test_run
-from django_belay.db.client_storage import ClientStorage
-from django_belay.db.client_storage import Insertion as Insertion
-from django_belay.db.transactions import CallersTransaction as CallersTransaction
-from django_belay.storage.base import Storage
+from django_belay.contract.job import NewJob
+from django_belay.db.transactions import CallersTransaction
+from django_belay.deferred import Deferred
+from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.base.rollups import RollupStore
 
 #: Called after each enqueue's insert. While there are any, the journal does not wait for the commit.
 after_insert_hooks: list[Callable[[], object]] = []
+
+#: Receives the final results of an insert, either immediately or after the caller's commit.
+InsertCallback: TypeAlias = Callable[[Sequence[Inserted]], object]
+
+
+@dataclass(frozen=True, slots=True)
+class Insertion:
+    """The results of an insert, in the same order as the jobs.
+
+    ``deferred`` is set if the insert waits for the caller's commit. Until then, the results have reserved
+    ids and ``duplicate=None``. The list is updated in place after the commit.
+    """
+
+    results: list[Inserted]
+    deferred: Deferred[list[Inserted]] | None = None
+
+
+class ClientStorage(Protocol):
+    """A storage backend combined with the caller's transaction."""
+
+    @property
+    def storage(self) -> Storage: ...
+
+    @property
+    def session(self) -> CallersTransaction:
+        """The caller's transaction that enqueueing joins, or whose commit it waits for."""
+        ...
+
+    def insert(
+        self,
+        jobs: Sequence[NewJob],
+        *,
+        now: datetime,
+        then: InsertCallback,
+        workflow_id: str | None,
+        history: Sequence[NewStep] | None,
+    ) -> Insertion:
+        """Insert the jobs atomically. If the caller's transaction rolls back, none is inserted.
+
+        Args:
+            workflow_id: Insert the jobs as the members of this new workflow.
+            history: Insert the only job as a fork with these steps. It gets a ``started_at``, because
+                workers do not read the history of a job's first run.
+
+        Raises:
+            InvalidWorkflow: The workflow id or a member's unique key is in use. An insert that waits for
+                the commit may report this through ``deferred`` instead.
+        """
+        ...
+
+    def is_uncommitted(self, job_id: int) -> bool:
+        """Return whether the caller's open transaction enqueued or changed the job."""
+        ...
+
+    def is_test_only(self, job_id: int) -> bool:
+        """Return whether the job was enqueued inside a ``TestCase``, where workers cannot see it."""
+        ...
 
 
 def storage_for_client() -> ClientStorage:

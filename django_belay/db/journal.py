@@ -7,7 +7,7 @@ are lost.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime
 from functools import lru_cache
@@ -20,8 +20,7 @@ from django_belay import conf, db
 from django_belay.conf import _default_journal
 from django_belay.contract.job import NewJob
 from django_belay.contract.workflow_graph import duplicate_workflow_error
-from django_belay.db import journal_connection
-from django_belay.db.client_storage import InsertCallback, Insertion
+from django_belay.db import InsertCallback, Insertion, journal_connection
 from django_belay.db.database_tie import DatabaseTie, TiedStore
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
@@ -69,61 +68,30 @@ class JournalClient:
     def storage(self) -> JournalStorage:
         return _shared_store()
 
-    def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: InsertCallback) -> Insertion:
-        """Insert the jobs now, or after the commit if the caller has a transaction open."""
-        check_database()
-        if not self.session.is_in_callers_transaction():
-            results = self.storage.insert_jobs(jobs, now=now)
-            then(results)
-            return Insertion(results)
-        return self._insert_reserved(
-            jobs,
-            lambda ids: self.storage.insert_reserved(jobs, ids, now=now),
-            now=now,
-            then=then,
-            description=f"enqueueing {_describe_jobs(jobs)}",
-        )
-
-    def insert_workflow(
-        self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: InsertCallback
-    ) -> Insertion:
-        """Insert a workflow like ``insert()``. A deferred workflow is also validated now, to fail early."""
-        check_database()
-
-        def insert(ids: Sequence[int]) -> list[Inserted]:
-            return self.storage.insert_members(jobs, ids, workflow_id=workflow_id, now=now)
-
-        if self.session.is_in_callers_transaction():
-            check_workflow_size(jobs, workflow_id=workflow_id, now=now)
-            if self.storage.workflow_states(workflow_id):
-                raise duplicate_workflow_error(workflow_id)
-        return self._insert_reserved(
-            jobs, insert, now=now, then=then, description=f"enqueueing workflow {workflow_id!r}"
-        )
-
-    def insert_fork(
-        self, jobs: Sequence[NewJob], *, steps: Sequence[NewStep], now: datetime, then: InsertCallback
-    ) -> Insertion:
-        """Insert one job and its steps like ``insert()``."""
-        check_database()
-        [job] = jobs
-        check_fork_size(job, steps, now=now)
-
-        def insert(ids: Sequence[int]) -> list[Inserted]:
-            return [self.storage.insert_fork(job, ids[0], steps, now=now)]
-
-        return self._insert_reserved(jobs, insert, now=now, then=then, description=f"forking {job.kind}")
-
-    def _insert_reserved(
+    def insert(
         self,
         jobs: Sequence[NewJob],
-        insert: Callable[[Sequence[int]], list[Inserted]],
         *,
         now: datetime,
         then: InsertCallback,
-        description: str,
+        workflow_id: str | None,
+        history: Sequence[NewStep] | None,
     ) -> Insertion:
-        """Reserve ids, and pass them to ``insert`` now or after the caller's commit."""
+        """Insert the jobs now, or after the commit if the caller has a transaction open."""
+        check_database()
+        in_transaction = self.session.is_in_callers_transaction()
+        if history is not None:
+            check_fork_size(jobs[0], history, now=now)
+        elif workflow_id is not None:
+            if in_transaction:  # Fail now rather than after the commit.
+                check_workflow_size(jobs, workflow_id=workflow_id, now=now)
+                if self.storage.workflow_states(workflow_id):
+                    raise duplicate_workflow_error(workflow_id)
+        elif not in_transaction:
+            results = self.storage.insert_jobs(jobs, now=now)
+            then(results)
+            return Insertion(results)
+
         ids = self.storage.reserve_ids(len(jobs), now=now)
         results = [
             Inserted(job_id=job_id, state=job.state, duplicate=None)
@@ -131,12 +99,18 @@ class JournalClient:
         ]
 
         def work() -> list[Inserted]:
-            results[:] = insert(ids)
+            if history is not None:
+                results[0] = self.storage.insert_fork(jobs[0], ids[0], history, now=now)
+            elif workflow_id is not None:
+                results[:] = self.storage.insert_members(jobs, ids, workflow_id=workflow_id, now=now)
+            else:
+                results[:] = self.storage.insert_reserved(jobs, ids, now=now)
             then(results)
             return results
 
-        if db.after_insert_hooks or not self.session.is_in_callers_transaction():
+        if db.after_insert_hooks or not in_transaction:
             return Insertion(work())
+        description = f"forking {jobs[0].kind}" if history is not None else _describe(jobs, workflow_id)
         deferred = _DeferredInsert.until_commit(work, using=self.session.alias, description=description)
         deferred.job_ids = frozenset(ids)
         return Insertion(results, deferred)
@@ -161,8 +135,10 @@ class JournalClient:
         return self
 
 
-def _describe_jobs(jobs: Sequence[NewJob]) -> str:
-    return jobs[0].kind if len(jobs) == 1 else f"{len(jobs):,} jobs"
+def _describe(jobs: Sequence[NewJob], workflow_id: str | None) -> str:
+    if workflow_id is not None:
+        return f"enqueueing workflow {workflow_id!r}"
+    return f"enqueueing {jobs[0].kind}" if len(jobs) == 1 else f"enqueueing {len(jobs):,} jobs"
 
 
 def storage_for_client() -> JournalClient:

@@ -30,7 +30,7 @@ from django_belay._compat.django import has_execute_wrappers, without_execute_wr
 from django_belay.contract.job import NewJob
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
-from django_belay.db.client_storage import InsertCallback, Insertion
+from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.exceptions import ConfigurationError, SchemaMissing
@@ -292,13 +292,25 @@ class PostgresClient:
         self.storage = storage
         self.session = session
 
-    def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: InsertCallback) -> Insertion:
-        """Insert the jobs in chunks, within one transaction.
-
-        Rows are sorted by unique key, so that concurrent callers with the same keys do not deadlock. If this
-        method opened the transaction, a retry repeats all chunks.
-        """
-        if len(jobs) <= CHUNK:  # The statement sorts its own rows.
+    def insert(
+        self,
+        jobs: Sequence[NewJob],
+        *,
+        now: datetime,
+        then: InsertCallback,
+        workflow_id: str | None,
+        history: Sequence[NewStep] | None,
+    ) -> Insertion:
+        """Insert the jobs within one transaction. If this method opened it, a retry repeats all of it."""
+        if history is not None:
+            inserted = atomically(self.session, lambda opened: self._insert_fork(opened, jobs, history, now))
+        elif workflow_id is not None and self.session.is_joined():
+            # The savepoint keeps the caller's transaction usable if the workflow is rejected.
+            with transaction.atomic(using=self.session.alias):
+                inserted = self._insert_members(jobs, workflow_id, now)
+        elif workflow_id is not None:
+            inserted = atomically(self.session, lambda _: self._insert_members(jobs, workflow_id, now))
+        elif len(jobs) <= CHUNK:  # The statement sorts its own rows.
             inserted = self.storage.insert_jobs(jobs, now=now)
         else:
             inserted = atomically(self.session, lambda _: self._insert_chunks(jobs, now))
@@ -306,6 +318,7 @@ class PostgresClient:
         return Insertion(inserted)
 
     def _insert_chunks(self, jobs: Sequence[NewJob], now: datetime) -> list[Inserted]:
+        """Sort the rows by unique key, so that concurrent callers with the same keys do not deadlock."""
         order = sorted(range(len(jobs)), key=lambda index: jobs[index].unique_key or "")
         results: dict[int, Inserted] = {}
         for start in range(0, len(order), CHUNK):
@@ -313,19 +326,6 @@ class PostgresClient:
             inserted = self.storage.insert_jobs([jobs[index] for index in chunk], now=now)
             results.update(zip(chunk, inserted, strict=True))
         return [results[index] for index in range(len(jobs))]
-
-    def insert_workflow(
-        self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: InsertCallback
-    ) -> Insertion:
-        """Insert a workflow atomically. If it is rejected, the caller's transaction remains usable."""
-        work = partial(self._insert_members, jobs, workflow_id, now)
-        if self.session.is_joined():
-            with transaction.atomic(using=self.session.alias):  # a savepoint
-                inserted = work()
-        else:
-            inserted = atomically(self.session, lambda _: work())
-        then(inserted)
-        return Insertion(inserted)
 
     def _insert_members(self, jobs: Sequence[NewJob], workflow_id: str, now: datetime) -> list[Inserted]:
         with self.session.transaction() as opened:
@@ -339,20 +339,13 @@ class PostgresClient:
                 raise duplicate_member_error(job, result.job_id, result.state)
         return inserted
 
-    def insert_fork(
-        self, jobs: Sequence[NewJob], *, steps: Sequence[NewStep], now: datetime, then: InsertCallback
-    ) -> Insertion:
-        """Insert one job and its steps in one transaction."""
+    def _insert_fork(
+        self, opened: Transaction, jobs: Sequence[NewJob], steps: Sequence[NewStep], now: datetime
+    ) -> list[Inserted]:
+        [result] = self.storage.insert_jobs(jobs, now=now)
         params = {"names": [step.name for step in steps], "values": [step.value for step in steps]}
-
-        def work(opened: Transaction) -> list[Inserted]:
-            [result] = self.storage.insert_jobs(jobs, now=now)
-            opened.run("start_fork", {**params, "job_id": result.job_id})
-            return [result]
-
-        inserted = atomically(self.session, work)
-        then(inserted)
-        return Insertion(inserted)
+        opened.run("start_fork", {**params, "job_id": result.job_id})
+        return [result]
 
     def is_uncommitted(self, job_id: int) -> bool:
         """Return whether the job's row was written by the current transaction."""
