@@ -13,8 +13,7 @@ from typing import Any, Final
 from asgiref.sync import sync_to_async
 
 from django_belay import conf
-from django_belay._api import control
-from django_belay._api.async_wrappers import make_async
+from django_belay._api.async_wrappers import make_async, make_async_method
 from django_belay._api.enqueue import JobBuilder
 from django_belay.contract.batch import BATCH_ID, COMPLETION_NAMES
 from django_belay.contract.job import JSON, NewJob
@@ -187,10 +186,6 @@ class BatchHandle(WorkflowHandle):
             on_complete=completion_state,
         )
 
-    async def aprogress(self) -> BatchProgress:
-        """Async variant of ``progress()``."""
-        return await sync_to_async(self.progress)()
-
     @property
     def on_complete(self) -> JobHandle:
         """The handle of the completion job. Raises ``InvalidWorkflow`` if the batch has none."""
@@ -214,17 +209,15 @@ class BatchHandle(WorkflowHandle):
 
         The completion job then runs, unless you pass ``on_complete=True`` to cancel it too.
         """
-        control.check_text("reason", reason)
-        keep = () if on_complete else COMPLETION_NAMES
-        return control.after_commit(
-            lambda: self._cancel(reason, keep=keep), description=f"cancelling batch {self.id!r}", join=join
-        )
+        return self._cancel(reason, "batch", join=join, keep=() if on_complete else COMPLETION_NAMES)
 
     async def acancel(
         self, reason: str = "", *, on_complete: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
         """Async variant of ``cancel()``."""
         return await sync_to_async(self.cancel)(reason, on_complete=on_complete, join=join)
+
+    aprogress = make_async_method(progress)
 
     def _get_stored_names(self, name: str) -> tuple[str, ...]:
         return COMPLETION_NAMES if name in COMPLETION_NAMES else (name,)

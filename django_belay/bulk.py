@@ -15,36 +15,21 @@ Jobs in a state that the operation cannot change are omitted, unless the filter 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any
 
-from django_belay import conf
+from django_belay._api import control
 from django_belay._api.async_wrappers import make_async, make_async_iterator
-from django_belay._api.control import (
-    check_budget,
-    check_move,
-    check_text,
-    report_cancelled,
-    resolve_timestamp,
-    retry_with_budget,
-)
-from django_belay.client import job_filter
+from django_belay.client import check_filter
+from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.money import Budget
-from django_belay.contract.state import (
-    INCOMPLETE,
-    MOVABLE,
-    RESCHEDULABLE,
-    STATES,
-    TERMINAL,
-    State,
-    source_states,
-)
+from django_belay.contract.state import STATES, State
 from django_belay.db import storage_for_client
 from django_belay.exceptions import ConfigurationError, InvalidInput
-from django_belay.storage.base import Controlled, JobFilter, Storage
+from django_belay.storage.base import Controlled, JobFilter
 
 __all__ = [
     "acancel",
@@ -78,7 +63,7 @@ def where(**parts: Any) -> JobFilter:
     Raises:
         InvalidInput: A criterion is invalid, or there are none, which would select every job.
     """
-    jobs = job_filter(**parts)
+    jobs = check_filter(JobFilter(**parts))
     if jobs == JobFilter():
         raise InvalidInput("at least one criterion, such as states or kind, is required.", path="where")
     return jobs
@@ -89,84 +74,43 @@ def retry(jobs: JobFilter, *, budget: Budget | None = None, limit: int | None = 
 
     ``budget`` applies to each job. See ``client.retry()``.
     """
-    if budget is not None:
-        check_budget(budget)
-
-    def retry_all(storage: Storage, ids: Sequence[int], now: datetime) -> list[Controlled]:
-        if budget is None:
-            return storage.retry_many(ids, now=now)
-        # Start with the oldest job, so that a shared budget is raised before the descendants run.
-        results = {job_id: retry_with_budget(storage, job_id, budget, now) for job_id in sorted(ids)}
-        # A workflow member that was retried before its dependency has been cancelled again.
-        doomed = [job_id for job_id, result in results.items() if result.done and result.state == "cancelled"]
-        results.update(zip(doomed, storage.retry_many(doomed, now=now), strict=True))
-        return [results[job_id] for job_id in ids]
-
-    # The storage backend needs all the IDs at once to order them. It commits them in batches itself.
-    yield from _apply_in_batches(jobs, source_states("retry"), limit, retry_all, size=None)
+    yield from apply(Retry.with_budget(budget), jobs, limit=limit)
 
 
 def cancel(
     jobs: JobFilter, *, reason: str = "", tree: bool = False, limit: int | None = None
 ) -> Iterator[Controlled]:
     """Cancel unfinished jobs. See ``client.cancel()`` for ``reason`` and ``tree``."""
-    check_text("reason", reason)
-    reason = reason or "cancelled"
-
-    def cancel_batch(storage: Storage, ids: Sequence[int], now: datetime) -> list[Controlled]:
-        if not tree:
-            return report_cancelled(storage.cancel_many(ids, reason=reason, now=now))
-        trees = [storage.request_cancel(job_id, reason=reason, tree=True, now=now) for job_id in ids]
-        return report_cancelled([result for results in trees for result in results])
-
-    yield from _apply_in_batches(jobs, INCOMPLETE, limit, cancel_batch, size=BATCH)
+    yield from apply(Cancel(reason=reason, tree=tree), jobs, limit=limit)
 
 
 def reschedule(
     jobs: JobFilter, at: datetime | timedelta, *, limit: int | None = None
 ) -> Iterator[Controlled]:
     """Change when ready jobs run or awaiting jobs time out. See ``client.reschedule()``."""
-    ready_at = resolve_timestamp(at)
-    yield from _apply_to_each(
-        jobs,
-        RESCHEDULABLE,
-        limit,
-        lambda storage, job_id, now: storage.reschedule(job_id, ready_at=ready_at, now=now),
-    )
+    yield from apply(Reschedule(ready_at=control.resolve_timestamp(at)), jobs, limit=limit)
 
 
 def move(
     jobs: JobFilter, *, queue: str | None = None, priority: int | None = None, limit: int | None = None
 ) -> Iterator[Controlled]:
     """Change the queue or priority of unfinished jobs that are not running."""
-    check_move(queue, priority)
-    yield from _apply_to_each(
-        jobs,
-        MOVABLE,
-        limit,
-        lambda storage, job_id, now: storage.move(job_id, queue=queue, priority=priority, now=now),
-    )
+    yield from apply(Move(queue=queue, priority=priority), jobs, limit=limit)
 
 
 def freeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
     """Prevent ready and awaiting jobs from running until they are unfrozen."""
-    yield from _apply_to_each(
-        jobs, source_states("freeze"), limit, lambda storage, job_id, now: storage.freeze(job_id, now=now)
-    )
+    yield from apply(Freeze(), jobs, limit=limit)
 
 
 def unfreeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
     """Allow frozen jobs to run again."""
-    yield from _apply_to_each(
-        jobs, source_states("unfreeze"), limit, lambda storage, job_id, now: storage.unfreeze(job_id, now=now)
-    )
+    yield from apply(Unfreeze(), jobs, limit=limit)
 
 
 def erase_payload(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
     """Erase the application data of finished jobs. See ``client.erase_payload()``."""
-    yield from _apply_to_each(
-        jobs, TERMINAL, limit, lambda storage, job_id, now: storage.erase_payload(job_id, now=now)
-    )
+    yield from apply(Erase(), jobs, limit=limit)
 
 
 def count(jobs: JobFilter, states: frozenset[State] | None = None, *, limit: int | None = None) -> int:
@@ -177,32 +121,27 @@ def count(jobs: JobFilter, states: frozenset[State] | None = None, *, limit: int
     return sum(1 for _ in _find_ids(jobs, states or frozenset(STATES), limit))
 
 
-def _apply_to_each(
-    jobs: JobFilter,
-    states: frozenset[State],
-    limit: int | None,
-    operation: Callable[[Storage, int, datetime], Controlled],
-) -> Iterator[Controlled]:
-    def apply_batch(storage: Storage, ids: Sequence[int], now: datetime) -> list[Controlled]:
-        return [operation(storage, job_id, now) for job_id in ids]
-
-    yield from _apply_in_batches(jobs, states, limit, apply_batch, size=BATCH)
-
-
-def _apply_in_batches(
-    jobs: JobFilter,
-    states: frozenset[State],
-    limit: int | None,
-    operation: Callable[[Storage, Sequence[int], datetime], list[Controlled]],
-    *,
-    size: int | None,
-) -> Iterator[Controlled]:
+def apply(action: Action, jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
+    """Validate an action and apply it to the matching jobs. This function is not public."""
+    action = action.clean()
     # A plain list of IDs needs no query, unless there is a limit, which counts only jobs that exist.
-    explicit_ids = jobs.ids if limit is None and jobs == JobFilter(ids=jobs.ids) else None
-    ids = iter(sorted(set(explicit_ids), reverse=True)) if explicit_ids else _find_ids(jobs, states, limit)
-    while batch := list(islice(ids, size)):
-        results = operation(_storage(), batch, conf.clock().now())
-        yield from (result for result in results if not explicit_ids or result.code != "not_found")
+    given = jobs.ids if limit is None and jobs == JobFilter(ids=jobs.ids) else None
+    ids = iter(sorted(set(given), reverse=True)) if given else _find_ids(jobs, action.states, limit)
+    # A retry needs all the IDs at once to order them. The storage backend commits them in batches itself.
+    while batch := list(islice(ids, None if isinstance(action, Retry) else BATCH)):
+        _reject_transaction()
+        has_budget = isinstance(action, Retry) and action.has_budget
+        results = _retry_with_budget(action, batch) if has_budget else control.run(action, batch)
+        yield from (result for result in results if not given or result.code != "not_found")
+
+
+def _retry_with_budget(action: Action, ids: Sequence[int]) -> list[Controlled]:
+    # Start with the oldest job, so that a shared budget is raised before the descendants run.
+    results = {result.job_id: result for result in control.run(action, sorted(ids))}
+    # A workflow member that was retried before its dependency has been cancelled again.
+    doomed = [job_id for job_id, result in results.items() if result.done and result.state == "cancelled"]
+    results.update(zip(doomed, control.run(Retry(), doomed), strict=True))
+    return [results[job_id] for job_id in ids]
 
 
 def _find_ids(jobs: JobFilter, states: frozenset[State], limit: int | None) -> Iterator[int]:
@@ -211,7 +150,8 @@ def _find_ids(jobs: JobFilter, states: frozenset[State], limit: int | None) -> I
     remaining = limit
     while remaining is None or remaining > 0:
         size = BATCH if remaining is None else min(BATCH, remaining)
-        page = _storage().list_jobs(page_filter, limit=size)
+        _reject_transaction()
+        page = storage_for_client().storage.list_jobs(page_filter, limit=size)
         yield from (job.id for job in page)
         if len(page) < size:
             return
@@ -219,14 +159,12 @@ def _find_ids(jobs: JobFilter, states: frozenset[State], limit: int | None) -> I
         remaining = None if remaining is None else remaining - size
 
 
-def _storage() -> Storage:
-    client = storage_for_client()
-    if client.session.is_in_callers_transaction():
+def _reject_transaction() -> None:
+    if storage_for_client().session.is_in_callers_transaction():
         raise ConfigurationError(
             "Bulk operations cannot run inside a transaction because they commit in batches. "
             "Move the call out of the atomic() block, or change the jobs individually."
         )
-    return client.storage
 
 
 acount = make_async(count)

@@ -16,40 +16,35 @@ share this behavior:
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from datetime import datetime
+from dataclasses import replace
+from datetime import datetime, timedelta
 from typing import Any
 
 from django_belay import conf
-from django_belay._api import enqueue
+from django_belay._api import control, enqueue
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.control import (
-    cancel,
     check_id,
-    check_number,
-    check_text,
     clear_signal,
-    erase_payload,
-    freeze,
     get_events,
     get_row,
     get_steps,
-    move,
-    reschedule,
-    retry,
     signal,
     signals,
     steer,
-    unfreeze,
 )
 from django_belay._api.fork import insert_fork
 from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
-from django_belay._options import OF_THE_ROW, check_name, merge_options
+from django_belay._options import OF_THE_ROW, merge_options
+from django_belay.contract.actions import Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES, State
+from django_belay.contract.validation import check_name, check_number, check_text
 from django_belay.db import storage_for_client
+from django_belay.deferred import Deferred
 from django_belay.engine.replay import Replay
 from django_belay.exceptions import InvalidInput
 from django_belay.handles import Duplicate, EnqueueReport, JobHandle, StepRecord
@@ -164,6 +159,72 @@ def fork(job_id: int, from_step: str | None = None, *, budget: Budget | None = N
     return JobHandle.of_insertion(insert_fork(job_id, from_step, budget))
 
 
+def cancel(
+    job_id: int, reason: str = "", *, tree: bool = False, join: bool = False
+) -> Controlled | Deferred[Controlled]:
+    """Cancel an unfinished job. A running job stops at its next step.
+
+    Args:
+        job_id: The job's ID.
+        reason: Up to 1,000 characters to record in the job's ``errors``.
+        tree: Whether to cancel the job's unfinished descendants too.
+        join: Inside ``atomic()``, cancel as part of the transaction instead of after the commit.
+    """
+    return control.apply(Cancel(reason=reason, tree=tree), job_id, join=join)
+
+
+def retry(
+    job_id: int, *, budget: Budget | None = None, join: bool = False
+) -> Controlled | Deferred[Controlled]:
+    """Retry a failed or cancelled job, allowing it at least one more attempt.
+
+    The job is left unchanged if another job now has its unique key.
+
+    Args:
+        job_id: The job's ID.
+        budget: New limits, which include what the job has already spent. An omitted limit is unchanged. If
+            the job's budget includes its children, the descendants that it stopped are retried too.
+        join: Inside ``atomic()``, retry as part of the transaction instead of after the commit.
+    """
+    return control.apply(Retry.with_budget(budget), job_id, join=join)
+
+
+def reschedule(
+    job_id: int, at: datetime | timedelta, *, join: bool = False
+) -> Controlled | Deferred[Controlled]:
+    """Change when a ready job runs, or when an awaiting job times out.
+
+    ``at`` is an aware ``datetime`` or a ``timedelta`` from now. A time in the past means immediately.
+    """
+    return control.apply(Reschedule(ready_at=control.resolve_timestamp(at)), job_id, join=join)
+
+
+def move(
+    job_id: int, *, queue: str | None = None, priority: int | None = None, join: bool = False
+) -> Controlled | Deferred[Controlled]:
+    """Change the queue, the priority or both of an unfinished job that is not running."""
+    return control.apply(Move(queue=queue, priority=priority), job_id, join=join)
+
+
+def freeze(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+    """Prevent a ready or awaiting job from running until ``unfreeze()``. It keeps its queue position."""
+    return control.apply(Freeze(), job_id, join=join)
+
+
+def unfreeze(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+    """Allow a frozen job to run again. An awaiting job resumes its wait unless its signal has arrived."""
+    return control.apply(Unfreeze(), job_id, join=join)
+
+
+def erase_payload(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+    """Erase a finished job's input, meta, result, step values, events, error messages and signals.
+
+    Use this for data deletion requests. The job's structure, counters and timestamps are kept. Backups
+    and server logs are not affected.
+    """
+    return control.apply(Erase(), job_id, join=join)
+
+
 def get(job_id: int) -> JobHandle:
     """Return the handle of an existing job, or raise ``JobNotFound``."""
     return JobHandle.of_job(get_row(job_id))
@@ -195,48 +256,36 @@ def list_jobs(
         limit: The maximum number of jobs to return, capped at 10,000.
     """
     check_number("limit", limit, minimum=-(2**63), maximum=2**63 - 1)
-    criteria = job_filter(
+    criteria = JobFilter(
         ids=ids, states=states, queue=queue, kind=kind, workflow_id=workflow_id,
         parent_id=parent_id, since=since, before_id=before_id,
     )  # fmt: skip
+    criteria = check_filter(criteria)
     rows = storage_for_client().storage.list_jobs(criteria, limit=max(0, min(limit, MAX_LISTED)))
     return [JobHandle.of_job(row) for row in rows]
 
 
-def job_filter(
-    *,
-    ids: Collection[int] | None = None,
-    states: Collection[State] | None = None,
-    queue: str | None = None,
-    kind: str | None = None,
-    workflow_id: str | None = None,
-    parent_id: int | None = None,
-    since: datetime | None = None,
-    before_id: int | None = None,
-) -> JobFilter:
-    """Validate the criteria of ``list_jobs()`` and return them as a filter."""
-    ids = None if ids is None else list(ids)
-    unknown = [state for state in states or () if state not in STATES]
+def check_filter(jobs: JobFilter) -> JobFilter:
+    """Validate a filter, and return it with a list of IDs and an aware ``since``."""
+    ids, since = None if jobs.ids is None else list(jobs.ids), jobs.since
+    unknown = [state for state in jobs.states or () if state not in STATES]
     if unknown:
         raise InvalidInput(
             f"unknown state {', '.join(map(repr, unknown))}. Choose from {', '.join(STATES)}.", path="states"
         )
-    for label, text in (("queue", queue), ("kind", kind), ("workflow_id", workflow_id)):
+    for label, text in (("queue", jobs.queue), ("kind", jobs.kind), ("workflow_id", jobs.workflow_id)):
         if text is not None:
             check_text(label, text)
-    for job_id in (*(ids or ()), *(() if parent_id is None else (parent_id,))):
+    for job_id in (*(ids or ()), *(() if jobs.parent_id is None else (jobs.parent_id,))):
         check_id(job_id)
-    if before_id is not None:
-        check_number("before_id", before_id, minimum=0, maximum=2**63 - 1)
+    if jobs.before_id is not None:
+        check_number("before_id", jobs.before_id, minimum=0, maximum=2**63 - 1)
     if since is not None:
         if not isinstance(since, datetime):
             raise InvalidInput(f"must be a datetime, got {type(since).__name__}.", path="since")
         if (since := to_aware(since)) is None:
             raise InvalidInput(MUST_BE_AWARE, path="since")
-    return JobFilter(
-        ids=ids, states=states, queue=queue, kind=kind, workflow_id=workflow_id,
-        parent_id=parent_id, since=since, before_id=before_id,
-    )  # fmt: skip
+    return replace(jobs, ids=ids, since=since)
 
 
 def stats() -> list[QueueStats]:

@@ -1,22 +1,28 @@
-"""Failed and retrying jobs, grouped by their cause."""
+"""Failed and retrying jobs: grouping them by their cause, and retrying them for an operator."""
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import asdict, dataclass, field
-from datetime import datetime
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 import orjson
 from django.db.models import Q
 from django.db.models.lookups import Exact, In
 
-from django_belay import client
+from django_belay import bulk, client
 from django_belay._api.timezones import to_aware, to_project_time
+from django_belay.contract.actions import Retry
+from django_belay.contract.erasure import ERASED
+from django_belay.contract.job import Job as JobRow
 from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.inspection.last_error import ErrorSummary, LastError
 from django_belay.models import Job
 from django_belay.routers import BelayRouter
+from django_belay.storage.base import Controlled
+from django_belay.workflows._handle import find_doomed_dependents
 
 __all__ = ["FailureGroup", "Failures", "count_retrying", "group_failures"]
 
@@ -26,6 +32,10 @@ MAX_JOBS: Final = 2_000
 MAX_RETRYING: Final = 100_000
 #: The failures that the engine records without an exception.
 ERROR_CODES: Final = ("budget_exceeded", "lease_expired")
+#: The reason that ``retry_now()`` gives for skipping an erased job.
+PAYLOAD_ERASED: Final = "the payload was erased"
+#: The reason to report if a retried job's workflow cancels it again immediately.
+CANCELLED_AGAIN: Final = "a dependency is still failed or cancelled"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -146,3 +156,37 @@ def count_retrying() -> Counter[str]:
     These jobs are also included in ``QueueStats.scheduled``.
     """
     return Counter(stored_jobs().retrying().order_by().values_list("queue", flat=True)[:MAX_RETRYING])
+
+
+def retry_now(action: Retry, ids: Collection[int]) -> list[Controlled]:
+    """Retry failed and cancelled jobs, except erased ones. Without a new budget, also make retrying jobs due."""
+    ids, retrying, erased = list(ids), set[int](), []
+    for start in range(0, len(ids), bulk.BATCH):
+        jobs = stored_jobs().filter(pk__in=ids[start : start + bulk.BATCH]).order_by()
+        erased += jobs.filter(input=ERASED).values_list("pk", "state")
+        retrying.update(() if action.has_budget else jobs.retrying().values_list("pk", flat=True))
+    results = [Controlled(job_id=job_id, state=state, reason=PAYLOAD_ERASED) for job_id, state in erased]
+    if retrying:
+        results += bulk.reschedule(bulk.where(ids=retrying), timedelta(0))
+    if others := set(ids).difference(dict(erased), retrying):
+        results += bulk.apply(action, bulk.where(ids=others))
+    return results
+
+
+def report_cancelled_again(result: Controlled) -> Controlled:
+    """Return a retry's result, with a reason if the job's workflow cancelled it again immediately."""
+    return replace(result, reason=CANCELLED_AGAIN) if result.done and result.state == "cancelled" else result
+
+
+def find_cancelled_dependents(ids: Sequence[int]) -> list[JobRow]:
+    """Return the workflow members that were cancelled because of these jobs, and could run after them."""
+    return [row for workflow_id in find_workflows(ids) for row in find_doomed_dependents(workflow_id, ids)]
+
+
+def find_workflows(ids: Sequence[int]) -> list[str]:
+    """Return the IDs of the workflows that these jobs belong to."""
+    workflow_ids: set[str] = set()
+    for start in range(0, len(ids), bulk.BATCH):
+        members = stored_jobs().filter(pk__in=ids[start : start + bulk.BATCH], workflow_id__isnull=False)
+        workflow_ids.update(members.order_by().values_list("workflow_id", flat=True))
+    return sorted(workflow_ids)

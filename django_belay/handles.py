@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 from asgiref.sync import sync_to_async
 
 from django_belay._api import control, results
+from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.fork import insert_fork
 from django_belay._api.replay import replay
 from django_belay.contract import envelope
+from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.money import Budget, to_dollars
 from django_belay.contract.names import is_reserved
@@ -67,6 +69,7 @@ class JobHandle(Generic[R_co]):
     """A reference to an enqueued job, with methods to inspect and control it.
 
     The methods that change the job behave like the functions of the same name in ``django_belay.client``.
+    Each method has an async variant with an ``a`` prefix, such as ``acancel()``.
 
     On the journal backend, a job enqueued inside ``atomic()`` is inserted after the commit. Until then,
     ``id`` is a reserved ID and ``duplicate`` is ``None``. If the job turns out to be a duplicate, ``id``
@@ -172,11 +175,11 @@ class JobHandle(Generic[R_co]):
         self, reason: str = "", *, tree: bool = False, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
         """Cancel the job, and its descendants if ``tree`` is true. See ``client.cancel()``."""
-        return self._apply(lambda job_id: control.cancel(job_id, reason=reason, tree=tree, join=join))
+        return self._control(Cancel(reason=reason, tree=tree), join)
 
     def retry(self, *, budget: Budget | None = None, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""
-        return self._apply(lambda job_id: control.retry(job_id, budget=budget, join=join))
+        return self._control(Retry.with_budget(budget), join)
 
     def fork(self, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle[R_co]:
         """Enqueue a copy of the job that keeps the steps before ``from_step``. See ``client.fork()``."""
@@ -191,25 +194,27 @@ class JobHandle(Generic[R_co]):
         self, at: datetime | timedelta, *, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
         """Change when the job runs or when its wait times out. See ``client.reschedule()``."""
-        return self._apply(lambda job_id: control.reschedule(job_id, at, join=join))
+        return self._apply(
+            lambda pk: control.apply(Reschedule(ready_at=control.resolve_timestamp(at)), pk, join=join)
+        )
 
     def move(
         self, *, queue: str | None = None, priority: int | None = None, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
         """Change the job's queue or priority. See ``client.move()``."""
-        return self._apply(lambda job_id: control.move(job_id, queue=queue, priority=priority, join=join))
+        return self._control(Move(queue=queue, priority=priority), join)
 
     def freeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Prevent the job from running until ``unfreeze()`` is called."""
-        return self._apply(lambda job_id: control.freeze(job_id, join=join))
+        return self._control(Freeze(), join)
 
     def unfreeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Allow the frozen job to run again."""
-        return self._apply(lambda job_id: control.unfreeze(job_id, join=join))
+        return self._control(Unfreeze(), join)
 
     def erase_payload(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Erase the finished job's application data. See ``client.erase_payload()``."""
-        return self._apply(lambda job_id: control.erase_payload(job_id, join=join))
+        return self._control(Erase(), join)
 
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False
@@ -252,75 +257,24 @@ class JobHandle(Generic[R_co]):
         job = await results.apoll_until_finished(self.id, timeout)
         return cast(R_co, await sync_to_async(results.decode_typed_result)(job))
 
-    async def acancel(
-        self, reason: str = "", *, tree: bool = False, join: bool = False
-    ) -> Controlled | Deferred[Controlled]:
-        """Async variant of ``cancel()``."""
-        return await sync_to_async(self.cancel)(reason, tree=tree, join=join)
-
-    async def aretry(
-        self, *, budget: Budget | None = None, join: bool = False
-    ) -> Controlled | Deferred[Controlled]:
-        """Async variant of ``retry()``."""
-        return await sync_to_async(self.retry)(budget=budget, join=join)
-
     async def afork(self, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle[R_co]:
         """Async variant of ``fork()``."""
         return await sync_to_async(self.fork)(from_step, budget=budget)
 
-    async def areplay(self) -> Replay:
-        """Async variant of ``replay()``."""
-        return await sync_to_async(self.replay)()
-
-    async def areschedule(
-        self, at: datetime | timedelta, *, join: bool = False
-    ) -> Controlled | Deferred[Controlled]:
-        """Async variant of ``reschedule()``."""
-        return await sync_to_async(self.reschedule)(at, join=join)
-
-    async def amove(
-        self, *, queue: str | None = None, priority: int | None = None, join: bool = False
-    ) -> Controlled | Deferred[Controlled]:
-        """Async variant of ``move()``."""
-        return await sync_to_async(self.move)(queue=queue, priority=priority, join=join)
-
-    async def afreeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Async variant of ``freeze()``."""
-        return await sync_to_async(self.freeze)(join=join)
-
-    async def aunfreeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Async variant of ``unfreeze()``."""
-        return await sync_to_async(self.unfreeze)(join=join)
-
-    async def aerase_payload(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Async variant of ``erase_payload()``."""
-        return await sync_to_async(self.erase_payload)(join=join)
-
-    async def asignal(
-        self, name: str, payload: JSON = None, *, join: bool = False
-    ) -> list[int] | Deferred[list[int]]:
-        """Async variant of ``signal()``."""
-        return await sync_to_async(self.signal)(name, payload, join=join)
-
-    async def asteer(self, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
-        """Async variant of ``steer()``."""
-        return await sync_to_async(self.steer)(payload, join=join)
-
-    async def aclear_signal(self, name: str) -> bool | Deferred[bool]:
-        """Async variant of ``clear_signal()``."""
-        return await sync_to_async(self.clear_signal)(name)
-
-    async def asignals(self) -> list[Signal]:
-        """Async variant of ``signals()``."""
-        return await sync_to_async(self.signals)()
-
-    async def asteps(self) -> list[StepRecord]:
-        """Async variant of ``steps()``."""
-        return await sync_to_async(self.steps)()
-
-    async def aevents(self, *, after: int = 0, limit: int = 1000) -> list[Event]:
-        """Async variant of ``events()``."""
-        return await sync_to_async(self.events)(after=after, limit=limit)
+    acancel = make_async_method(cancel)
+    aretry = make_async_method(retry)
+    areplay = make_async_method(replay)
+    areschedule = make_async_method(reschedule)
+    amove = make_async_method(move)
+    afreeze = make_async_method(freeze)
+    aunfreeze = make_async_method(unfreeze)
+    aerase_payload = make_async_method(erase_payload)
+    asignal = make_async_method(signal)
+    asteer = make_async_method(steer)
+    aclear_signal = make_async_method(clear_signal)
+    asignals = make_async_method(signals)
+    asteps = make_async_method(steps)
+    aevents = make_async_method(events)
 
     def _resolve_insert(self) -> None:
         """Update the handle with the result of its deferred insert, if the insert has run."""
@@ -330,6 +284,9 @@ class JobHandle(Generic[R_co]):
         if result.duplicate is not None:
             self._insertion = None
             self._id, self._state, self._duplicate = result.job_id, result.state, result.duplicate
+
+    def _control(self, action: Action, join: bool) -> Controlled | Deferred[Controlled]:
+        return self._apply(lambda job_id: control.apply(action, job_id, join=join))
 
     def _apply(self, operation: Callable[[int], T | Deferred[T]]) -> T | Deferred[T]:
         """Call ``operation`` with the job's final ID, which a deferred insert may still change."""

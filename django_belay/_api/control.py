@@ -1,21 +1,23 @@
-"""Read and control jobs by ID. ``django_belay.client`` exports these functions and describes ``join``."""
+"""Read, control and signal jobs by ID. ``django_belay.client`` describes ``join``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import TypeVar
 
 from django_belay import conf
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
-from django_belay._options import MAX_INT4, check_name
+from django_belay.contract.actions import Action, Cancel, Retry
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.money import Budget
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.shared_budget import shares_budget
+from django_belay.contract.validation import MAX_TEXT as MAX_TEXT
+from django_belay.contract.validation import check_budget as check_budget
+from django_belay.contract.validation import check_number
+from django_belay.contract.validation import check_text as check_text
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge
@@ -25,8 +27,6 @@ from django_belay.utils.log import get_logger
 logger = get_logger("django_belay.client")
 
 T = TypeVar("T")
-
-MAX_TEXT = 1_000
 
 
 def get_row(job_id: int) -> Job:
@@ -47,30 +47,28 @@ def get_events(job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]
     return storage_for_client().storage.list_events(job_id, after=after, limit=limit)
 
 
-def cancel(
-    job_id: int, reason: str = "", *, tree: bool = False, join: bool = False
-) -> Controlled | Deferred[Controlled]:
-    """Cancel an unfinished job. A running job stops at its next step.
+def apply(action: Action, job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+    """Validate an action and apply it to a job, now or after the commit. Raise ``JobNotFound`` if it is gone."""
+    action = action.clean()
+    check_id(job_id)
 
-    Args:
-        job_id: The job's ID.
-        reason: Up to 1,000 characters to record in the job's ``errors``.
-        tree: Whether to cancel the job's unfinished descendants too.
-        join: Inside ``atomic()``, cancel as part of the transaction instead of after the commit.
-    """
-    check_text("reason", reason)
+    def work() -> Controlled:
+        result = run(action, [job_id])[0]
+        if result.state is None:
+            raise JobNotFound(job_id)
+        return result
 
-    def operation(storage: Storage, now: datetime) -> Controlled:
-        results = storage.request_cancel(job_id, reason=reason or "cancelled", tree=tree, now=now)
-        return report_cancelled(results)[0]
-
-    return _control(job_id, "cancelling", join, operation)
+    return after_commit(work, description=f"{action.verb} job {job_id}", join=join)
 
 
-def report_cancelled(results: list[Controlled]) -> list[Controlled]:
-    """Send the outcome signals of a cancellation once it has committed, and return its results."""
+def run(action: Action, job_ids: Sequence[int]) -> list[Controlled]:
+    """Apply a validated action immediately. Outcome signals are sent once a cancellation has committed."""
+    storage, now = storage_for_client().storage, _now()
+    if isinstance(action, Retry) and action.include_children:
+        return [_reject_unshared(storage, pk) or storage.control(action, [pk], now=now)[0] for pk in job_ids]
+    results = storage.control(action, job_ids, now=now)
     ids = [result.job_id for result in results if result.done and result.state == "cancelled"]
-    if ids and has_outcome_receivers():
+    if isinstance(action, Cancel) and ids and has_outcome_receivers():
         try:
             after_commit(lambda: send_cancellations(ids), description="sending job_finished")
         except BelayError:
@@ -78,104 +76,14 @@ def report_cancelled(results: list[Controlled]) -> list[Controlled]:
     return results
 
 
-def retry(
-    job_id: int, *, budget: Budget | None = None, join: bool = False
-) -> Controlled | Deferred[Controlled]:
-    """Retry a failed or cancelled job, allowing it at least one more attempt.
-
-    The job is left unchanged if another job now has its unique key.
-
-    Args:
-        job_id: The job's ID.
-        budget: New limits, which include what the job has already spent. An omitted limit is unchanged. If
-            the job's budget includes its children, the descendants that it stopped are retried too.
-        join: Inside ``atomic()``, retry as part of the transaction instead of after the commit.
-    """
-    if budget is None:
-        return _control(job_id, "retrying", join, lambda storage, now: storage.retry(job_id, now=now))
-    check_budget(budget)
-    return _control(
-        job_id, "retrying", join, lambda storage, now: retry_with_budget(storage, job_id, budget, now)
-    )
-
-
-def check_budget(budget: Budget) -> None:
-    """Raise ``InvalidInput`` unless ``budget`` is a ``Budget`` with at least one limit."""
-    if not isinstance(budget, Budget) or budget == Budget():
-        raise InvalidInput(f"must be a Budget with usd or tokens, got {budget!r:.60}.", path="budget")
-
-
-def retry_with_budget(storage: Storage, job_id: int, budget: Budget, now: datetime) -> Controlled:
-    """Retry a job with new limits, unless that would extend its budget to children that it does not track."""
+def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:
+    """Return a result that rejects extending a job's budget to children that it does not track."""
     try:
-        if budget.include_children and not shares_budget(job := storage.get_job(job_id)):
-            return Controlled(job_id=job_id, state=job.state, reason="enqueued without include_children")
+        job = storage.get_job(job_id)
     except JobNotFound:
         return Controlled.missing(job_id)
-    return storage.retry_with_budget(job_id, usd_micros=budget.usd_micros, tokens=budget.tokens, now=now)
-
-
-def reschedule(
-    job_id: int, at: datetime | timedelta, *, join: bool = False
-) -> Controlled | Deferred[Controlled]:
-    """Change when a ready job runs, or when an awaiting job times out.
-
-    ``at`` is an aware ``datetime`` or a ``timedelta`` from now. A time in the past means immediately.
-    """
-    ready_at = resolve_timestamp(at)
-    return _control(
-        job_id,
-        "rescheduling",
-        join,
-        lambda storage, now: storage.reschedule(job_id, ready_at=ready_at, now=now),
-    )
-
-
-def move(
-    job_id: int, *, queue: str | None = None, priority: int | None = None, join: bool = False
-) -> Controlled | Deferred[Controlled]:
-    """Change the queue, the priority or both of an unfinished job that is not running."""
-    check_move(queue, priority)
-    return _control(
-        job_id,
-        "moving",
-        join,
-        lambda storage, now: storage.move(job_id, queue=queue, priority=priority, now=now),
-    )
-
-
-def freeze(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-    """Prevent a ready or awaiting job from running until ``unfreeze()``. It keeps its queue position."""
-    return _control(job_id, "freezing", join, lambda storage, now: storage.freeze(job_id, now=now))
-
-
-def unfreeze(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-    """Allow a frozen job to run again. An awaiting job resumes its wait unless its signal has arrived."""
-    return _control(job_id, "unfreezing", join, lambda storage, now: storage.unfreeze(job_id, now=now))
-
-
-def erase_payload(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-    """Erase a finished job's input, meta, result, step values, events, error messages and signals.
-
-    Use this for data deletion requests. The job's structure, counters and timestamps are kept. Backups
-    and server logs are not affected.
-    """
-    return _control(job_id, "erasing", join, lambda storage, now: storage.erase_payload(job_id, now=now))
-
-
-def _control(
-    job_id: int, verb: str, join: bool, operation: Callable[[Storage, datetime], Controlled]
-) -> Controlled | Deferred[Controlled]:
-    """Run ``operation`` now or after the commit, and raise ``JobNotFound`` if the job does not exist."""
-    check_id(job_id)
-
-    def work() -> Controlled:
-        result = operation(storage_for_client().storage, _now())
-        if result.state is None:
-            raise JobNotFound(job_id)
-        return result
-
-    return after_commit(work, description=f"{verb} job {job_id}", join=join)
+    reason = "enqueued without include_children"
+    return None if shares_budget(job) else Controlled(job_id=job_id, state=job.state, reason=reason)
 
 
 def signal(
@@ -297,25 +205,6 @@ def check_id(job_id: int) -> int:
     return job_id
 
 
-def check_text(label: str, value: str) -> str:
-    """Return ``value`` if it is a short string that PostgreSQL can store."""
-    if not isinstance(value, str):
-        raise InvalidInput(f"must be a string, got {type(value).__name__}.", path=label)
-    if len(value) > MAX_TEXT:
-        raise InvalidInput(f"must be at most {MAX_TEXT:,} characters, got {len(value):,}.", path=label)
-    dump_jsonb(value, path=label)
-    return value
-
-
-def check_number(label: str, value: int, *, minimum: int, maximum: int) -> int:
-    """Validate an integer's range. Leaving this to PostgreSQL would abort the caller's transaction."""
-    if type(value) is not int or not minimum <= value <= maximum:
-        raise InvalidInput(
-            f"must be an integer from {minimum:,} to {maximum:,}, got {value!r:.60}.", path=label
-        )
-    return value
-
-
 def _now() -> datetime:
     return conf.clock().now()
 
@@ -331,13 +220,3 @@ def resolve_timestamp(at: datetime | timedelta) -> datetime:
     raise InvalidInput(
         f"must be an aware datetime or a timedelta within the calendar's range, got {at!r:.60}.", path="at"
     )
-
-
-def check_move(queue: str | None, priority: int | None) -> None:
-    """Raise ``InvalidInput`` if the queue or priority is invalid, or if both are missing."""
-    if queue is None and priority is None:
-        raise InvalidInput("a queue or a priority is required.", path="move")
-    if queue is not None:
-        check_name("the name", queue, partial(InvalidInput, path="queue"))
-    if priority is not None:
-        check_number("priority", priority, minimum=-MAX_INT4 - 1, maximum=MAX_INT4)

@@ -14,7 +14,7 @@ from typing import ClassVar, Final, NamedTuple, Self, TypeAlias, get_args
 from django_belay.contract import transition
 from django_belay.contract.money import Budget
 from django_belay.contract.outcome import Cancelled, Changes, apply_outcome
-from django_belay.contract.state import INCOMPLETE, TERMINAL, State, source_states
+from django_belay.contract.state import INCOMPLETE, TERMINAL, State
 from django_belay.contract.validation import MAX_INT4, check_budget, check_name, check_number, check_text
 from django_belay.exceptions import InvalidInput
 
@@ -59,7 +59,7 @@ class Columns(NamedTuple):
 
     def should_notify(self, state: State, now: datetime) -> bool:
         """Return whether workers may be able to claim a job that is in ``state`` after the update."""
-        return state in source_states("claim") and (self.ready_at is None or self.ready_at <= now)
+        return state in ("ready", "awaiting") and (self.ready_at is None or self.ready_at <= now)
 
 
 class Update(BaseAction):
@@ -103,7 +103,7 @@ class Retry(Transition):
     verb = "retrying"
     summary = "Run failed or cancelled jobs again."
     permission = "retry_job"
-    states = source_states("retry")
+    states = frozenset({"failed", "cancelled"})
 
     usd_micros: int | None = None
     tokens: int | None = None
@@ -200,7 +200,7 @@ class Freeze(Update):
     verb = "freezing"
     summary = "Keep ready and waiting jobs from running until they are unfrozen."
     permission = "freeze_job"
-    states = source_states("freeze")
+    states = frozenset({"ready", "awaiting"})
 
     def get_columns(self) -> Columns:
         return Columns(state="paused")
@@ -214,7 +214,7 @@ class Unfreeze(Transition):
     verb = "unfreezing"
     summary = "Allow frozen jobs to run again."
     permission = "freeze_job"
-    states = source_states("unfreeze")
+    states = frozenset({"paused"})
     resumes_wait = True
 
     def get_changes(self, job: Subject, now: datetime) -> Changes:

@@ -11,10 +11,6 @@ STATES: Final[tuple[State, ...]] = (
 )  # fmt: skip
 TERMINAL: Final[frozenset[State]] = frozenset({"succeeded", "failed", "cancelled"})
 INCOMPLETE: Final[frozenset[State]] = frozenset(STATES) - TERMINAL
-#: The states in which a job's queue or priority can be changed.
-MOVABLE: Final[frozenset[State]] = INCOMPLETE - {"running"}
-#: The states in which a job's ``ready_at`` can be changed.
-RESCHEDULABLE: Final[frozenset[State]] = frozenset({"ready", "awaiting"})
 
 Writer = Literal[
     "claim", "ack", "release", "wake", "settle", "reclaim", "retry", "cancel", "freeze", "unfreeze"

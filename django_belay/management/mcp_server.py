@@ -16,8 +16,8 @@ from mcp.types import ToolAnnotations
 from pydantic import Field
 
 from django_belay import approvals, bulk, client, failures
-from django_belay._retry import CANCELLED_AGAIN, find_cancelled_dependents, retry_now
 from django_belay._version import __version__
+from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.state import State
@@ -65,15 +65,9 @@ def build_server(username: str, allowed_actions: Collection[str]) -> MCPServer[A
             annotations=ToolAnnotations(read_only_hint=True),
             structured_output=False,
         )
-    actions: dict[str, Callable[..., Any]] = {
-        "retry": tools.retry_jobs,
-        "cancel": tools.cancel_jobs,
-        "signal": tools.signal_job,
-        "steer": tools.steer_job,
-    }
-    for name, action in actions.items():
+    for name, (action, permission) in tools.get_actions().items():
         if name in allowed_actions:
-            server.add_tool(tools.wrap(action, "view_job", f"{name}_job"), structured_output=False)
+            server.add_tool(tools.wrap(action, "view_job", permission), structured_output=False)
     return server
 
 
@@ -82,6 +76,15 @@ class Tools:
 
     def __init__(self, username: str) -> None:
         self.username = username
+
+    def get_actions(self) -> dict[str, tuple[Callable[..., str], str]]:
+        """Return the tool and the permission for each value of ``--allow``."""
+        return {
+            Retry.name: (self.retry_jobs, Retry.permission),
+            Cancel.name: (self.cancel_jobs, Cancel.permission),
+            "signal": (self.signal_job, "signal_job"),
+            "steer": (self.steer_job, "steer_job"),
+        }
 
     def wrap(self, tool: Callable[..., str], *permissions: str) -> Callable[..., str]:
         """Add permission checks and error reporting to a tool."""
@@ -135,7 +138,7 @@ class Tools:
             if exception is None or location is None:
                 raise ToolError("Pass both exception and location, as returned by list_failures.")
             jobs = jobs.filter(failures.error_condition(exception, location))
-        client.job_filter(queue=queue, kind=kind)  # Validates the names.
+        client.check_filter(client.JobFilter(queue=queue, kind=kind))  # Validates the names.
         filters = {"state": state, "queue": queue, "kind": kind, "pk__lt": before_id}
         jobs = jobs.filter(**{name: value for name, value in filters.items() if value is not None})
         return output.dump({"jobs": list(jobs.values(*_SUMMARY_FIELDS)[:limit])})
@@ -156,7 +159,7 @@ class Tools:
 
     def get_workflow(self, workflow_id: str) -> str:
         """Return a workflow's job counts by state, and up to 200 members, those that did not succeed first."""
-        client.job_filter(workflow_id=workflow_id)  # Validates the ID.
+        client.check_filter(client.JobFilter(workflow_id=workflow_id))  # Validates the ID.
         jobs = failures.stored_jobs().filter(workflow_id=workflow_id).order_by("pk")
         members = list(jobs.values("id", "kind", "state", "wf_name", "wf_deps"))
         if not members:
@@ -170,13 +173,8 @@ class Tools:
 
         Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
         """
-        results = [
-            dataclasses.replace(result, reason=CANCELLED_AGAIN)
-            if result.done and result.state == "cancelled"
-            else result
-            for result in retry_now(job_ids)
-        ]
-        dependents = find_cancelled_dependents([result.job_id for result in results if result.done])
+        results = list(map(failures.report_cancelled_again, failures.retry_now(Retry(), job_ids)))
+        dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
         return self._report(
             job_ids, results, "Retried through MCP.", cancelled_dependents=[row.id for row in dependents]
         )

@@ -14,18 +14,20 @@ from asgiref.sync import sync_to_async
 
 from django_belay import conf
 from django_belay._api import control, enqueue
+from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.results import (
     ASYNC_TEST_POLLS,
     poll_delays,
     reject_wait_for_test_job,
     reject_wait_in_transaction,
 )
-from django_belay._options import check_name
 from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import workflow_scope
 from django_belay.contract.settlement import DOOMED, Member
 from django_belay.contract.state import INCOMPLETE, State, is_terminal
+from django_belay.contract.validation import check_name
 from django_belay.contract.workflow_graph import dependencies_first, retriable
 from django_belay.db import Insertion, storage_for_client
 from django_belay.db.pooling import releasing_connections
@@ -117,6 +119,7 @@ class WorkflowHandle:
 
     Methods that read or change members raise ``WorkflowNotFound`` if the workflow does not exist. Inside
     ``atomic()``, changes return a ``Deferred`` unless ``join`` is true, as in ``django_belay.client``.
+    Each method has an async variant with an ``a`` prefix, such as ``acancel()``.
     """
 
     __slots__ = ("id",)
@@ -196,10 +199,7 @@ class WorkflowHandle:
 
         Running members stop at their next step. ``reason`` is recorded in the members' ``errors``.
         """
-        control.check_text("reason", reason)
-        return control.after_commit(
-            lambda: self._cancel(reason), description=f"cancelling workflow {self.id!r}", join=join
-        )
+        return self._cancel(reason, "workflow", join=join)
 
     def retry_failed(
         self, *, cancelled: bool = False, join: bool = False
@@ -222,39 +222,13 @@ class WorkflowHandle:
         """Send a signal that every member can receive. See ``client.signal()``."""
         return control.signal(self.scope, name, payload, join=join)
 
-    async def astatus(self) -> WorkflowStatus:
-        """Async variant of ``status()``."""
-        return await sync_to_async(self.status)()
-
-    async def aresults(self) -> dict[str, JSON]:
-        """Async variant of ``results()``."""
-        return await sync_to_async(self.results)()
-
-    async def ajobs(self) -> list[JobHandle]:
-        """Async variant of ``jobs()``."""
-        return await sync_to_async(self.jobs)()
-
-    async def ajob(self, name: str) -> JobHandle:
-        """Async variant of ``job()``."""
-        return await sync_to_async(self.job)(name)
-
-    async def acancel(
-        self, reason: str = "", *, join: bool = False
-    ) -> list[Controlled] | Deferred[list[Controlled]]:
-        """Async variant of ``cancel()``."""
-        return await sync_to_async(self.cancel)(reason, join=join)
-
-    async def aretry_failed(
-        self, *, cancelled: bool = False, join: bool = False
-    ) -> list[Controlled] | Deferred[list[Controlled]]:
-        """Async variant of ``retry_failed()``."""
-        return await sync_to_async(self.retry_failed)(cancelled=cancelled, join=join)
-
-    async def asignal(
-        self, name: str, payload: JSON = None, *, join: bool = False
-    ) -> list[int] | Deferred[list[int]]:
-        """Async variant of ``signal()``."""
-        return await sync_to_async(self.signal)(name, payload, join=join)
+    astatus = make_async_method(status)
+    aresults = make_async_method(results)
+    ajobs = make_async_method(jobs)
+    ajob = make_async_method(job)
+    acancel = make_async_method(cancel)
+    aretry_failed = make_async_method(retry_failed)
+    asignal = make_async_method(signal)
 
     def _get_stored_names(self, name: str) -> tuple[str, ...]:
         """Return the names under which a member may be stored."""
@@ -281,22 +255,23 @@ class WorkflowHandle:
     def _is_unfinished(self) -> bool:
         return storage_for_client().storage.has_open_member(self.id)
 
-    def _cancel(self, reason: str, *, keep: Collection[str] = ()) -> list[Controlled]:
-        members = [
-            _member(row) for row in self._rows() if row.state in INCOMPLETE and row.wf_name not in keep
-        ]
-        # Cancel dependents first. Otherwise, cancelling their dependencies would release or doom them.
-        ids = dependencies_first(members)[::-1]
-        cancelled = storage_for_client().storage.cancel_many(
-            ids, reason=reason or "cancelled", now=conf.clock().now()
-        )
-        return control.report_cancelled(cancelled)
+    def _cancel(
+        self, reason: str, noun: str, *, join: bool, keep: Collection[str] = ()
+    ) -> list[Controlled] | Deferred[list[Controlled]]:
+        action = Cancel(reason=reason).clean()
+
+        def work() -> list[Controlled]:
+            rows = [row for row in self._rows() if row.state in action.states and row.wf_name not in keep]
+            # Cancel dependents first. Otherwise, cancelling their dependencies would release or doom them.
+            return control.run(action, dependencies_first([_member(row) for row in rows])[::-1])
+
+        return control.after_commit(work, description=f"{action.verb} {noun} {self.id!r}", join=join)
 
     def _retry_failed(self, cancelled: bool) -> list[Controlled]:
         rows = self._rows()
         selected = [row for row in rows if _should_retry(row, cancelled)]
         order = retriable([_member(row) for row in rows], {row.id for row in selected})
-        retried = storage_for_client().storage.retry_many(order, now=conf.clock().now())
+        retried = control.run(Retry(), order)
         skipped = [
             Controlled(job_id=row.id, state=row.state, reason="depends on a member that stays cancelled")
             for row in selected

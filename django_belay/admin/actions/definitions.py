@@ -3,32 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
 from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.functional import Promise
-from django.utils.translation import gettext, ngettext_lazy
+from django.utils.translation import gettext, ngettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import bulk, client, conf
+from django_belay._api import control
 from django_belay.admin.base import has_perm
-from django_belay.admin.job_query import JobListQuerySet
-from django_belay.contract.state import INCOMPLETE, MOVABLE, STATES, TERMINAL, State, source_states
+from django_belay.admin.formatting import DisplayCount
+from django_belay.admin.job_query import IdRange, JobListQuerySet
+from django_belay.contract import actions
+from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State
 from django_belay.exceptions import JobNotFound
-from django_belay.models import retrying_condition
+from django_belay.models import Job, retrying_condition
 from django_belay.storage.base import Controlled
 
 from . import repair, replay
 from .forms import ActionForm, ActionParams, CancelForm, ClearSignalForm, MoveForm, PayloadForm, SignalForm
-from .results import Result, Skip
-from .tree import describe_descendants
 
 Text: TypeAlias = "str | Promise"
+Perform: TypeAlias = Callable[[Sequence[int], ActionParams], Iterable[Controlled]]
 #: The order in which the jobs of a workflow are processed, regardless of batch boundaries.
 Order: TypeAlias = Literal["dependencies first", "dependents first"]
+
+#: The reason that is reported for a job that does not have the signal to clear.
+NO_SIGNAL: Final = "no such signal"
+#: Limits on the depth and on the number of jobs per level when descendants are counted.
+MAX_DEPTH: Final = 20
+MAX_PER_LEVEL: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +75,7 @@ class Action:
     conditions: Mapping[State, Callable[[], Q]] = field(default_factory=dict)
     title: Any
     success_message: Any
-    perform: Callable[[Sequence[int], ActionParams], Iterable[Result]]
+    perform: Perform
     log_message: Callable[[ActionParams], str]
     form: type[ActionForm] = ActionForm
     note: Text = ""
@@ -90,18 +99,30 @@ def _effects(states: Iterable[State], effect: Text) -> dict[State, Text]:
     return {state: effect for state in STATES if state in wanted}
 
 
-def _for_each(ids: Sequence[int], change: Callable[[int], Any]) -> Iterator[Result]:
+def _for_each(ids: Sequence[int], change: Callable[[int], Any]) -> Iterator[Controlled]:
     """Call ``change`` for each job ID and yield the results, continuing past missing jobs."""
     for job_id in ids:
         try:
             result = change(job_id)
         except JobNotFound:
             result = Controlled.missing(job_id)
-        yield result if isinstance(result, Controlled | Skip) else Controlled(job_id=job_id, state=None)
+        yield result if isinstance(result, Controlled) else Controlled(job_id=job_id, state=None)
 
 
-def _clear(job_id: int, name: str) -> Skip | None:
-    return None if client.clear_signal(job_id, name) else Skip(job_id, "no_signal")
+def _apply(action: type[actions.Action]) -> Perform:
+    """Return a function that applies an action, taking each parameter from the form field of that name."""
+
+    def perform(ids: Sequence[int], params: ActionParams) -> Iterator[Controlled]:
+        values = {parameter.name: params[parameter.name] for parameter in fields(action)}
+        return _for_each(ids, partial(control.apply, action(**values)))
+
+    return perform
+
+
+def _clear(job_id: int, name: str) -> Controlled:
+    return Controlled(
+        job_id=job_id, state=None, reason=None if client.clear_signal(job_id, name) else NO_SIGNAL
+    )
 
 
 def _cancel_log_message(params: ActionParams) -> str:
@@ -116,15 +137,38 @@ def _move_log_message(params: ActionParams) -> str:
     return gettext("Moved to queue %(queue)s with priority %(priority)s.") % params
 
 
+def _describe_descendants(jobs: JobListQuerySet) -> str:
+    """Return a message with the number of unfinished descendants of ``jobs``."""
+    level = list(jobs.scan(IdRange(), MAX_PER_LEVEL + 1).ids)
+    seen, count = set(level), 0
+    for _generation in range(MAX_DEPTH):
+        if not level:
+            return ngettext(
+                "The selected jobs have %(count)s unfinished descendant.",
+                "The selected jobs have %(count)s unfinished descendants.",
+                count,
+            ) % {"count": DisplayCount(count)}
+        if len(level) > MAX_PER_LEVEL:
+            break
+        children = Job.objects.filter(parent_id__in=level).order_by().values_list("pk", "state")
+        unseen = {pk: state for pk, state in children[: MAX_PER_LEVEL + 1] if pk not in seen}
+        count += sum(state in INCOMPLETE for state in unseen.values())
+        seen.update(unseen)
+        level = list(unseen)
+    return gettext(
+        "These job trees contain more than %(count)s jobs. All unfinished jobs in them will be cancelled."
+    ) % {"count": DisplayCount(MAX_PER_LEVEL)}
+
+
 _ALL: Final = (
     Action(
         name="retry",
         label=_("Retry"),
-        permission="retry_job",
+        permission=actions.Retry.permission,
         effects={
             "ready": _("Is backing off after an error. Its next attempt becomes due immediately."),
             **_effects(
-                source_states("retry"),
+                actions.Retry.states,
                 _("Runs again with at least one more attempt. Completed steps are kept."),
             ),
         },
@@ -141,11 +185,11 @@ _ALL: Final = (
     Action(
         name="retry_budget",
         label=_("Retry with a higher budget"),
-        permission="retry_job",
+        permission=actions.Retry.permission,
         effects={
             **_effects(STATES, _("The descendants that its budget stopped run again.")),
             **_effects(
-                source_states("retry"),
+                actions.Retry.states,
                 _("Continues from its recorded steps, along with any descendants that its budget stopped."),
             ),
         },
@@ -179,7 +223,7 @@ _ALL: Final = (
     Action(
         name="run_now",
         label=_("Run now"),
-        permission="reschedule_job",
+        permission=actions.Reschedule.permission,
         effects={
             "ready": _("Becomes due immediately, regardless of its scheduled time."),
             "awaiting": _("Stops waiting and continues as if the wait had timed out."),
@@ -192,9 +236,9 @@ _ALL: Final = (
     Action(
         name="cancel",
         label=_("Cancel"),
-        permission="cancel_job",
+        permission=actions.Cancel.permission,
         effects={
-            **_effects(source_states("cancel"), _("Cancelled immediately.")),
+            **_effects(actions.Cancel.states, _("Cancelled immediately.")),
             "running": _("Stops at its next step."),
         },
         title=ngettext_lazy("Cancel %(count)s job", "Cancel %(count)s jobs", "count"),
@@ -211,9 +255,9 @@ _ALL: Final = (
     Action(
         name="cancel_tree",
         label=_("Cancel with descendants"),
-        permission="cancel_job",
+        permission=actions.Cancel.permission,
         effects={
-            **_effects(source_states("cancel"), _("Cancelled immediately, along with its descendants.")),
+            **_effects(actions.Cancel.states, _("Cancelled immediately, along with its descendants.")),
             "running": _("Stops at its next step. Its descendants are also cancelled."),
             **_effects(TERMINAL, _("Already finished. Its descendants are cancelled.")),
         },
@@ -230,7 +274,7 @@ _ALL: Final = (
             "If this action is interrupted, run it again on the same jobs, even if they are already "
             "cancelled."
         ),
-        describe_impact=describe_descendants,
+        describe_impact=_describe_descendants,
         order="dependents first",
         recursive=True,
     ),
@@ -286,42 +330,39 @@ _ALL: Final = (
     Action(
         name="move",
         label=_("Move"),
-        permission="move_job",
-        effects=_effects(MOVABLE, _("Only the queue or priority changes.")),
+        permission=actions.Move.permission,
+        effects=_effects(actions.Move.states, _("Only the queue or priority changes.")),
         title=ngettext_lazy("Move %(count)s job", "Move %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was moved.", "%(count)s jobs were moved.", "count"),
-        perform=lambda ids, params: _for_each(
-            ids,
-            lambda job_id: client.move(job_id, queue=params["queue"] or None, priority=params["priority"]),
-        ),
+        perform=_apply(actions.Move),
         log_message=_move_log_message,
         form=MoveForm,
     ),
     Action(
         name="freeze",
         label=_("Freeze"),
-        permission="freeze_job",
+        permission=actions.Freeze.permission,
         effects={
             "ready": _("Does not run until it is unfrozen."),
             "awaiting": _("Does not resume until it is unfrozen, even if a signal arrives."),
         },
         title=ngettext_lazy("Freeze %(count)s job", "Freeze %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was frozen.", "%(count)s jobs were frozen.", "count"),
-        perform=lambda ids, params: _for_each(ids, client.freeze),
+        perform=_apply(actions.Freeze),
         log_message=lambda params: gettext("Frozen."),
     ),
     Action(
         name="unfreeze",
         label=_("Unfreeze"),
-        permission="freeze_job",
+        permission=actions.Unfreeze.permission,
         effects=_effects(
-            source_states("unfreeze"), _("Becomes ready again, or continues waiting for its signal.")
+            actions.Unfreeze.states, _("Becomes ready again, or continues waiting for its signal.")
         ),
         title=ngettext_lazy("Unfreeze %(count)s job", "Unfreeze %(count)s jobs", "count"),
         success_message=ngettext_lazy(
             "%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"
         ),
-        perform=lambda ids, params: _for_each(ids, client.unfreeze),
+        perform=_apply(actions.Unfreeze),
         log_message=lambda params: gettext("Unfrozen."),
     ),
     Action(
@@ -348,9 +389,9 @@ _ALL: Final = (
     Action(
         name="erase",
         label=_("Erase payload"),
-        permission="erase_payload",
+        permission=actions.Erase.permission,
         effects=_effects(
-            TERMINAL,
+            actions.Erase.states,
             _("The input, meta, result, step values, events, signals and error messages are overwritten."),
         ),
         title=ngettext_lazy(
@@ -359,7 +400,7 @@ _ALL: Final = (
         success_message=ngettext_lazy(
             "The payload of %(count)s job was erased.", "The payloads of %(count)s jobs were erased.", "count"
         ),
-        perform=lambda ids, params: _for_each(ids, client.erase_payload),
+        perform=_apply(actions.Erase),
         log_message=lambda params: gettext("Payload erased."),
         note=_("This cannot be undone. Backups and server logs are not affected."),
     ),

@@ -16,17 +16,18 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_belay._api import queue_names
-from django_belay._api.control import MAX_TEXT, check_move, check_payload
-from django_belay._options import MAX_INT4
+from django_belay._api.control import check_payload
 from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
+from django_belay.contract.actions import Move
 from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.parsing import clean, parse_integer, parse_json, parse_name
+from django_belay.contract.validation import MAX_INT4, MAX_TEXT
 from django_belay.exceptions import EnqueueError
 from django_belay.models import Job, Signal
 
@@ -225,7 +226,7 @@ class MoveForm(ActionForm):
         if data["queue"] is None and data["priority"] is None:
             raise forms.ValidationError(_("Enter a queue, a priority, or both."))
         try:
-            check_move(data["queue"], data["priority"])
+            Move(queue=data["queue"], priority=data["priority"]).clean()
         except EnqueueError as error:
             raise forms.ValidationError({"queue": str(error)}) from error
         if self._warning and not data["allow_unknown"]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from itertools import groupby, islice
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from django.core import signing
 from django.db.models import F, Q, QuerySet
@@ -21,16 +21,27 @@ from django_belay.contract.settlement import Member
 from django_belay.contract.state import TERMINAL
 from django_belay.contract.workflow_graph import dependencies_first
 from django_belay.exceptions import Conflict
+from django_belay.failures import CANCELLED_AGAIN, PAYLOAD_ERASED
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
-from django_belay.storage.base import Controlled
+from django_belay.storage.base import Controlled, ReasonCode
 
-from .definitions import Action
+from .definitions import NO_SIGNAL, Action
 from .forms import ActionParams
-from .results import Result, Skip, SkipCode, get_skip
+from .replay import DIVERGED
 
 Log = Callable[[list[Job]], object]
+SkipCode = (
+    ReasonCode | Literal["dependency_failed", "erased", "no_signal", "replay_diverged", "state_changed"]
+)
 
+#: The codes of the reasons that have their own message, but that the storage does not know.
+_SKIP_CODES: Final[dict[str | None, SkipCode]] = {
+    CANCELLED_AGAIN: "dependency_failed",
+    PAYLOAD_ERASED: "erased",
+    NO_SIGNAL: "no_signal",
+    DIVERGED: "replay_diverged",
+}
 #: Seconds after which a request stops starting new batches.
 REQUEST_S: Final = 1.0
 #: Number of jobs loaded per query.
@@ -44,7 +55,10 @@ MAX_REPORTED_IDS: Final = 5
 
 @dataclass(slots=True, kw_only=True)
 class SkippedJobs:
-    """The count and first few IDs of jobs skipped for one reason. ``has_more`` marks a partial count."""
+    """The count and first few IDs of jobs skipped for one reason. ``has_more`` marks a partial count.
+
+    ``detail`` is the jobs' state for the code ``"wrong_state"``, and the error message for ``"other"``.
+    """
 
     code: SkipCode
     detail: str = ""
@@ -303,29 +317,25 @@ def _process_batch(run: ActionRun, action: Action, batch: Sequence[Job]) -> list
     by_id = {job.pk: job for job in batch}
     changed = []
     for result in results:
-        if (skip := get_skip(result)) is not None:
-            if skip.job_id in by_id:
-                run.skip(skip.code, skip.detail, job_id=skip.job_id)
-            if skip.code == "replay_diverged":  # The replay did run, so it is logged.
-                changed.append(skip.job_id)
-            continue
-        assert isinstance(result, Controlled)
-        if action.name in ("retry", "retry_budget") and result.state == "cancelled":
-            run.skip("dependency_failed", job_id=result.job_id)
-        else:
+        code = _SKIP_CODES.get(result.reason, result.code)
+        if code is None:
             run.done += not result.requested
             run.requested += result.requested
+        elif result.job_id in by_id or code == "dependency_failed":
+            detail = {"wrong_state": result.state, "other": result.reason}.get(code)
+            run.skip(code, detail or "", job_id=result.job_id)
+        if code in (None, "replay_diverged"):  # A replay that diverged did run, so it is logged.
             changed.append(result.job_id)
     for pk in by_id.keys() - {result.job_id for result in results}:
         run.skip("not_found", job_id=pk)
     return [by_id[pk] if pk in by_id else Job(pk=pk) for pk in changed]
 
 
-def _call_action(action: Action, ids: Sequence[int], params: ActionParams) -> list[Result]:
+def _call_action(action: Action, ids: Sequence[int], params: ActionParams) -> list[Controlled]:
     """Call the action for ``ids``. On a conflict, retry each job separately so that the others succeed."""
     try:
         return list(action.perform(ids, params))
     except Conflict as error:
         if len(ids) == 1:
-            return [Skip(ids[0], "other", str(error))]
+            return [Controlled(job_id=ids[0], state=None, reason=str(error))]
         return [result for pk in ids for result in _call_action(action, [pk], params)]

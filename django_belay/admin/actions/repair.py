@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote
@@ -14,22 +14,22 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import client
 from django_belay._api.fork import prepare_fork
-from django_belay._retry import PAYLOAD_ERASED, find_cancelled_dependents, find_workflows, retry_now
 from django_belay.admin.formatting import format_dollars, format_number, format_tokens
 from django_belay.admin.job_query import IdRange
 from django_belay.admin.payload import sanitize
 from django_belay.admin.typed_fields import ParsedField
+from django_belay.contract.actions import Retry
 from django_belay.contract.fork import list_points
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
 from django_belay.contract.parsing import parse_integer, parse_money
 from django_belay.contract.shared_budget import get_ancestors
 from django_belay.exceptions import BelayError, JobNotFound
+from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
 
 from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm, ActionParams
-from .results import Result, Skip
 
 #: Maximum number of workflows that the confirmation page searches for cancelled dependents.
 MAX_WORKFLOWS: Final = 20
@@ -163,18 +163,13 @@ def _to_budget(params: ActionParams) -> Budget | None:
     return None if budget == Budget() else budget
 
 
-def retry(ids: Sequence[int], params: ActionParams) -> list[Result]:
+def retry(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
     """Retry the jobs and, if requested, the dependents that were cancelled because of them."""
-    results = list(_retry(ids, _to_budget(params)))
+    results = retry_now(Retry.with_budget(_to_budget(params)), ids)
     if params.get("dependents"):
-        retried = [result.job_id for result in results if isinstance(result, Controlled) and result.done]
-        results += _retry([row.id for row in find_cancelled_dependents(retried)], None)
-    return results
-
-
-def _retry(ids: Sequence[int], budget: Budget | None) -> Iterator[Result]:
-    for result in retry_now(ids, budget=budget):
-        yield Skip(result.job_id, "erased") if result.reason == PAYLOAD_ERASED else result
+        dependents = find_cancelled_dependents([result.job_id for result in results if result.done])
+        results += retry_now(Retry(), [row.id for row in dependents])
+    return list(map(report_cancelled_again, results))
 
 
 def describe_retry(params: ActionParams) -> str:
@@ -187,7 +182,7 @@ def describe_retry(params: ActionParams) -> str:
     return gettext("Retried with a budget of %(limits)s.") % {"limits": ", ".join(limits)}
 
 
-def fork(ids: Sequence[int], params: ActionParams) -> list[Result]:
+def fork(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
     """Fork a job, and add the new job's ID to ``params`` as ``created``."""
     [job_id] = ids
     try:

@@ -11,8 +11,10 @@ from django.utils.translation import gettext_lazy
 from django_belay.engine.replay import display_text
 from django_belay.management.output import printable
 from django_belay.management.processes.replay import REFUSED, replay_in_subprocess
+from django_belay.storage.base import Controlled
 
-from .results import Skip
+#: The reason that is reported for a job whose code does not match its step history.
+DIVERGED = "diverged from its step history"
 
 _OUTCOME_MESSAGES = {
     "done": gettext_lazy("The code ran to completion."),
@@ -24,12 +26,12 @@ _OUTCOME_MESSAGES = {
 }
 
 
-def compare(job_id: int) -> Skip | None:
-    """Replay a job. Return ``None`` if it matches its step history, or else the reason to report."""
+def compare(job_id: int) -> Controlled:
+    """Replay a job. The result has a reason unless the job matches its step history."""
     report = replay_in_subprocess(job_id)
     if REFUSED in report:
-        return Skip(job_id, "other", str(report[REFUSED]))
-    return None if report["agrees"] else Skip(job_id, "replay_diverged")
+        return Controlled(job_id=job_id, state=None, reason=str(report[REFUSED]))
+    return Controlled(job_id=job_id, state=None, reason=None if report["agrees"] else DIVERGED)
 
 
 def describe(job_id: int, with_payload: bool) -> dict[str, Any]:

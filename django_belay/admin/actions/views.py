@@ -19,7 +19,7 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import ngettext, ngettext_lazy
 
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
@@ -31,16 +31,64 @@ from django_belay.admin.urls import page_url
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.models import Job
+from django_belay.models import Job, JobState
 
 from . import scope
 from .definitions import ACTIONS, Action, Text
 from .forms import ActionForm
-from .progress import ActionRun, advance
-from .report import build_messages
+from .progress import ActionRun, SkippedJobs, advance
 
 #: Maximum number of jobs listed on the confirmation page.
 MAX_LISTED_JOBS = 10
+
+_SKIP_MESSAGES = {
+    "key_held": ngettext_lazy(
+        "%(count)s job was skipped because another job holds its unique key: %(ids)s.",
+        "%(count)s jobs were skipped because other jobs hold their unique keys: %(ids)s.",
+        "count",
+    ),
+    "not_found": ngettext_lazy(
+        "%(count)s job was skipped because it no longer exists.",
+        "%(count)s jobs were skipped because they no longer exist.",
+        "count",
+    ),
+    "dependency_failed": ngettext_lazy(
+        "%(count)s job was cancelled again because a dependency failed or was cancelled: %(ids)s.",
+        "%(count)s jobs were cancelled again because a dependency failed or was cancelled: %(ids)s.",
+        "count",
+    ),
+    "erased": ngettext_lazy(
+        "%(count)s job was skipped because its payload was erased: %(ids)s.",
+        "%(count)s jobs were skipped because their payloads were erased: %(ids)s.",
+        "count",
+    ),
+    "no_signal": ngettext_lazy(
+        "%(count)s job was skipped because it has no such signal.",
+        "%(count)s jobs were skipped because they have no such signal.",
+        "count",
+    ),
+    "replay_diverged": ngettext_lazy(
+        "%(count)s job diverged from its step history: %(ids)s. Replay it from its own page for details.",
+        "%(count)s jobs diverged from their step history: %(ids)s. Replay a job from its own page for "
+        "details.",
+        "count",
+    ),
+    "state_changed": ngettext_lazy(
+        "%(count)s job was skipped because its state changed in the meantime.",
+        "%(count)s jobs were skipped because their state changed in the meantime.",
+        "count",
+    ),
+    "wrong_state": ngettext_lazy(
+        "%(count)s job was skipped because its state is “%(state)s”.",
+        "%(count)s jobs were skipped because their state is “%(state)s”.",
+        "count",
+    ),
+    "other": ngettext_lazy(
+        "%(count)s job was skipped: %(reason)s (%(ids)s).",
+        "%(count)s jobs were skipped: %(reason)s (%(ids)s).",
+        "count",
+    ),
+}
 
 
 def _as_admin_action(action: Action) -> Callable[..., HttpResponse]:
@@ -185,7 +233,7 @@ class JobActionsAdmin(JobListAdmin):
             "progress": _progress_message(run),
             "processed": run.processed,
             "total": None if run.has_more or run.tree_stack else max(run.total, run.processed),
-            "results": list(build_messages(run, action)),
+            "results": _build_messages(run, action),
             "problem": problem,
             "back": _return_url(run),
         }
@@ -196,7 +244,7 @@ class JobActionsAdmin(JobListAdmin):
             run.skip("state_changed", count=run.total - run.processed)
         with suppress(BelayError):  # The action succeeded even if the index is behind.
             wait_for_index()
-        summary, *skipped = build_messages(run, action)
+        summary, *skipped = _build_messages(run, action)
         self.message_user(
             request, summary, messages.SUCCESS if run.done or run.requested else messages.WARNING
         )
@@ -276,6 +324,35 @@ def _progress_message(run: ActionRun) -> str:
         "processed": processed,
         "total": DisplayCount(max(run.total, run.processed)),
     }
+
+
+def _build_messages(run: ActionRun, action: Action) -> list[str]:
+    """Return one message about the changed jobs, followed by one for each skip reason."""
+    changed = []
+    if run.done or not run.requested:
+        changed.append(action.success_message % {"count": DisplayCount(run.done)})
+    if run.requested:
+        message = ngettext(
+            "Cancellation was requested for %(count)s running job.",
+            "Cancellation was requested for %(count)s running jobs.",
+            run.requested,
+        )
+        changed.append(message % {"count": DisplayCount(run.requested)})
+    return [" ".join(changed), *map(_describe_skipped, run.skipped)]
+
+
+def _describe_skipped(skipped: SkippedJobs) -> str:
+    return _SKIP_MESSAGES[skipped.code] % {
+        "count": DisplayCount(skipped.count, has_more=skipped.has_more),
+        "ids": _format_ids(skipped),
+        "reason": skipped.detail.removesuffix("."),
+        "state": dict(JobState.choices).get(skipped.detail, skipped.detail),
+    }
+
+
+def _format_ids(skipped: SkippedJobs) -> str:
+    ids = ", ".join(map(str, skipped.ids))
+    return ids if skipped.count <= len(skipped.ids) else _("%(ids)s and others") % {"ids": ids}
 
 
 def _log(request: HttpRequest, action: Action, run: ActionRun, done: list[Job]) -> None:

@@ -14,6 +14,7 @@ from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import has_perm
 from django_belay.admin.error_display import get_errors
 from django_belay.admin.urls import page_url
+from django_belay.contract.actions import Retry
 from django_belay.contract.job import RunStatus
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.contract.settlement import DOOMED
@@ -60,7 +61,7 @@ class JobButtons:
             return False
         if job.is_erased:
             return name == "cancel_tree"
-        can_retry = job.state in ("failed", "cancelled")
+        can_retry = job.state in Retry.states
         if name == "retry_budget":
             has_budget = job.budget_usd_micros is not None or job.budget_tokens is not None
             return has_budget and (can_retry or (_is_over_budget(job) and shares_budget(job)))
@@ -72,7 +73,7 @@ class JobButtons:
             return ()
         if job.state == "failed" and _is_over_budget(job):
             return ("retry_budget",)
-        if job.state in ("failed", "cancelled"):
+        if job.state in Retry.states:
             return () if self._other_pages() else ("retry",)
         if job.state == "awaiting":
             return ("cancel_tree",) if job.await_name == CHILDREN_SIGNAL else ("signal", "cancel")

@@ -1,28 +1,41 @@
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
-from itertools import chain
-from typing import Any
+import heapq
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import MISSING, fields
+from itertools import chain, islice, product
+from typing import Any, NamedTuple
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
-from django_belay import bulk, client
-from django_belay._api.control import check_move
-from django_belay._retry import CANCELLED_AGAIN, find_cancelled_dependents, retry_now
+from django_belay import bulk, client, failures
+from django_belay._api import control
+from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget, format_amount
-from django_belay.contract.parsing import parse_ids, parse_money
-from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, source_states
+from django_belay.contract.parsing import clean, parse_ids, parse_money
+from django_belay.contract.state import STATES
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.handles import JobHandle
-from django_belay.management import arguments, job_filters, output
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.management import arguments, output
 from django_belay.management.output import PrintingCommand
-from django_belay.storage.base import Controlled, JobFilter
+from django_belay.registry import registry
+from django_belay.storage.base import Controlled
 
 COLUMNS = ("id", "state", "kind", "queue", "priority", "attempt", "inserted", "ready", "last error")
 MAX_EVENTS = 10_000
+PAGE = 500
+#: Not a stored state, so only the models can select it.
+RETRYING = "retrying"
+SUBCOMMANDS = {action.name.removesuffix("_payload"): action for action in ACTIONS}
+#: How to parse a flag, by the annotation of the action's field.
+FLAG_TYPES: dict[str, dict[str, Any]] = {
+    "str": {},
+    "int": {"type": arguments.integer},
+    "bool": {"action": "store_true"},
+}
 
 
 class Command(PrintingCommand):
@@ -33,7 +46,7 @@ class Command(PrintingCommand):
         list_parser = actions.add_parser(
             "list", help="List jobs, newest first. JSON output includes all fields."
         )
-        job_filters.add_filters(list_parser)
+        _add_filters(list_parser)
         list_parser.add_argument(
             "--limit",
             type=arguments.positive_int,
@@ -63,8 +76,8 @@ class Command(PrintingCommand):
             "--budget-tokens", type=arguments.integer, metavar="N", help="The token limit for new steps."
         )
         output.add_format(fork_parser, jsonl=False)
-        for name, action in ACTIONS.items():
-            subparser = actions.add_parser(name, help=action.help)
+        for name, action in SUBCOMMANDS.items():
+            subparser = actions.add_parser(name, help=action.summary)
             subparser.add_argument(
                 "ids",
                 type=arguments.typed(parse_ids),
@@ -72,44 +85,39 @@ class Command(PrintingCommand):
                 metavar="ID",
                 help="The IDs of the jobs. Omit them to use filters.",
             )
-            job_filters.add_filters(subparser)
+            _add_filters(subparser)
             subparser.add_argument(
                 "--limit", type=arguments.positive_int, help="The maximum number of jobs to change."
             )
             output.add_dry_run(subparser)
             output.add_format(subparser)
-            for flag, settings in action.flags.items():
-                subparser.add_argument(flag, **settings)
+            _add_parameters(subparser, action)
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        with output.command_errors():
-            if options["action"] in ACTIONS:
-                self._change(options, ACTIONS[options["action"]])
-            else:
-                getattr(self, f"_{options['action']}")(options)
+    def run(self, options: dict[str, Any]) -> None:
+        if options["action"] in SUBCOMMANDS:
+            self._change(options)
+        else:
+            super().run(options)
 
     def _list(self, options: dict[str, Any]) -> None:
-        filters = job_filters.get_filters(self.stderr, options)
+        filters = _get_filters(self.stderr, options)
         limit = min(options["limit"], client.MAX_LISTED)
-        jobs = [handle.job for handle in job_filters.find(filters, limit=limit, before_id=options["before"])]
+        jobs = [handle.job for handle in _find(filters, limit=limit, before_id=options["before"])]
         cursor = jobs[-1].id if len(jobs) == limit else None
-        output.write_items(
-            self.stdout, options["format"], "jobs", jobs,
-            as_json=output.job_as_json, columns=COLUMNS, row=_row, next=cursor,
-        )  # fmt: skip
-        if cursor is not None and options["format"] == "text":
+        self.write_items("jobs", jobs, as_json=output.job_as_json, columns=COLUMNS, row=_row, next=cursor)
+        if cursor is not None and self.format == "text":
             self.stdout.write(f"For the next page, use --before {cursor}")
         elif cursor is not None and limit < options["limit"]:
             arguments.warn(self.stderr, f"A page has at most {limit:,} jobs. For more, use --before {cursor}")
 
     def _show(self, options: dict[str, Any]) -> None:
         handle = client.get(options["id"])
-        fields = output.job_as_json(handle.job)
+        job = output.job_as_json(handle.job)
         steps, events = handle.steps(), handle.events(limit=MAX_EVENTS)
-        if options["format"] != "text":
-            self.stdout.write(output.dump({"job": fields, "steps": steps, "events": events}))
+        if self.format != "text":
+            self.stdout.write(output.dump({"job": job, "steps": steps, "events": events}))
             return
-        for name, value in fields.items():
+        for name, value in job.items():
             self.stdout.write(f"{name:<18} {output.printable(value)}")
         if steps:
             self.stdout.write("\nSteps:")
@@ -122,156 +130,87 @@ class Command(PrintingCommand):
 
     def _fork(self, options: dict[str, Any]) -> None:
         fork = client.fork(options["id"], options["from_step"], budget=_parse_budget(options))
-        if options["format"] == "text":
-            self.stdout.write(f"Forked job {options['id']} as job {fork.id}.")
-        else:
-            self.stdout.write(output.dump({"id": fork.id, "forked_from": options["id"]}))
+        text = f"Forked job {options['id']} as job {fork.id}."
+        self.write(text, {"id": fork.id, "forked_from": options["id"]})
 
-    def _change(self, options: dict[str, Any], action: Action) -> None:
-        filters = job_filters.get_filters(self.stderr, options)
+    def _change(self, options: dict[str, Any]) -> None:
+        filters = _get_filters(self.stderr, options)
         if options["ids"] and any(filters):
             raise CommandError("Specify either job IDs or filters, not both.")
         if not options["ids"] and not any(filters):
             raise CommandError("Specify job IDs, or filters such as --state failed --kind shop.send_receipt.")
-        action.prepare(self.stderr, options)
-        if options["ids"]:
-            results = self._by_id(options, action)
-        else:
-            results = self._by_filter(options, action, filters)
+        action = _build_action(self.stderr, options)
         written = output.write_results(
             self.stdout,
-            options["format"],
+            self.format,
             "jobs",
-            map(_report_cancelled_again, results) if options["action"] == "retry" else results,
+            _change_by_id(action, options) if options["ids"] else _change_by_filter(action, options, filters),
             as_json=_Result.as_json,
             as_text=lambda result: result.as_text(options["action"]),
         )
-        if options["action"] == "retry":
+        if isinstance(action, Retry):
             self._warn_about_dependents([result.id for result in written if result.status == "done"])
         missing = [result.id for result in written if result.state is None]
         if missing:
             raise CommandError(f"No such job: {', '.join(map(str, missing))}")
 
     def _warn_about_dependents(self, retried: list[int]) -> None:
-        if ids := [str(row.id) for row in find_cancelled_dependents(retried)]:
+        if ids := [str(row.id) for row in failures.find_cancelled_dependents(retried)]:
             text = (
                 f"Dependent workflow jobs stay cancelled. To run them, use: belay_jobs retry {' '.join(ids)}"
             )
             arguments.warn(self.stderr, text)
 
-    def _by_id(self, options: dict[str, Any], action: Action) -> Iterator[_Result]:
-        # call_command() can pass a flat list.
-        ids = chain.from_iterable(item if isinstance(item, list) else [item] for item in options["ids"])
-        for index, job_id in enumerate(dict.fromkeys(ids)):
-            try:
-                handle = client.get(job_id)
-            except JobNotFound:
-                yield _Result(job_id, "skipped", "no such job", None)
-                continue
-            if options["limit"] is not None and index >= options["limit"]:
-                yield _Result(job_id, "skipped", "over the --limit", handle.state)
-            elif options["dry_run"]:
-                yield _preview(handle, action)
-            else:
-                yield _apply_change(handle, lambda handle: action.apply(handle, options))
 
-    def _by_filter(
-        self, options: dict[str, Any], action: Action, filters: list[dict[str, Any]]
-    ) -> Iterator[_Result]:
-        filters = [{"states": sorted(action.states), **criteria} for criteria in filters]
-        if options["action"] == "retry" and any(map(job_filters.is_retrying, filters)):
-            action = replace(
-                action,
-                states=action.states | {"ready"},
-                apply_bulk=lambda jobs, options: iter(retry_now(jobs.ids or (), budget=options["budget"])),
+def _add_parameters(parser: CommandParser, action: type[Action]) -> None:
+    """Add the flags for an action's parameters. Unless it is listed here, each field becomes a flag."""
+    if action is Retry:
+        parser.add_argument(
+            "--budget-usd", metavar="USD", help="The new dollar limit, including past spending."
+        )
+        parser.add_argument(
+            "--budget-tokens",
+            type=arguments.integer,
+            metavar="N",
+            help="The new token limit, including past spending.",
+        )
+    elif action is Reschedule:
+        parser.add_argument(
+            "--at",
+            required=True,
+            metavar="WHEN",
+            help="The new time: now, a delay (90m, 2h, 7d), a date or an ISO 8601 timestamp.",
+        )
+    elif action is Move:
+        parser.add_argument("--to-queue", metavar="QUEUE", help="The new queue.")
+        parser.add_argument(
+            "--to-priority", type=arguments.integer, metavar="N", help="The new priority. Lower runs first."
+        )
+    else:
+        for field in fields(action):
+            parser.add_argument(
+                f"--{field.name.replace('_', '-')}",
+                default=field.default,
+                required=field.default is MISSING,
+                help=field.metadata["help"],
+                **FLAG_TYPES[str(field.type)],
             )
-        matches = job_filters.find(filters, limit=options["limit"])
-        if options["dry_run"]:
-            yield from (_preview(handle, action) for handle in matches)
-        elif len(filters) == 1 and not job_filters.is_retrying(filters[0]):
-            yield from map(_to_result, action.apply_bulk(bulk.where(**filters[0]), options))
-        elif ids := [handle.id for handle in matches]:
-            yield from map(_to_result, action.apply_bulk(bulk.where(ids=ids), {**options, "limit": None}))
 
 
-class _Result:
-    """The result of an action on one job. ``state`` is ``None`` if the job does not exist."""
-
-    def __init__(self, job_id: int, status: str, reason: str | None, state: str | None) -> None:
-        self.id, self.status, self.reason, self.state = job_id, status, reason, state
-
-    def as_json(self) -> dict[str, Any]:
-        return {"id": self.id, "what": self.status, "reason": self.reason, "state": self.state}
-
-    def as_text(self, action: str) -> str:
-        return f"Job {self.id}: {action} {self.status}{f': {self.reason}' if self.reason else ''}"
-
-
-def _preview(handle: JobHandle, action: Action) -> _Result:
-    if handle.state not in action.states:
-        return _Result(handle.id, "skipped", f"state is {handle.state}", handle.state)
-    return _Result(handle.id, "would be done", None, handle.state)
+def _build_action(err: OutputWrapper, options: Mapping[str, Any]) -> Action:
+    """Return the subcommand's action, with the parameters from the flags of ``_add_parameters()``."""
+    action = SUBCOMMANDS[options["action"]]
+    if action is Retry:
+        return Retry.with_budget(_parse_budget(options))
+    if action is Reschedule:
+        return Reschedule(ready_at=control.resolve_timestamp(arguments.get_timestamp("--at", options["at"])))
+    if action is Move:
+        queue = arguments.get_target_queue(err, "--to-queue", options["to_queue"])
+        return Move(queue=queue, priority=options["to_priority"]).clean()
+    return action(**{field.name: options[field.name] for field in fields(action)})
 
 
-def _apply_change(
-    handle: JobHandle, change: Callable[[JobHandle], Controlled | Deferred[Controlled]]
-) -> _Result:
-    try:
-        result = change(handle)
-    except JobNotFound:
-        return _Result(handle.id, "skipped", "no such job", None)
-    if isinstance(result, Deferred):  # the command runs inside a caller's transaction
-        return _Result(handle.id, "done after commit", None, handle.state)
-    return _to_result(result)
-
-
-def _to_result(result: Controlled) -> _Result:
-    if not result.done:
-        return _Result(result.job_id, "skipped", result.reason, result.state)
-    return _Result(result.job_id, "requested" if result.requested else "done", None, result.state)
-
-
-def _report_cancelled_again(result: _Result) -> _Result:
-    """Report a retry as skipped if the job's workflow cancelled it again immediately."""
-    if (result.status, result.state) != ("done", "cancelled"):
-        return result
-    return _Result(result.id, "skipped", CANCELLED_AGAIN, result.state)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Action:
-    """A subcommand that changes jobs.
-
-    Attributes:
-        states: The job states that the action applies to, and the default for ``--state``.
-        apply: Applies the action to one job.
-        apply_bulk: Applies the action to all jobs that match a filter.
-        flags: Additional arguments, as keyword arguments for ``add_argument()`` by flag.
-        prepare: Parses those arguments in place, before any job is changed.
-    """
-
-    help: str
-    states: frozenset[State]
-    apply: Callable[[JobHandle, Any], Controlled | Deferred[Controlled]]
-    apply_bulk: Callable[[JobFilter, Any], Iterator[Controlled]]
-    flags: dict[str, dict[str, Any]] = field(default_factory=dict)
-    prepare: Callable[[OutputWrapper, dict[str, Any]], None] = lambda err, options: None
-
-
-def _prepare_retry(err: OutputWrapper, options: dict[str, Any]) -> None:
-    options["budget"] = _parse_budget(options)
-
-
-def _prepare_reschedule(err: OutputWrapper, options: dict[str, Any]) -> None:
-    options["at"] = arguments.get_timestamp("--at", options["at"])
-
-
-def _prepare_move(err: OutputWrapper, options: dict[str, Any]) -> None:
-    options["to_queue"] = arguments.get_target_queue(err, "--to-queue", options["to_queue"])
-    check_move(options["to_queue"], options["to_priority"])
-
-
-def _parse_budget(options: dict[str, Any]) -> Budget | None:
+def _parse_budget(options: Mapping[str, Any]) -> Budget | None:
     usd, tokens = options["budget_usd"], options["budget_tokens"]
     if usd is not None:
         usd = arguments.parse("--budget-usd", parse_money, str(usd))
@@ -281,84 +220,155 @@ def _parse_budget(options: dict[str, Any]) -> Budget | None:
         raise CommandError(f"Invalid budget: {error}") from None
 
 
-ACTIONS = {
-    "retry": Action(
-        help="Run failed or cancelled jobs again.",
-        states=source_states("retry"),
-        prepare=_prepare_retry,
-        apply=lambda handle, options: client.retry(handle.id, budget=options["budget"]),
-        apply_bulk=lambda jobs, options: bulk.retry(jobs, budget=options["budget"], limit=options["limit"]),
-        flags={
-            "--budget-usd": {"metavar": "USD", "help": "The new dollar limit, including past spending."},
-            "--budget-tokens": {
-                "type": arguments.integer,
-                "metavar": "N",
-                "help": "The new token limit, including past spending.",
-            },
-        },
-    ),
-    "cancel": Action(
-        help="Cancel unfinished jobs.",
-        states=INCOMPLETE,
-        apply=lambda handle, options: handle.cancel(options["reason"], tree=options["tree"]),
-        apply_bulk=lambda jobs, options: bulk.cancel(
-            jobs, reason=options["reason"], tree=options["tree"], limit=options["limit"]
-        ),
-        flags={
-            "--reason": {"default": "", "help": "The reason to record with the cancellation."},
-            "--tree": {"action": "store_true", "help": "Also cancel child jobs and their descendants."},
-        },
-    ),
-    "reschedule": Action(
-        help="Change when ready jobs run or when waiting jobs time out.",
-        states=RESCHEDULABLE,
-        prepare=_prepare_reschedule,
-        apply=lambda handle, options: handle.reschedule(options["at"]),
-        apply_bulk=lambda jobs, options: bulk.reschedule(jobs, options["at"], limit=options["limit"]),
-        flags={
-            "--at": {
-                "required": True,
-                "metavar": "WHEN",
-                "help": "The new time: now, a delay (90m, 2h, 7d), a date or an ISO 8601 timestamp.",
-            }
-        },
-    ),
-    "move": Action(
-        help="Change the queue or priority of jobs that are not running.",
-        states=MOVABLE,
-        prepare=_prepare_move,
-        apply=lambda handle, options: handle.move(queue=options["to_queue"], priority=options["to_priority"]),
-        apply_bulk=lambda jobs, options: bulk.move(
-            jobs, queue=options["to_queue"], priority=options["to_priority"], limit=options["limit"]
-        ),
-        flags={
-            "--to-queue": {"metavar": "QUEUE", "help": "The new queue."},
-            "--to-priority": {
-                "type": arguments.integer,
-                "metavar": "N",
-                "help": "The new priority. Lower runs first.",
-            },
-        },
-    ),
-    "freeze": Action(
-        help="Keep ready and waiting jobs from running until they are unfrozen.",
-        states=source_states("freeze"),
-        apply=lambda handle, options: handle.freeze(),
-        apply_bulk=lambda jobs, options: bulk.freeze(jobs, limit=options["limit"]),
-    ),
-    "unfreeze": Action(
-        help="Allow frozen jobs to run again.",
-        states=source_states("unfreeze"),
-        apply=lambda handle, options: handle.unfreeze(),
-        apply_bulk=lambda jobs, options: bulk.unfreeze(jobs, limit=options["limit"]),
-    ),
-    "erase": Action(
-        help="Erase the input, result, step values, events and error messages of finished jobs.",
-        states=TERMINAL,
-        apply=lambda handle, options: handle.erase_payload(),
-        apply_bulk=lambda jobs, options: bulk.erase_payload(jobs, limit=options["limit"]),
-    ),
-}
+class _Result(NamedTuple):
+    """The result of an action on one job. ``state`` is ``None`` if the job does not exist."""
+
+    id: int
+    status: str
+    reason: str | None
+    state: str | None
+
+    def as_json(self) -> dict[str, Any]:
+        return {"id": self.id, "what": self.status, "reason": self.reason, "state": self.state}
+
+    def as_text(self, action: str) -> str:
+        return f"Job {self.id}: {action} {self.status}{f': {self.reason}' if self.reason else ''}"
+
+
+def _change_by_id(action: Action, options: Mapping[str, Any]) -> Iterator[_Result]:
+    # call_command() can pass a flat list.
+    ids = chain.from_iterable(item if isinstance(item, list) else [item] for item in options["ids"])
+    for index, job_id in enumerate(dict.fromkeys(ids)):
+        try:
+            handle = client.get(job_id)
+            if options["limit"] is not None and index >= options["limit"]:
+                yield _Result(job_id, "skipped", "over the --limit", handle.state)
+            elif options["dry_run"]:
+                yield _preview(handle, action.states)
+            elif isinstance(result := control.apply(action, job_id), Deferred):
+                yield _Result(job_id, "done after commit", None, handle.state)  # In a caller's transaction.
+            else:
+                yield _to_result(action, result)
+        except JobNotFound:
+            yield _Result(job_id, "skipped", "no such job", None)
+
+
+def _change_by_filter(
+    action: Action, options: Mapping[str, Any], filters: list[dict[str, Any]]
+) -> Iterator[_Result]:
+    filters = [{"states": sorted(action.states), **criteria} for criteria in filters]
+    has_retrying = any(map(_is_retrying, filters))
+    matches = _find(filters, limit=options["limit"])
+    results: Iterable[Controlled]
+    if options["dry_run"]:
+        states = action.states | {"ready"} if has_retrying and isinstance(action, Retry) else action.states
+        yield from (_preview(handle, states) for handle in matches)
+        return
+    if len(filters) == 1 and not has_retrying:
+        results = bulk.apply(action, bulk.where(**filters[0]), limit=options["limit"])
+    elif not (ids := [handle.id for handle in matches]):
+        return
+    elif has_retrying and isinstance(action, Retry):
+        results = failures.retry_now(action, ids)
+    else:
+        results = bulk.apply(action, bulk.where(ids=ids))
+    yield from (_to_result(action, result) for result in results)
+
+
+def _preview(handle: JobHandle, states: frozenset[str]) -> _Result:
+    if handle.state not in states:
+        return _Result(handle.id, "skipped", f"state is {handle.state}", handle.state)
+    return _Result(handle.id, "would be done", None, handle.state)
+
+
+def _to_result(action: Action, result: Controlled) -> _Result:
+    if isinstance(action, Retry):
+        result = failures.report_cancelled_again(result)
+    status = "requested" if result.requested else "done" if result.done else "skipped"
+    return _Result(result.job_id, status, result.reason, result.state)
+
+
+def _add_filters(parser: CommandParser) -> None:
+    arguments.add_list(
+        parser,
+        "--state",
+        choices=(*STATES, RETRYING),
+        help="Only jobs in this state. retrying means ready jobs that are backing off after an error.",
+    )
+    arguments.add_list(parser, "--queue", help="Only jobs in this queue.")
+    arguments.add_list(parser, "--kind", help="Only jobs of this kind.")
+    parser.add_argument("--workflow", type=clean, metavar="ID", help="Only jobs in this workflow.")
+    parser.add_argument(
+        "--since",
+        metavar="WHEN",
+        help="Only jobs enqueued since a date or ISO 8601 timestamp, or within a duration (90m, 2h, 7d).",
+    )
+
+
+def _get_filters(err: OutputWrapper, options: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the arguments of ``client.list_jobs()`` for each group of jobs. No job is in two groups."""
+    queues, kinds = arguments.get_queues(options["queue"]), arguments.get_kinds(options["kind"])
+    arguments.warn_unknown_queues(err, queues)
+    for kind in kinds:
+        if kind not in registry and not client.list_jobs(kind=kind, limit=1):
+            known = [definition.kind for definition in registry]
+            arguments.warn_unknown(err, f"Unknown job kind {kind!r}.", kind, known)
+    since = options["since"]
+    shared = {
+        "workflow_id": options["workflow"],
+        "since": None if since is None else arguments.get_timestamp("--since", since, past=True),
+    }
+    any_value: Sequence[str | None] = [None]
+    groups = (
+        {**shared, "queue": queue, "kind": kind, "states": states}
+        for queue, kind, states in product(
+            queues or any_value, kinds or any_value, _group_states(options["state"])
+        )
+    )
+    return [{name: value for name, value in group.items() if value is not None} for group in groups]
+
+
+def _group_states(states: Sequence[str] | None) -> list[Sequence[str] | None]:
+    if not states or RETRYING not in states:
+        return [states]
+    stored = [state for state in states if state != RETRYING]
+    if "ready" in stored:
+        return [stored]
+    return [stored, [RETRYING]] if stored else [[RETRYING]]
+
+
+def _is_retrying(criteria: Mapping[str, Any]) -> bool:
+    return criteria.get("states") == [RETRYING]
+
+
+def _find(
+    filters: Sequence[Mapping[str, Any]], *, limit: int | None, before_id: int | None = None
+) -> Iterator[JobHandle]:
+    """Iterate over the jobs that match any of the filters, newest first."""
+    size = min(PAGE, limit or PAGE)
+    groups = (
+        _find_retrying(criteria, before_id)
+        if _is_retrying(criteria)
+        else _find_stored(criteria, before_id, size)
+        for criteria in filters
+    )
+    return islice(heapq.merge(*groups, key=lambda handle: -handle.id), limit)
+
+
+def _find_stored(criteria: Mapping[str, Any], before_id: int | None, size: int) -> Iterator[JobHandle]:
+    while page := client.list_jobs(**criteria, before_id=before_id, limit=size):
+        yield from page
+        if len(page) < size:
+            return
+        before_id = page[-1].id
+
+
+def _find_retrying(criteria: Mapping[str, Any], before_id: int | None) -> Iterator[JobHandle]:
+    wait_for_index()
+    ids = failures.stored_jobs().retrying().order_by("-id").values_list("id", flat=True)
+    while page := list((ids if before_id is None else ids.filter(id__lt=before_id))[:PAGE]):
+        yield from client.list_jobs(**{**criteria, "states": ["ready"]}, ids=page, limit=PAGE)
+        before_id = page[-1]
 
 
 def _row(job: Any) -> tuple[Any, ...]:

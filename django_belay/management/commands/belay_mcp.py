@@ -36,9 +36,10 @@ class Command(arguments.ParsingCommand):
             raise CommandError("--allow requires django.contrib.admin, whose log records the actions.")
         if not apps.is_installed("django.contrib.auth"):
             raise CommandError("This command requires django.contrib.auth.")
+        tools = Tools(username)
         try:
-            for name in ("view", *allowed):
-                Tools(username).require(f"{name}_job")
+            for permission in ("view_job", *(tools.get_actions()[name][1] for name in allowed)):
+                tools.require(permission)
         except ToolError as error:
             raise CommandError(str(error)) from None
         build_server(username, allowed).run()

@@ -123,7 +123,7 @@ def test_retry_by_filter() -> None:
 
 
 def test_cancel_by_filter_spans_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_belay.management.job_filters.PAGE", 2)
+    monkeypatch.setattr("django_belay.management.commands.belay_jobs.PAGE", 2)
     monkeypatch.setattr("django_belay.bulk.BATCH", 2)
     jobs.echo.enqueue_many([{"value": n} for n in range(5)])
     assert len(as_json("belay_jobs", "cancel", "--queue", "default", "--dry-run")["jobs"]) == 5
