@@ -19,6 +19,7 @@ from django.utils.decorators import method_decorator
 from django.utils.safestring import SafeString
 from django.utils.text import capfirst
 
+from django_belay._compat.django import redirect_for_missing_object
 from django_belay.exceptions import BelayError
 from django_belay.inspection.waiting import wait_for_index
 
@@ -103,8 +104,7 @@ class NamedObjectAdmin(BelayModelAdmin):
         try:
             obj = self.find(unquote(object_id))
         except BelayError:
-            response: HttpResponse = self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
-            return response
+            return redirect_for_missing_object(self, request, object_id)
         return self.edit(request, obj, extra_context or {})
 
     def get_urls(self) -> list[URLPattern]:
