@@ -70,7 +70,13 @@ class PrintingCommand(ParsingCommand):
         **extra: Any,
     ) -> None:
         """Write items as a table, as JSON Lines, or as one JSON object that also has the ``extra`` keys."""
-        write_items(self.stdout, self.format, name, items, as_json=as_json, columns=columns, row=row, **extra)
+        if self.format == "json":
+            self.stdout.write(dump({name: [as_json(item) for item in items], **extra}))
+        elif self.format == "jsonl":
+            for item in items:
+                self.stdout.write(dump(as_json(item)))
+        else:
+            write_table(self.stdout, columns, [row(item) for item in items])
 
 
 @contextmanager
@@ -141,27 +147,6 @@ def printable(value: Any) -> str:
     else:
         text = value if isinstance(value, str) else dump(value)
     return one_line(text)
-
-
-def write_items(
-    out: OutputWrapper,
-    output_format: str,
-    name: str,
-    items: Sequence[Any],
-    *,
-    as_json: Callable[[Any], Any],
-    columns: Sequence[str],
-    row: Callable[[Any], Sequence[Any]],
-    **extra: Any,
-) -> None:
-    """Write items as a table, as JSON Lines, or as one JSON object that also has the ``extra`` keys."""
-    if output_format == "json":
-        out.write(dump({name: [as_json(item) for item in items], **extra}))
-    elif output_format == "jsonl":
-        for item in items:
-            out.write(dump(as_json(item)))
-    else:
-        write_table(out, columns, [row(item) for item in items])
 
 
 def write_results(
