@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from django_belay.contract import fence
-from django_belay.contract.actions import Retry, Subject
+from django_belay.contract.actions import Cancel, Retry, Subject
 from django_belay.contract.outcome import (
     Cancelled,
     Changes,
@@ -25,7 +25,7 @@ from django_belay.contract.outcome import (
     apply_outcome,
     reclaim_outcome,
 )
-from django_belay.contract.state import State, is_terminal, source_states
+from django_belay.contract.state import State, is_terminal
 
 MAX_ATTEMPTS: Final = 2
 ROUNDS: Final = 4
@@ -165,10 +165,10 @@ def _apply_changes(world: World, run: Run, changes: Changes) -> World:
 def _control(world: World) -> Iterator[tuple[str, World]]:
     if world.state == "running" and not world.cancel_requested:
         yield "an operator requests cancellation", world._replace(cancel_requested=True)
-    elif world.state in source_states("cancel"):
+    elif world.state in Cancel.states - {"running"}:
         changes = apply_outcome(Cancelled(reason="enough"), now=NOW, cancel_requested=False)
         yield "an operator cancels the job", world._replace(state=changes.state)
-    elif world.state in source_states("retry") and world.retries:
+    elif world.state in Retry.states and world.retries:
         yield (
             "an operator retries the job",
             world._replace(

@@ -13,9 +13,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from django_belay.contract import names, transition
-from django_belay.contract.actions import Subject, Unfreeze
+from django_belay.contract.actions import Freeze, Subject, Unfreeze
 from django_belay.contract.outcome import Awaiting, Changes, apply_outcome
-from django_belay.contract.state import State, source_states
+from django_belay.contract.state import State
 from tests.model import locks
 from tests.model.locks import NO_LOCKS, Locks
 
@@ -114,7 +114,7 @@ class Parks:
             yield _run(world, job)
         if job.state == "paused":
             yield f"an operator unfreezes job {job.id}", _with_job(world, job, action="unfreezes")
-        elif job.freezes and job.state in source_states("freeze"):
+        elif job.freezes and job.state in Freeze.states:
             scope = job.await_scope if job.state == "awaiting" else None
             yield (
                 f"an operator freezes job {job.id}",

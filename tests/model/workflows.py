@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from django_belay.contract.actions import Retry, Subject
+from django_belay.contract.actions import Cancel, Retry, Subject
 from django_belay.contract.outcome import Cancelled, Changes, Failed, Succeeded, apply_outcome
 from django_belay.contract.settlement import Member, Settlement, settle
-from django_belay.contract.state import State, is_terminal, source_states
+from django_belay.contract.state import State, is_terminal
 
 NOW: Final = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -71,13 +71,13 @@ class Workflows:
             for outcome in (Succeeded(), Failed(error={})):
                 changes = apply_outcome(outcome, now=NOW, cancel_requested=False)
                 yield f"{member.name} has {changes.state}", world._replace(writes=add_write(changes))
-        elif state in source_states("cancel") and world.cancels:
+        elif state in Cancel.states - {"running"} and world.cancels:
             changes = apply_outcome(Cancelled(reason="enough"), now=NOW, cancel_requested=False)
             yield (
                 f"an operator cancels {member.name}",
                 world._replace(writes=add_write(changes), cancels=world.cancels - 1),
             )
-        elif state in source_states("retry") and world.retries:
+        elif state in Retry.states and world.retries:
             changes = self.retry(Subject(has_deps=bool(member.deps)), NOW)
             yield (
                 f"an operator retries {member.name}",
