@@ -18,6 +18,7 @@ from django.db import connections
 from django.db.models import F, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
+from django_belay._compat.django import CopyOnChainMixin
 from django_belay.models import Job, JobQuerySet, retrying_condition
 
 #: Maximum number of consecutive jobs examined by one scan.
@@ -109,7 +110,7 @@ class Groups:
         return {getattr(group, name) for group in self.rows}
 
 
-class JobListQuerySet(JobQuerySet):
+class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
     """A job queryset that tracks which of its filters can use an index.
 
     Conditions passed to :meth:`filter` and :meth:`exclude` are assumed to be unindexed.
@@ -117,16 +118,12 @@ class JobListQuerySet(JobQuerySet):
 
     plan = QueryPlan()
     groups: Groups
+    copied_attributes = ("plan", "groups")
 
     @classmethod
     def all_jobs(cls) -> Self:
         queryset = cls(Job)
         queryset.groups = Groups(queryset.db)
-        return queryset
-
-    def _clone(self) -> Self:
-        queryset: Self = super()._clone()  # type: ignore[misc]
-        queryset.plan, queryset.groups = self.plan, self.groups
         return queryset
 
     @property
@@ -172,12 +169,12 @@ class JobListQuerySet(JobQuerySet):
 
     def with_insertion_bounds(self, *, since: datetime | None = None, until: datetime | None = None) -> Self:
         """Record bounds on ``inserted_at`` that narrow the ID range to scan. This does not add a filter."""
-        queryset = self._chain()  # type: ignore[attr-defined]
+        queryset = self.all()
         if since is not None:
             queryset.plan = replace(queryset.plan, since=max(since, queryset.plan.since or since))
         if until is not None:
             queryset.plan = replace(queryset.plan, until=min(until, queryset.plan.until or until))
-        return queryset  # type: ignore[no-any-return]
+        return queryset
 
     def scan(self, id_range: IdRange, limit: int) -> ScanResult:
         """Return up to ``limit`` matching IDs in the range, in bounded time and a fixed number of queries."""

@@ -20,7 +20,6 @@ from django_belay.contract.outcome import Outcome, Retried
 from django_belay.engine.execution.outcomes import is_expected
 from django_belay.engine.telemetry import Hooks, job_log_fields, outcome_name
 from django_belay.registry import registry
-from django_belay.utils.log import get_logger
 
 if TYPE_CHECKING:
     from sentry_sdk import Scope
@@ -54,7 +53,7 @@ def report_worker_errors() -> None:
     import sentry_sdk
     from sentry_sdk.integrations.logging import EventHandler
 
-    get_logger("django_belay").addHandler(EventHandler(level=logging.ERROR))
+    logging.getLogger("django_belay").addHandler(EventHandler(level=logging.ERROR))
     scope = sentry_sdk.get_global_scope()
     scope.add_event_processor(_drop_duplicate)
     scope.add_event_processor(_label_worker_error)

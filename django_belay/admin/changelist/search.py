@@ -10,6 +10,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
+from functools import reduce
+from operator import or_
 from typing import Any, Final
 
 from django.db.models import Q, TextField, Value
@@ -80,7 +82,7 @@ def _filter_kinds(jobs: JobListQuerySet, kinds: set[str]) -> JobListQuerySet:
 
 def _filter_text(jobs: JobListQuerySet, text: str, with_payloads: bool) -> JobListQuerySet:
     """Filter by any text that a row of the list shows. No index can serve this."""
-    condition = Q(*((f"{name}__icontains", text) for name in _NAMES), _connector=Q.OR)
+    condition = reduce(or_, (Q((f"{name}__icontains", text)) for name in _NAMES))
     if with_payloads:
         parts = [part for key in ERROR_KEYS for part in (LastError("errors", part=key), Value(": "))]
         error = IContains(Concat(*parts[:-1], output_field=TextField()), text)

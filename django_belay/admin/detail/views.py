@@ -16,6 +16,7 @@ from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 
 from django_belay import queues
+from django_belay._compat.django import redirect_for_missing_object
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
@@ -70,8 +71,7 @@ class JobDetailAdmin(JobListAdmin):
         job_id = parse_digits(unquote(object_id), max_digits=19)
         job = None if job_id is None else _load_job(job_id, has_perm(request, "view_job_payload"))
         if job is None:
-            response: HttpResponse = self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
-            return response
+            return redirect_for_missing_object(self, request, object_id)
         return self.render_page(
             request,
             "job_page",
