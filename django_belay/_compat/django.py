@@ -10,12 +10,13 @@ import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 from django.conf import settings
 from django.db import connections, router
 from django.db.models.fields import json as json_fields
 from django.dispatch import Signal
+from django.http import HttpResponse
 
 Callback = Callable[[], Any]
 
@@ -50,7 +51,7 @@ def break_open_block(connection: Any) -> None:
 
 def last_savepoint_number(connection: Any) -> int:
     """Return the number at the end of the newest savepoint's ID."""
-    return connection.savepoint_state
+    return int(connection.savepoint_state)
 
 
 def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[Callback]:
@@ -99,7 +100,7 @@ def clear_query_log(connection: Any) -> None:
 
 def count_server_side_cursors(connection: Any) -> int:
     """Return how many server-side cursors a PostgreSQL connection has ever opened."""
-    return connection._named_cursor_idx
+    return int(connection._named_cursor_idx)
 
 
 def configure_session(connection: Any, driver_connection: Any) -> None:
@@ -123,7 +124,8 @@ def watch_new_connections(callback: Callable[[Any], Any]) -> None:
 
 def intercept_cursors(connection: Any, replacement: Callback) -> Callback:
     """Replace ``ensure_connection()``, which Django calls for every cursor, and return the original."""
-    original, connection.ensure_connection = connection.ensure_connection, replacement
+    original: Callback = connection.ensure_connection
+    connection.ensure_connection = replacement
     return original
 
 
@@ -170,7 +172,7 @@ class StoredInUtcMixin:
 def compile_json_path(connection: Any, keys: list[Any]) -> str:
     """Return the SQLite JSON path for a list of keys. Django 6.0 moved this function to the backend."""
     owner: Any = connection.ops if hasattr(connection.ops, "compile_json_path") else json_fields
-    return owner.compile_json_path(keys)
+    return str(owner.compile_json_path(keys))
 
 
 def prepend_router(instance: object, path: str) -> None:
@@ -203,6 +205,13 @@ class CopyOnChainMixin:
         return queryset
 
 
-def redirect_for_missing_object(model_admin: Any, request: Any, object_id: str) -> Any:
+def redirect_for_missing_object(model_admin: Any, request: Any, object_id: str) -> HttpResponse:
     """Return the admin's usual response for an object that does not exist."""
-    return model_admin._get_obj_does_not_exist_redirect(request, model_admin.opts, object_id)
+    return cast(
+        HttpResponse, model_admin._get_obj_does_not_exist_redirect(request, model_admin.opts, object_id)
+    )
+
+
+def set_return_value(task_result: object, value: object) -> None:
+    """Set the ``return_value`` of a frozen ``TaskResult``, as Django's own task backends do."""
+    object.__setattr__(task_result, "_return_value", value)

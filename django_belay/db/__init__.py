@@ -1,7 +1,6 @@
 """Opens the configured storage backend for clients, worker processes and supervisors.
 
-A provider is a module that defines the three ``storage_for_*()`` functions and ``rollup_store()``. Each is
-imported on first use, so the journal backend works without a PostgreSQL driver.
+Each backend's module is imported on first use, so the journal backend works without a PostgreSQL driver.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ from datetime import datetime
 from functools import cache
 from importlib import import_module
 from types import ModuleType
-from typing import Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from django_belay import conf
 from django_belay._compat.django import is_test_run
 from django_belay.contract.job import NewJob
-from django_belay.db.transactions import CallersTransaction
+from django_belay.db.transactions import CallersTransaction as CallersTransaction
 from django_belay.deferred import Deferred
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.base.rollups import RollupStore
@@ -84,6 +83,15 @@ class ClientStorage(Protocol):
         ...
 
 
+class Provider(Protocol):
+    """A module that implements the functions below for one kind of storage."""
+
+    storage_for_client: Callable[[], ClientStorage]
+    storage_for_worker: Callable[..., Storage]
+    storage_for_supervisor: Callable[..., AbstractContextManager[Storage]]
+    rollup_store: Callable[[Storage], RollupStore]
+
+
 def storage_for_client() -> ClientStorage:
     """Return the storage for application code, which follows the calling thread's transaction.
 
@@ -112,12 +120,13 @@ def rollup_store(storage: Storage) -> RollupStore:
     return provider().rollup_store(storage)
 
 
-def provider() -> ModuleType:
+def provider() -> Provider:
     """Return the provider of the configured backend, without opening the storage."""
-    return _load("postgres") if conf.get().backend == conf.POSTGRES else journal_provider()
+    module: Provider = _load("postgres") if conf.get().backend == conf.POSTGRES else journal_provider()
+    return module
 
 
-def journal_provider() -> ModuleType:
+def journal_provider() -> Any:
     """Return the provider of the project's journal, or of a temporary one in place of it during tests.
 
     These providers also define ``index_path()`` and ``database_tie()``.
@@ -126,5 +135,5 @@ def journal_provider() -> ModuleType:
 
 
 @cache
-def _load(name: str) -> ModuleType:
+def _load(name: str) -> Any:
     return import_module(f"{__name__}.{name}")

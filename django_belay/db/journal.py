@@ -171,7 +171,8 @@ def check_database() -> None:
 
 def adopt_database(*, discard_jobs: bool) -> int:
     """Tie the default journal to the current database, and return the number of jobs cancelled."""
-    if not (tie := db.journal_provider().database_tie()):
+    tie: DatabaseTie | None = db.journal_provider().database_tie()
+    if tie is None:
         raise ConfigurationError("Only the default journal of a SQLite project is tied to a database.")
     return tie.adopt(_shared_store(), discard_jobs=discard_jobs)
 

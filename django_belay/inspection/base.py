@@ -91,7 +91,8 @@ class DatabaseWrapper(NoTransactionsMixin, base.DatabaseWrapper):
     @property
     def path(self) -> Path:
         """The path of the index file. During tests, this is the temporary journal's index."""
-        return db.journal_provider().index_path(Path(self.settings_dict["NAME"]))
+        path: Path = db.journal_provider().index_path(Path(self.settings_dict["NAME"]))
+        return path
 
     def get_connection_params(self) -> dict[str, Any]:
         params: dict[str, Any] = super().get_connection_params()
