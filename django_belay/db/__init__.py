@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
 from importlib import import_module
-from types import ModuleType
 from typing import Any, Protocol, TypeAlias
 
 from django_belay import conf
