@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import traceback
-from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 from typing import Any, Final
 
 from django_belay.contract.error_entry import mask_and_truncate
@@ -24,29 +23,33 @@ class Verbatim(str):
     __slots__ = ()
 
 
+class SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """An adapter that never raises. A project's broken filter or handler must not stop a worker or an ack."""
+
+    def log(self, level: int, msg: object, *args: object, stacklevel: int = 1, **kwargs: Any) -> None:
+        try:
+            self.logger.log(level, msg, *args, stacklevel=stacklevel + 1, **kwargs)
+        except Exception:
+            with contextlib.suppress(Exception):  # stderr may be closed.
+                traceback.print_exc()
+
+
 @cache
-def get_logger(name: str) -> logging.Logger:
-    """Return the named logger, wrapped to sanitize its records and catch logging errors.
-
-    Kinds, queue names, node names and error messages come from untrusted rows and must not be able to forge
-    log lines. A project's broken filter or handler must not stop a worker loop or an ack.
-    """
+def get_logger(name: str) -> SafeLogger:
+    """Return an adapter for the named logger, whose records are sanitized from now on."""
     logger = logging.getLogger(name)
-    logger.handle = partial(_handle, logger.handle)  # type: ignore[method-assign]
-    return logger
+    logger.filters.insert(0, _sanitize)  # Before the project's filters, which may format the message.
+    return SafeLogger(logger)
 
 
-def _handle(handle: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:
-    try:
-        if isinstance(record.args, tuple):
-            record.args = tuple(map(_sanitize_argument, record.args))
-        if record.exc_info and not record.exc_text:
-            # Formatters print exc_text. Error trackers still receive the original exception in exc_info.
-            record.exc_text = _mask("".join(traceback.format_exception(*record.exc_info)).rstrip())
-        handle(record)
-    except Exception:
-        with contextlib.suppress(Exception):  # stderr may be closed.
-            traceback.print_exc()
+def _sanitize(record: logging.LogRecord) -> bool:
+    """Keep kinds, names and error messages from untrusted rows from forging log lines or showing secrets."""
+    if isinstance(record.args, tuple):
+        record.args = tuple(map(_sanitize_argument, record.args))
+    if record.exc_info and not record.exc_text:
+        # Formatters print exc_text. Error trackers still receive the original exception in exc_info.
+        record.exc_text = _mask("".join(traceback.format_exception(*record.exc_info)).rstrip())
+    return True
 
 
 def _mask(text: str) -> str:

@@ -55,17 +55,30 @@ def test_verbatim_text_keeps_newlines(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.messages == ["stack:\na\nb"]
 
 
+def test_record_has_the_callers_location_and_fields(caplog: pytest.LogCaptureFixture) -> None:
+    sweeper_log.warning("a warning", extra={"belay_job_id": 7})
+    [record] = caplog.records
+    assert (record.pathname, vars(record)["belay_job_id"]) == (__file__, 7)
+
+
+def test_filter_that_was_configured_first_sees_escaped_arguments() -> None:
+    seen: list[str] = []
+    logging.getLogger("django_belay.configured").addFilter(lambda record: seen.append(record.getMessage()))
+    get_logger("django_belay.configured").warning("%s", "a\nb")
+    assert seen == ["a\\nb"]
+
+
 def test_handler_errors_do_not_propagate(capsys: pytest.CaptureFixture[str]) -> None:
     class Broken(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             raise RuntimeError("no disk")
 
     broken = Broken()
-    sweeper_log.addHandler(broken)
+    sweeper_log.logger.addHandler(broken)
     try:
         sweeper_log.warning("a warning")
     finally:
-        sweeper_log.removeHandler(broken)
+        sweeper_log.logger.removeHandler(broken)
     assert "no disk" in capsys.readouterr().err
 
 

@@ -314,8 +314,8 @@ def test_logging_error_does_not_change_outcome(bench: Workbench, level: int) -> 
     def fails() -> None:
         raise KeyError("the job's own")
 
-    original_level = worker_log.level
-    worker_log.addFilter(broken)
+    original_level = worker_log.logger.level
+    worker_log.logger.addFilter(broken)
     worker_log.setLevel(level)
     try:
         assert bench.run_once(lambda: 1).state == "succeeded"
@@ -323,7 +323,7 @@ def test_logging_error_does_not_change_outcome(bench: Workbench, level: int) -> 
         bench.add("fails", max_attempts=1)
         row = bench.run()
     finally:
-        worker_log.removeFilter(broken)
+        worker_log.logger.removeFilter(broken)
         worker_log.setLevel(original_level)
     assert (row.state, row.errors[0]["type"]) == ("failed", "KeyError")
 

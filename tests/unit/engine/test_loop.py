@@ -67,7 +67,7 @@ def test_loop_survives_logging_errors() -> None:
     def broken(_record: logging.LogRecord) -> bool:
         raise AttributeError("request")
 
-    worker_log.addFilter(broken)
+    worker_log.logger.addFilter(broken)
     try:
         loop = Loop("test", callback, max_delay_s=0.01)
         loop.start()
@@ -75,7 +75,7 @@ def test_loop_survives_logging_errors() -> None:
         loop.stop()
         assert loop.join(5)
     finally:
-        worker_log.removeFilter(broken)
+        worker_log.logger.removeFilter(broken)
 
 
 def test_backoff_grows_to_cap_and_resets() -> None:
