@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Unavailable
+from django_belay.utils.log import SafeLogger
 
 
 class Loop:
@@ -26,7 +26,7 @@ class Loop:
         callback: Callable[[], object],
         *,
         interval_s: float | Callable[[], float] = 0.0,
-        log: logging.Logger = worker_log,
+        log: SafeLogger = worker_log,
         wake: Callable[[], None] = lambda: None,
         max_delay_s: float = 10.0,
     ) -> None:
