@@ -42,7 +42,10 @@ def serve(directory: str | None, *, idle_exit_s: float | None, log: Callable[[st
     journal = (
         JournalDirectory(Path(directory)) if directory else journal_connection.journal_directory(options)
     )
-    stop = _install_stop_handlers()
+    stop = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        # Set the event in another thread, because the interrupted main thread may hold the event's lock.
+        signal.signal(number, lambda _number, _frame: threading.Thread(target=stop.set).start())
     try:
         owner = journal_connection.open_owner(
             journal, options, wait_s=LOCK_TIMEOUT_S, idle_exit_s=idle_exit_s
@@ -78,11 +81,3 @@ def _disable_full_collections() -> None:
     """
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)
-
-
-def _install_stop_handlers() -> threading.Event:
-    stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        # Set the event in another thread, because the interrupted main thread may hold the event's lock.
-        signal.signal(number, lambda _number, _frame: threading.Thread(target=stop.set).start())
-    return stop

@@ -102,8 +102,11 @@ class Command(PrintingCommand):
         except (ConfigurationError, Unavailable) as error:
             status = EXIT_FAILURE if options["action"] == "adopt" else EXIT_USAGE
             raise to_command_error(error, returncode=status) from error
+        if options["format"] == "json":
+            self.stdout.write(json.dumps({"ok": True, **report}))
         else:
-            self._print({"ok": True, **report}, options)
+            self.stdout.write(self.style.SUCCESS(f"{options['action']}: ok"))
+            self._print_fields(report, "  ")
 
     def do_init(self, options: dict[str, Any]) -> dict[str, Any]:
         path = self._path(options)
@@ -131,7 +134,11 @@ class Command(PrintingCommand):
                 "usage: belay_journal decode KIND [HEX | -]",
                 returncode=EXIT_USAGE,
             )
-        chunks = iter([options["hex"]]) if options["hex"] != "-" else _standard_input()
+        chunks = (
+            iter([options["hex"]])
+            if options["hex"] != "-"
+            else iter(lambda: sys.stdin.read(_STDIN_CHUNK), "")
+        )
         try:
             data = _unhex(chunks)
         except ValueError as error:
@@ -164,16 +171,21 @@ class Command(PrintingCommand):
         return {**asdict(report), "epoch_id": report.epoch_id.hex(), "retention": str(retention)}
 
     def do_backup(self, options: dict[str, Any]) -> dict[str, Any]:
-        source, destination, catalog = _paths(options)
-        copy_options = self._copy_options(options)
-        release_idle_owner(source)
-        return asdict(backup(source, destination, catalog, copy_options, progress=self._copy_progress()))
-
-    def do_restore(self, options: dict[str, Any]) -> dict[str, Any]:
-        source, destination, catalog = _paths(options)
+        source, destination, catalog = (
+            _absolute(options[name], name.upper()) for name in ("source", "destination", "catalog")
+        )
+        limits = CopyOptions(
+            **_get_write_settings(options["destination"], options),
+            max_files=options["max_files"],
+            max_bytes=options["max_bytes"],
+        )
+        if options["action"] == "backup":
+            release_idle_owner(source)
+            return asdict(backup(source, destination, catalog, limits, progress=self._copy_progress()))
         verify = None if options["verify"] is None else _absolute(options["verify"], "--verify")
-        copy_options, progress = self._copy_options(options), self._copy_progress()
-        return asdict(restore(source, destination, catalog, verify, copy_options, progress=progress))
+        return asdict(restore(source, destination, catalog, verify, limits, progress=self._copy_progress()))
+
+    do_restore = do_backup
 
     def do_salvage(self, options: dict[str, Any]) -> dict[str, Any]:
         if [options["source"], options["destination"]].count(None) != (2 if options["replace"] else 0):
@@ -346,20 +358,6 @@ class Command(PrintingCommand):
             raise CommandError("No journal is configured. Specify the store's path.", returncode=EXIT_USAGE)
         return os.path.join(os.path.realpath(journal.directory), "store")
 
-    def _copy_options(self, options: dict[str, Any]) -> CopyOptions:
-        return CopyOptions(
-            **_get_write_settings(options["destination"], options),
-            max_files=options["max_files"],
-            max_bytes=options["max_bytes"],
-        )
-
-    def _print(self, report: dict[str, Any], options: dict[str, Any]) -> None:
-        if options["format"] == "json":
-            self.stdout.write(json.dumps(report))
-            return
-        self.stdout.write(self.style.SUCCESS(f"{options['action']}: ok"))
-        self._print_fields({name: value for name, value in report.items() if name != "ok"}, "  ")
-
     def _print_fields(self, fields: dict[str, Any], indent: str) -> None:
         if "extended_jobs" in fields and "open_frame" in fields:  # The JSON output has the format's details.
             jobs = sum(fields["jobs"].values()) + fields["extended_jobs"]
@@ -457,14 +455,6 @@ def _get_default_retention(stored: Retention) -> Retention:
     return max(stored, configured, key=lambda retention: retention.milliseconds or math.inf)
 
 
-def _paths(options: dict[str, Any]) -> tuple[str, str, str]:
-    return (
-        _absolute(options["source"], "SOURCE"),
-        _absolute(options["destination"], "DESTINATION"),
-        _absolute(options["catalog"], "CATALOG"),
-    )
-
-
 def _absolute(path: str, name: str) -> str:
     """Return an absolute path. Reject an empty one, which usually comes from an unset shell variable."""
     if not path or "\x00" in path:
@@ -488,11 +478,6 @@ def _describe_leftovers(error: JournalError, options: dict[str, Any]) -> str:
     leftovers += [os.path.abspath(catalog)] if catalog and os.path.lexists(catalog) else []
     paths = " and ".join(leftovers)
     return f" Remove the incomplete output before trying again: {paths}"
-
-
-def _standard_input() -> Iterator[str]:
-    while chunk := sys.stdin.read(_STDIN_CHUNK):
-        yield chunk
 
 
 def _unhex(chunks: Iterator[str]) -> bytes:

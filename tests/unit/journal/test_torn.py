@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 
+from django_belay.storage.journal.files.replacement import is_interrupted_write
 from django_belay.storage.journal.format.record import pack_record
 from django_belay.storage.journal.format.segment import (
     SegmentFooter,
@@ -13,7 +14,6 @@ from django_belay.storage.journal.format.segment import (
     encode_footer,
     encode_header,
 )
-from django_belay.storage.journal.format.torn import is_interrupted_write
 
 OFFSET = 1000  # 24 bytes before the end of a sector.
 RECORD = pack_record(1, 1, 7, b"x" * 1500)

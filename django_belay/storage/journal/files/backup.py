@@ -67,39 +67,17 @@ def backup(
     catalog: str,
     options: CopyOptions | None = None,
     *,
+    verify: str | None = None,
     progress: Callable[[int, int], None] | None = None,
 ) -> CopyReport:
     """Copy a store that is not in use to a new directory, and write a catalog of the copied files.
 
+    ``verify`` is the path of a catalog that the source must match.
+
     Raises:
         JournalError: The copy failed. The source is unchanged, and a partial copy is not removed.
     """
-    return _copy(source, destination, catalog, None, options or CopyOptions(), progress)
-
-
-def restore(
-    source: str,
-    destination: str,
-    catalog: str,
-    verify: str | None,
-    options: CopyOptions | None = None,
-    *,
-    progress: Callable[[int, int], None] | None = None,
-) -> CopyReport:
-    """Check a backup against the catalog file ``verify``, then copy it to a new directory."""
-    if verify is None:
-        raise journal_error("argument", "restore_catalog_required")
-    return _copy(source, destination, catalog, verify, options or CopyOptions(), progress)
-
-
-def _copy(
-    source: str,
-    destination: str,
-    catalog: str,
-    verify: str | None,
-    options: CopyOptions,
-    progress: Callable[[int, int], None] | None,
-) -> CopyReport:
+    options = options or CopyOptions()
     _check_paths(source, destination, catalog, verify)
     try:
         ownership = acquire(source)
@@ -126,6 +104,21 @@ def _copy(
             disk.fsync_dir(folder, "copy.catalog.fsync_dir")
     total = sum(item.size for item in files.values())
     return CopyReport(files=len(files), bytes=total, destination=destination, catalog=catalog)
+
+
+def restore(
+    source: str,
+    destination: str,
+    catalog: str,
+    verify: str | None,
+    options: CopyOptions | None = None,
+    *,
+    progress: Callable[[int, int], None] | None = None,
+) -> CopyReport:
+    """Check a backup against the catalog file ``verify``, then copy it to a new directory."""
+    if verify is None:
+        raise journal_error("argument", "restore_catalog_required")
+    return backup(source, destination, catalog, options, verify=verify, progress=progress)
 
 
 def _check_paths(source: str, destination: str, catalog: str, verify: str | None) -> None:

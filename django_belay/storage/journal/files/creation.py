@@ -74,7 +74,7 @@ def create_store(
 
 def write_marker(root: Directory, store_id: bytes, point: str) -> None:
     """Write STORE-V2 atomically through a temporary file. The caller must sync ``root``."""
-    stage = layout.marker_stage_name()
+    stage = layout.stage_name("v2-marker")
     disk.write_new(root, stage, encode_marker(store_id), point)
     disk.rename_new(root, stage, layout.MARKER, f"{point}.rename")
 
@@ -116,7 +116,7 @@ def _write_empty_generation(manifest: bytes, store_id: bytes, epochs: Directory,
 
 def publish_current(root: Directory, current: Current, *, point: str, replacing: bool) -> None:
     """Write CURRENT atomically through a temporary file, sync it, and check that it was not replaced."""
-    stage = layout.current_stage_name()
+    stage = layout.stage_name("current")
     with closing(disk.create(root, stage, f"{point}.create")) as file:
         disk.write(file, 0, encode_current(current), f"{point}.write")
         disk.fsync(file, f"{point}.fsync")

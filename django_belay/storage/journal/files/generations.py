@@ -20,6 +20,7 @@ from django_belay.storage.journal.format.metadata import (
     check_version,
     decode_current,
     decode_marker,
+    encode_marker,
 )
 
 from . import disk, layout
@@ -39,7 +40,6 @@ class Generation:
     store_id: bytes
     current: Current
     current_bytes: bytes
-    marker_bytes: bytes
     manifest: Manifest
     manifest_bytes: bytes
     epochs: Directory
@@ -75,7 +75,6 @@ def open_generation(root: Directory) -> Generation:
         store_id=store_id,
         current=current,
         current_bytes=current_bytes,
-        marker_bytes=marker_bytes,
         manifest=manifest,
         manifest_bytes=manifest_bytes,
         epochs=epochs,
@@ -86,10 +85,8 @@ def open_generation(root: Directory) -> Generation:
 
 def recheck_generation(root: Directory, generation: Generation) -> None:
     """Raise JournalError if STORE-V2, CURRENT or the generation's directories have been replaced."""
-    if (read_metadata(root, layout.MARKER), read_metadata(root, layout.CURRENT)) != (
-        generation.marker_bytes,
-        generation.current_bytes,
-    ):
+    found = read_metadata(root, layout.MARKER), read_metadata(root, layout.CURRENT)
+    if found != (encode_marker(generation.store_id), generation.current_bytes):
         raise journal_error("changed_view", "authority_changed", path=root.path)
     name = layout.epoch_name(generation.current.epoch_id)
     unchanged = (

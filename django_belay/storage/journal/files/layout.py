@@ -42,24 +42,19 @@ def epoch_name(epoch_id: bytes) -> str:
     return f"e-{epoch_id.hex()}"
 
 
+def stage_name(prefix: str) -> str:
+    """Return a random temporary name for a file or directory that is not yet published."""
+    return f".tay-{prefix}-{secrets.token_hex(16)}.tmp"
+
+
 def candidate_name() -> str:
-    """Return a random directory name for a generation that is not yet published."""
-    return f".tay-candidate-{secrets.token_hex(16)}.tmp"
-
-
-def marker_stage_name() -> str:
-    """Return a random temporary file name for writing STORE-V2."""
-    return f".tay-v2-marker-{secrets.token_hex(16)}.tmp"
-
-
-def current_stage_name() -> str:
-    """Return a random temporary file name for writing CURRENT."""
-    return f".tay-current-{secrets.token_hex(16)}.tmp"
+    """Return a temporary directory name for writing a generation."""
+    return stage_name("candidate")
 
 
 def segment_stage_name(segment_id: int) -> str:
     """Return a random temporary file name for creating a segment."""
-    return f".tay-new-{segment_id:020d}-{secrets.token_hex(16)}.tmp"
+    return stage_name(f"new-{segment_id:020d}")
 
 
 def is_within(inner: str, outer: str) -> bool:

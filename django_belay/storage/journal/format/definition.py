@@ -102,9 +102,10 @@ def parse_definition(value: Value, encoded: bytes | None = None) -> JobDefinitio
         return None
     args, attempts, queue = value["args"], value["max_attempts"], value["queue_key"]
     scheduled, timeout, worker = value["scheduled_at"], value["timeout_ms"], value["worker_key"]
+    version = value["definition_version"]
     if not (type(args) is dict and not contains_bytes(args)):
         return None
-    if not (_is_one(value["definition_version"]) and _is_policy(value["retry_policy"])):
+    if not (type(version) is int and version == 1 and _is_policy(value["retry_policy"])):
         return None
     if not (is_attempt(attempts) and is_timeout(timeout) and is_optional_time(scheduled)):
         return None
@@ -271,10 +272,6 @@ def _match_optional(data: bytes, pos: int) -> tuple[int | None, int]:
     if data[pos : pos + 1] == b"\x00":
         return None, pos + 1
     return -1, pos
-
-
-def _is_one(value: Value) -> bool:
-    return type(value) is int and value == 1
 
 
 def _is_policy(value: Value) -> bool:

@@ -215,9 +215,7 @@ def check_supported(fields: Mapping[str, Value], code: str | None = None) -> Non
 
 def get_body_fields(event: JobEvent) -> dict[str, Value]:
     """Return the payload fields specific to the event's type, except ``availability_order``."""
-    fields: dict[str, Value] = {}
-    for key in BODY_KEYS[event.kind]:
-        fields[key] = getattr(event, key)
+    fields: dict[str, Value] = {key: getattr(event, key) for key in BODY_KEYS[event.kind]}
     if type(event) is Inserted:
         fields["definition"] = decode_value(event.definition.encoded)
     if type(event) is Finished:

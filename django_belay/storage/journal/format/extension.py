@@ -132,17 +132,15 @@ def decode_body(body: bytes) -> Any:
     return content
 
 
-def _reject_number(text: str) -> float:
-    raise ValueError(text)
-
-
 def _parse_finite_float(text: str) -> float:
     number = float(text)
-    return number if isfinite(number) else _reject_number(text)
+    if not isfinite(number):
+        raise ValueError(text)
+    return number
 
 
 # Reject NaN, Infinity and numbers such as 1e999 that overflow a float.
-_JSON: Final = json.JSONDecoder(parse_constant=_reject_number, parse_float=_parse_finite_float)
+_JSON: Final = json.JSONDecoder(parse_constant=_parse_finite_float, parse_float=_parse_finite_float)
 
 
 def check_extension(extension: Extension) -> None:

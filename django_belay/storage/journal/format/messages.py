@@ -219,7 +219,9 @@ UNSUPPORTED_FINDINGS: Final = {
     "unknown_event_type": "the record type {0} is unknown",
     **dict.fromkeys(("flags", "unsupported_flags"), "a header or footer has the unknown flags {0:#04x}"),
     **dict.fromkeys(("format", "unsupported_version"), "the data has format version {0} instead of 1"),
-    **dict.fromkeys(("payload_schema", "unsupported_payload_schema"), "record type {0} has no schema {1}"),
+    **dict.fromkeys(
+        ("payload_schema", "unsupported_payload_schema"), "record type {0} has a new schema, {1}"
+    ),
     **dict.fromkeys(("unsupported_segment_flags", "unsupported_segment_version"), "{inner}"),
 }
 UNSUPPORTED_FINDING: Final = "the data is in a newer format"
@@ -282,8 +284,13 @@ ADVICE: Final = {
     "resource_limit:output_nodes": f"The data may be valid, so increase max_value_nodes in {_OPTIONS}.",
     "restore_catalog_required": "Pass the backup's catalog file with `--verify CATALOG`.",
     "store_v1_unsupported": "Only Store-v2 is supported, so migrate it with Tay 1.4.x first.",
+    "zero_byte_segment": NO_SALVAGE,
     **dict.fromkeys(("base_digest", "base_inventory", "base_size", "tail_missing"), NO_SALVAGE),
-    **dict.fromkeys(("noncontiguous_ids", "sealed_history_error", "tail_frontier"), _RESTORE_OR_SALVAGE),
+    **dict.fromkeys(
+        ("id_or_store_mismatch", "noncontiguous_ids", "sealed_history_error", "tail_frontier"),
+        _RESTORE_OR_SALVAGE,
+    ),
+    **dict.fromkeys(("hard_link", "unsafe_file"), "Replace it with a regular file that has no other links."),
     **dict.fromkeys(("catalog_budget", "invalid_catalog"), "Use the catalog that the backup command wrote."),
     **dict.fromkeys(("eacces", "eperm"), "Run as the user that owns the store, or correct the permissions."),
     **dict.fromkeys(("emfile", "enfile"), "Increase the limit on open files (`ulimit -n`)."),

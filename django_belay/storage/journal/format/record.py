@@ -80,16 +80,20 @@ def decode_record(
     """
     if not isinstance(data, bytes | bytearray | memoryview):
         raise journal_error("argument", "invalid_argument", "input")
-    check_payload_budget(max_payload_bytes)
+    if type(max_payload_bytes) is not int or not 0 <= max_payload_bytes <= MAX_PAYLOAD_BYTES:
+        raise journal_error("argument", "invalid_options", "invalid_max_decode_payload_bytes")
     view = memoryview(data)
     if bytes(view[:4]) != MAGIC[: len(view[:4])]:
         raise journal_error("physical_corruption", "invalid_magic")
-    if len(view) < 5:
-        return _short_header(view)
-    check_version(view[4])
+    if len(view) > 4 and view[4] == 0:
+        raise journal_error("physical_corruption", "invalid_format", 0)
+    if len(view) > 4 and view[4] != 1:
+        raise journal_error("unsupported_physical", "format", view[4])
     if len(view) < HEADER_BYTES:
-        return _short_header(view)
-    record_type, schema, sequence, length = check_header(view[:HEADER_BYTES], max_payload_bytes)
+        return IncompleteRecord(
+            stage="header", available_bytes=len(view), missing_bytes=HEADER_BYTES - len(view)
+        )
+    record_type, schema, sequence, length = _check_header(view[:HEADER_BYTES], max_payload_bytes)
     size = OVERHEAD_BYTES + length
     if len(view) < size:
         return IncompleteRecord(
@@ -110,39 +114,11 @@ def decode_record(
     return DecodedRecord(record=record, remainder=view[size:], size=size)
 
 
-def check_version(version: int) -> None:
-    """Reject format versions other than 1. Call this before reading the other header fields."""
-    if version == 0:
-        raise journal_error("physical_corruption", "invalid_format", 0)
-    if version != 1:
-        raise journal_error("unsupported_physical", "format", version)
-
-
-def check_header(header: bytes | memoryview, max_payload_bytes: int) -> tuple[int, int, int, int]:
+def _check_header(header: bytes | memoryview, max_payload_bytes: int) -> tuple[int, int, int, int]:
     """Validate a record header and return (type, schema, sequence number, payload length)."""
     _, _, record_type, flags, schema, sequence, length, crc = HEADER.unpack(header)
     if crc32c(bytes(header[:20])) != crc:
         raise journal_error("physical_corruption", "header_checksum")
-    _check_fields(record_type, flags, schema, sequence, length)
-    if length > max_payload_bytes:
-        raise journal_error("resource_limit", "resource_limit", length, max_payload_bytes)
-    return record_type, schema, sequence, length
-
-
-def pack_record(record_type: int, schema: int, sequence: int, payload: bytes) -> bytes:
-    """Encode a record. The fields are not validated because this runs for every write."""
-    prefix = PREFIX.pack(MAGIC, 1, record_type, 0, schema, sequence, len(payload))
-    header_crc = crc32c(prefix)
-    return b"".join((prefix, CRC.pack(header_crc), payload, CRC.pack(crc32c(payload, header_crc))))
-
-
-def check_payload_budget(budget: object) -> None:
-    """Reject a payload size limit that is not between 0 and 16 MiB."""
-    if type(budget) is not int or not 0 <= budget <= MAX_PAYLOAD_BYTES:
-        raise journal_error("argument", "invalid_options", "invalid_max_decode_payload_bytes")
-
-
-def _check_fields(record_type: int, flags: int, schema: int, sequence: int, length: int) -> None:
     if flags:
         raise journal_error("unsupported_physical", "flags", flags)
     if record_type in (0, 255):
@@ -153,7 +129,13 @@ def _check_fields(record_type: int, flags: int, schema: int, sequence: int, leng
         raise journal_error("physical_corruption", "invalid_sequence", 0)
     if length > MAX_PAYLOAD_BYTES:
         raise journal_error("physical_corruption", "payload_length_exceeds_format", length, MAX_PAYLOAD_BYTES)
+    if length > max_payload_bytes:
+        raise journal_error("resource_limit", "resource_limit", length, max_payload_bytes)
+    return record_type, schema, sequence, length
 
 
-def _short_header(view: memoryview) -> IncompleteRecord:
-    return IncompleteRecord(stage="header", available_bytes=len(view), missing_bytes=HEADER_BYTES - len(view))
+def pack_record(record_type: int, schema: int, sequence: int, payload: bytes) -> bytes:
+    """Encode a record. The fields are not validated because this runs for every write."""
+    prefix = PREFIX.pack(MAGIC, 1, record_type, 0, schema, sequence, len(payload))
+    header_crc = crc32c(prefix)
+    return b"".join((prefix, CRC.pack(header_crc), payload, CRC.pack(crc32c(payload, header_crc))))
