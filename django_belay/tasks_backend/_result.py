@@ -10,6 +10,7 @@ from typing import Any
 
 from django_belay import conf
 from django_belay._api.timezones import to_project_time
+from django_belay._compat.django import set_return_value
 from django_belay.contract import envelope
 from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.contract.error_entry import STORED_CLASS_PATHS
@@ -80,7 +81,7 @@ def build_task_result(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) ->
         worker_ids=_worker_ids(job, attempts),
     )
     if job.state == "succeeded":
-        update_result(result, _return_value=envelope.decode(job.result))
+        set_return_value(result, envelope.decode(job.result))
     return result
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from django_belay import conf
 from django_belay._api.run_signals import task_listeners
 from django_belay._api.timezones import to_project_time
+from django_belay._compat.django import set_return_value
 from django_belay.contract import envelope
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.inputs import InputCodec
@@ -123,9 +124,8 @@ def _task_finished(get_sender: GetSender, job: Job, state: State, value: bytes |
         return
     if state == "succeeded" and result is not None and result.id == str(job.id):
         # The common case needs no query: a success adds no error and no attempt.
-        update_result(
-            result, _return_value=envelope.decode(value), finished_at=to_project_time(conf.clock().now())
-        )
+        set_return_value(result, envelope.decode(value))
+        update_result(result, finished_at=to_project_time(conf.clock().now()))
     else:
         storage = storage_for_client().storage.pinned_to([job])
         row = job if job.state == state else storage.get_job(job.id)
