@@ -314,7 +314,9 @@ def _loads_slowly(data: bytes) -> Any:
     except JsonError:
         raise
     except ValueError:
-        raise JsonError("the JSON contains an integer with more than 4,300 digits") from None
+        raise JsonError(
+            "the JSON contains an integer with more than 4,300 digits; write it as a string"
+        ) from None
     return value
 
 
