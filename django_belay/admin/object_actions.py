@@ -13,7 +13,6 @@ from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.decorators import method_decorator
 from django.utils.safestring import SafeString
@@ -82,8 +81,9 @@ class NamedObjectAdmin(BelayModelAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """List all objects, including those defined only in settings."""
         self.require_view_permission(request)
-        context = self.get_page_context(
+        return self.render_page(
             request,
+            "named_list",
             capfirst(str(self.opts.verbose_name_plural)),
             is_object_page=False,
             caption=self.caption,
@@ -92,7 +92,6 @@ class NamedObjectAdmin(BelayModelAdmin):
             may_add=self.has_add_permission(request),
             **(extra_context or {}),
         )
-        return TemplateResponse(request, "django_belay/admin/named_list.html", context)
 
     @method_decorator(transaction.non_atomic_requests)
     def change_view(
@@ -174,5 +173,6 @@ class NamedObjectAdmin(BelayModelAdmin):
         self, request: HttpRequest, action: ObjectAction, name: str, form: forms.Form
     ) -> HttpResponse:
         title = action.title % {"name": sanitize(name)}
-        context = self.get_page_context(request, title, action=action, form=form, back=self.change_url(name))
-        return TemplateResponse(request, "django_belay/admin/confirm_one.html", context)
+        return self.render_page(
+            request, "confirm_one", title, action=action, form=form, back=self.change_url(name)
+        )

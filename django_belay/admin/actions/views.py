@@ -15,7 +15,6 @@ from django.core.signing import BadSignature
 from django.db import transaction
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
-from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
@@ -168,7 +167,7 @@ class JobActionsAdmin(JobListAdmin):
         for state, count in skipped.by_state.items():
             run.skip("wrong_state", state, count=count, has_more=skipped.has_more)
         preview = Job.objects.filter(pk__in=changed.newest[:MAX_LISTED_JOBS]).only("pk", "kind", "state")
-        context = {
+        context: dict[str, Any] = {
             "title": _title(action, run),
             "action": action,
             "form": form or action.form(request=request, jobs=to_change),
@@ -183,7 +182,7 @@ class JobActionsAdmin(JobListAdmin):
             ],
             "back": _return_url(run),
         }
-        return self._render(request, "confirm", context)
+        return self.render_page(request, "confirm", **context)
 
     def _continue_run(self, request: HttpRequest, action: Action) -> HttpResponse:
         try:
@@ -221,12 +220,12 @@ class JobActionsAdmin(JobListAdmin):
         assert run.ids is not None
         result = action.page(run.ids[0], has_perm(request, "view_job_payload"))
         _log(request, action, run, [Job(pk=run.ids[0])])
-        return self._render(request, action.name, {"title": action.label, "back": _return_url(run), **result})
+        return self.render_page(request, action.name, str(action.label), back=_return_url(run), **result)
 
     def _render_progress(
         self, request: HttpRequest, action: Action, run: ActionRun, problem: str
     ) -> HttpResponse:
-        context = {
+        context: dict[str, Any] = {
             "title": _title(action, run),
             "action": action,
             "run": run.to_token(request.user.pk),
@@ -237,7 +236,7 @@ class JobActionsAdmin(JobListAdmin):
             "problem": problem,
             "back": _return_url(run),
         }
-        return self._render(request, "run", context)
+        return self.render_page(request, "run", **context)
 
     def _report(self, request: HttpRequest, action: Action, run: ActionRun) -> HttpResponse:
         if not run.has_more and run.processed < run.total:
@@ -262,11 +261,6 @@ class JobActionsAdmin(JobListAdmin):
             return self.get_selection(request, run.query or "").queryset
         except IncorrectLookupParameters as error:
             raise BadRequest("'query' is not a valid changelist query string.") from error
-
-    def _render(self, request: HttpRequest, name: str, context: dict[str, Any]) -> HttpResponse:
-        return TemplateResponse(
-            request, f"django_belay/admin/{name}.html", self.get_page_context(request, **context)
-        )
 
 
 def _parse_ids(texts: Sequence[str]) -> list[int]:
