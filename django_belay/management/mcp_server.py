@@ -214,7 +214,10 @@ class Tools:
         if not self._get_user().is_active:
             raise ToolError(f"User {self.username!r} is inactive.")
         if not self._has_perm(codename):
-            raise ToolError(f"User {self.username!r} does not have the permission belay.{codename}.")
+            raise ToolError(
+                f"User {self.username!r} does not have the permission belay.{codename}. "
+                "Grant it, or choose another user with --user."
+            )
 
     def _report(self, job_ids: list[int], results: list[Controlled], message: str, **extra: Any) -> str:
         self._log([result.job_id for result in results if result.done], message)

@@ -33,9 +33,11 @@ class Command(arguments.ParsingCommand):
             raise CommandError(f'{error}. Install "django-belay[mcp]" to use this command.') from error
         username, allowed = options["user"], options["allow"] or ()
         if allowed and not apps.is_installed("django.contrib.admin"):
-            raise CommandError("--allow requires django.contrib.admin, whose log records the actions.")
+            raise CommandError(
+                "--allow requires django.contrib.admin, whose log records the actions. Add it to INSTALLED_APPS."
+            )
         if not apps.is_installed("django.contrib.auth"):
-            raise CommandError("This command requires django.contrib.auth.")
+            raise CommandError("This command requires django.contrib.auth. Add it to INSTALLED_APPS.")
         tools = Tools(username)
         try:
             for permission in ("view_job", *(tools.get_actions()[name][1] for name in allowed)):
