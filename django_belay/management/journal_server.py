@@ -15,7 +15,6 @@ from django_belay.engine.launcher import OrphanReaper, set_up_service_process
 from django_belay.exceptions import ConfigurationError, JournalLocked
 from django_belay.management.journal_access import is_release_requested
 from django_belay.storage.journal.rpc.directory import JournalDirectory
-from django_belay.storage.journal.rpc.owner import Owner
 
 #: How long to wait for a killed or exiting owner to release the journal's lock.
 LOCK_TIMEOUT_S = 2.0
@@ -59,18 +58,9 @@ def serve(directory: str | None, *, idle_exit_s: float | None, log: Callable[[st
     with owner:
         owner.start()
         log(f"Process {os.getpid()} is serving the journal {journal.directory}")
-        if idle_exit_s is not None:
-            threading.Thread(target=_stop_on_request, args=(owner, stop), daemon=True).start()
-        owner.join_until_idle(stop)
+        owner.join_until_idle(stop, lambda: is_release_requested(journal))
         log(f"Process {os.getpid()} is releasing the journal {journal.directory}")
     return True
-
-
-def _stop_on_request(owner: Owner, stop: threading.Event) -> None:
-    """Cut the idle timeout short if a command is waiting for the store and no client is connected."""
-    while not owner.stopped.wait(0.1):
-        if not owner.clients and is_release_requested(owner.journal_dir):
-            stop.set()
 
 
 def _disable_full_collections() -> None:

@@ -10,7 +10,6 @@ import resource
 import shutil
 import statistics
 import struct
-import sys
 import tempfile
 import threading
 import time
@@ -318,20 +317,6 @@ def show_progress(records: int, done: int, total: int) -> None:
     print(f"\r  {records:,} records, {done * 100 // total} %", end="", flush=True)
 
 
-def bench_memory(jobs: int) -> None:
-    class NullReader:
-        """A placeholder record reader. This benchmark never reads records back."""
-
-        definition = columns = None
-
-    state = StoreState(NullReader())  # type: ignore[arg-type]
-    for number in range(jobs):
-        for event in job_events(number, state.next_order, 1000):
-            state.apply(event, (1 << 30) + number)
-    size = sum(sys.getsizeof(k) + sys.getsizeof(v) for k, v in state.jobs.items()) + sys.getsizeof(state.jobs)
-    print(f"  state alone: {size / jobs:,.0f} bytes per finished job")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
@@ -356,7 +341,6 @@ def main() -> None:
             bench_million(parent)
         if "recovery" in options.benchmarks:
             bench_recovery(parent, options.jobs)
-            bench_memory(options.jobs)
     finally:
         if options.dir is None:
             shutil.rmtree(parent, ignore_errors=True)

@@ -19,7 +19,7 @@ import atheris  # type: ignore[import-not-found, unused-ignore]
 
 with atheris.instrument_imports(include=["django_belay.storage.journal"]):
     from django_belay.exceptions import JournalError
-    from django_belay.storage.journal.files.catalog import decode_catalog
+    from django_belay.storage.journal.files.backup import decode_catalog
     from django_belay.storage.journal.format.event_v1 import decode_event_v1
     from django_belay.storage.journal.format.manifest import decode_manifest, encode_manifest
     from django_belay.storage.journal.format.metadata import (

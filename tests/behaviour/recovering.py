@@ -58,7 +58,7 @@ class RecoveringStore:
         return call
 
     def _replace_owner(self) -> None:
-        pruned = self._owner.memory.pruned
+        pruned = self._owner.memory.finished.list_pruned()
         self._owner.close()
         self._owner = self._own()
         self._prune(pruned)
@@ -66,13 +66,13 @@ class RecoveringStore:
         for lease, until in self._leases.values():
             self._owner.renew_leases([lease], until=until)
 
-    def _prune(self, pruned: set[int]) -> None:
+    def _prune(self, pruned: list[int]) -> None:
         """Prune the same jobs again, as a real owner does on startup."""
         memory = self._owner.memory
         for job_id in sorted(pruned):
-            row = memory.find(job_id)
-            if row is not None:
-                memory.prune(row)
+            job = memory.finished.find(job_id)
+            if job is not None:
+                memory.prune(job)
 
     def _record_renewal(self, result: Renewal, until: datetime) -> None:
         for job_id, _ in result.renewed:

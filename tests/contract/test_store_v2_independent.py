@@ -12,7 +12,6 @@ import pytest
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.format.event_v2 import decode_event_v2
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.format.payloads import Payload
@@ -39,14 +38,7 @@ def dump_journal(journal: Journal) -> dict[str, Any]:
             "diagnostic": job.diagnostic and {"code": job.diagnostic, "version": 1},
             "definition": reference_codec.read_value(job.definition.encoded),
         }
-    results: dict[bytes, Any] = {}
-    for job_id, entry in state.results.items():
-        event = (
-            journal.recovered.reader.result(entry)
-            if isinstance(entry, int)
-            else decode_event_v2(10, 2, entry)
-        )
-        results[job_id] = event.result  # type: ignore[union-attr]
+    results = {job_id: state.find_result(job_id).result for job_id in state.results}
     schedules = {
         name: {
             "revision": item.revision, "next_at": item.next_at, "last_at": item.last_at,
@@ -58,7 +50,7 @@ def dump_journal(journal: Journal) -> dict[str, Any]:
     return {
         "jobs": jobs, "results": results, "schedules": schedules,
         "extended": {job_id: load_row(state, job_id) for job_id in state.extended},
-        "tables": {name: rows for name, rows in state.tables.items() if rows},
+        "tables": {name: dict(rows) for name, rows in state.tables.items() if rows},
         "next_sequence": position.next_sequence, "next_order": state.next_order,
     }  # fmt: skip
 

@@ -159,7 +159,7 @@ def test_expired_jobs_are_removed_while_clients_write(
         tables = next_owner.storage.memory.state.tables
         assert len(tables.get("steps", {})) == 0
         assert len(tables.get("events", {})) == sum(len(client.events) for client in clients)
-        assert next_owner.storage.memory.pruned == set()
+        assert next_owner.storage.memory.finished.list_pruned() == []
 
 
 def list_candidates(owners: Owners) -> set[Path]:

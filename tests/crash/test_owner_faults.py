@@ -111,6 +111,19 @@ def test_owner_closes_when_the_disk_hangs(tmp_path: Path, monkeypatch: pytest.Mo
         assert len(next_owner.storage.list_jobs(JobFilter(), limit=9)) == 1
 
 
+def test_owner_is_replaced_when_its_projection_fails(tmp_path: Path) -> None:
+    journal_dir = JournalDirectory(tmp_path / "belay")
+    with Owner.open(journal_dir, OPTIONS, now=NOW) as first_owner:
+        first_owner.start()
+        add(first_owner.storage)
+        first_owner.storage.journal.state.projection._connection.close()
+        with pytest.raises(JournalError, match="projection_failed"):
+            first_owner.storage.list_jobs(JobFilter(), limit=9)
+        assert first_owner.stopped.wait(TIMEOUT_S)
+    with Owner.open(journal_dir, OPTIONS, now=NOW, wait_s=10.0) as next_owner:
+        assert len(next_owner.storage.list_jobs(JobFilter(), limit=9)) == 1
+
+
 def test_owner_closes_when_threads_cannot_be_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_to_start(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")

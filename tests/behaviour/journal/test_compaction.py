@@ -71,7 +71,7 @@ def test_pruned_jobs_are_removed_with_their_steps_and_events(
             "steps": 1,
             "events": 1,
         }
-        assert owner.memory.pruned == set()
+        assert owner.memory.finished.list_pruned() == []
     owner.close()
 
 
@@ -81,7 +81,9 @@ def test_result_that_makes_the_job_exceed_one_record_is_rejected(
     """Compaction writes each job as one record, so storing this result would break every compaction."""
     store = journal_store
     [job] = add_running(store, clock, input="x" * 4_400_000)
-    with pytest.raises(JournalError, match="extension_body_too_large"):
+    with pytest.raises(
+        JournalError, match=rf"extension_body_too_large in /.*, job {job.id}\)\. Nothing was written"
+    ):
         ack_job(store, clock, job, Succeeded(b'"%b"' % (b"x" * 4_100_000)))
     ack_job(store, clock, job, Succeeded(b'"%b"' % (b"x" * 3_900_000)))
     assert run_compaction(store, clock).kept_records > 0
@@ -138,7 +140,7 @@ def test_job_pruned_during_compaction_is_removed_by_the_next(
     second = run_compaction(store, clock)
     assert first.expired_jobs + second.expired_jobs == 40
     assert second.expired_jobs > 0
-    assert store.memory.pruned == set()
+    assert store.memory.finished.list_pruned() == []
 
 
 def test_retrying_a_parent_during_compaction(
@@ -189,14 +191,14 @@ def test_interrupted_compaction_changes_nothing(journal_store: JournalStore, clo
         ack_job(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
-    pruned = set(store.memory.pruned)
+    pruned = store.memory.finished.list_pruned()
 
     def stop(done: int) -> None:
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
         run_compaction(store, clock, stop)
-    assert store.memory.pruned == pruned
+    assert store.memory.finished.list_pruned() == pruned
     assert run_compaction(store, clock).expired_jobs == 20
 
 

@@ -55,7 +55,7 @@ def owner(own_journal: Callable[[], JournalStore]) -> Iterator[ReplaceableOwner]
 
 def snapshot(store: JournalStore) -> tuple[JSON, ...]:
     """Return the store's contents, except stored responses and lease deadlines, which a new owner resets."""
-    stored = {job_id: dict(store.memory.find(job_id) or {}) for job_id in store.memory.newest_first()}
+    stored = {job_id: dict(store.memory.find(job_id) or {}) for job_id in store.memory.list_ids()}
     rows = {job_id: {**row, "lease_until": None} for job_id, row in stored.items()}
     tables = {name: dict(store.memory.table(name)) for name in ("steps", "events", "signals", "rate")}
     return rows, tables, store.list_queues(), store.list_crons()

@@ -13,7 +13,7 @@ from django_belay.contract.outcome import Failed
 from django_belay.contract.state import TERMINAL, State
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import Applied, JobFilter
-from django_belay.storage.journal.store.ids import MAX_JOB_ID
+from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.journal.test_compaction import run_compaction

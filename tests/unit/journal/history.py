@@ -174,12 +174,12 @@ class History:
 
 
 def dump_state(state: StoreState) -> dict[str, object]:
-    """Return the contents of a store's state, with all jobs unpacked, for use in comparisons."""
+    """Return the contents of a store's state for use in comparisons."""
     return {
         "jobs": {job_id: state.find_job(job_id) for job_id in state.jobs},
-        "results": set(state.results),
+        "results": {job_id: state.find_result(job_id) for job_id in state.results},
         "schedules": dict(state.schedules),
         "extended": {job_id: state.find_row(job_id) for job_id in state.extended},
-        "tables": {name: rows for name, rows in state.tables.items() if rows},
+        "tables": {name: dict(rows) for name, rows in state.tables.items() if rows},
         "next_order": state.next_order,
     }

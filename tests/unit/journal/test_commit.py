@@ -19,7 +19,7 @@ from django_belay.storage.journal.files.journal import Journal, JournalOptions, 
 from django_belay.storage.journal.format.event_v1 import Inserted
 from tests.crash.power_cut import Recorder
 
-from .history import History, definition
+from .history import definition
 
 
 def open_store(path: str, **changes: Any) -> Journal:
@@ -188,16 +188,3 @@ def test_interrupted_waiter_does_not_block_other_waiters(root: str, interrupted:
     )
     with open_store(root) as journal:
         assert journal.recovered.records == 5
-
-
-def test_finished_jobs_are_packed_even_if_written_while_locked(root: str) -> None:
-    history = History(seed=3)
-    with open_store(root) as journal:
-        with journal.lock:
-            for _ in range(200):
-                sequence = journal.submit([history.draw(journal.state)])
-            start_thread(journal.wait, sequence).join()
-            journal.submit([history.draw(journal.state)])
-            jobs = list(journal.state.jobs.values())
-        assert any(isinstance(job, bytes) for job in jobs)
-        assert sum(getattr(job, "terminal_at", None) is not None for job in jobs) <= 1

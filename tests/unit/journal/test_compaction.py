@@ -22,7 +22,6 @@ from django_belay.storage.journal.format.event_v1 import Finished, Inserted, Ret
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
-from django_belay.storage.journal.state.rows import FinishedRow
 from django_belay.storage.journal.state.store_state import StoreState
 
 from .history import History, definition, dump_state
@@ -185,7 +184,7 @@ def test_compaction_does_not_leak_file_descriptors(root: str) -> None:
         compact(journal, now_ms=history.now, retention=INFINITY)
 
         def count_descriptors() -> int:
-            return len(os.listdir("/proc/self/fd")) - len(journal.recovered.reader._files)
+            return len(os.listdir("/proc/self/fd"))
 
         gc.collect()  # Close any files left over from earlier tests.
         before = count_descriptors()
@@ -285,7 +284,7 @@ def test_extended_jobs_survive_operations_during_compaction(root: str, seed: int
             for _ in range(20):
                 journal.append(rows.draw(journal.state))
         last = dump_state(journal.state)
-        assert any(isinstance(entry, FinishedRow) for entry in journal.state.extended.values())
+        assert len(journal.state.extended.open) < len(journal.state.extended)
     assert reread(root) == last
     with open_store(root) as journal:
         assert dump_state(journal.state) == last

@@ -38,8 +38,7 @@ def compact_and_reopen(root: str, journal: Journal) -> None:
         assert dump_state(reopened.state) == expected
 
 
-def test_last_record_before_switch_is_relocated(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last batch's callback is skipped if the lock is busy, and no later submit() makes up for it."""
+def test_job_finished_during_compaction_keeps_its_result(root: str) -> None:
     history = History(seed=1)
     with open_journal(root, OPTIONS) as journal:
         for _ in range(30):
@@ -49,7 +48,6 @@ def test_last_record_before_switch_is_relocated(root: str, monkeypatch: pytest.M
         def throttle(number: int) -> None:
             if done:
                 return
-            monkeypatch.setattr(journal._commit, "_on_written", lambda: None)
             order = journal.state.next_order
             finished = Finished(
                 expected_revision=2, diagnostic=None, disposition=0, execution_token=2,
@@ -67,16 +65,12 @@ def test_last_record_before_switch_is_relocated(root: str, monkeypatch: pytest.M
             )
 
         compact(journal, now_ms=10, retention=INFINITY, throttle=throttle)
-        monkeypatch.undo()
         for _ in range(60):
             journal.append([history.draw(journal.state)])
-        location = journal.state.results[JOB]
-        assert isinstance(location, int)
-        assert journal.recovered.reader.result(location).result == "mine"
+        assert journal.state.find_result(JOB).result == "mine"
 
 
 def test_results_added_and_removed_during_compaction(root: str) -> None:
-    """A result's location is stored in its packed job, which can change while the base is being written."""
     ids = [bytes([number]) * 16 for number in range(1, 41)]
 
     def result(job_id: bytes) -> ResultRecorded:

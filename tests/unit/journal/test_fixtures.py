@@ -80,7 +80,7 @@ def test_segment_scans(name: str, state: str) -> None:
     scan = SegmentScan(
         lambda at, size: data[at : at + size], len(data), expected_id=1, expected_store=STORE, is_last=True
     )
-    assert [item.sequence for item in scan] == ([] if name == "segment-empty" else [1, 2])
+    assert [sequence for _, _, sequence, _, _ in scan] == ([] if name == "segment-empty" else [1, 2])
     assert scan.summary is not None
     assert scan.summary.state == state
 

@@ -16,7 +16,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.extension import decode_body, decode_extension, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
-from django_belay.storage.journal.state.rows import COLUMNS, read_row
+from django_belay.storage.journal.state.rows import SCALAR_COLUMNS, read_row
 
 from . import reference_codec
 from .helpers import catch_code
@@ -57,7 +57,7 @@ def changes(columns: str) -> tuple[int, int, bytes]:
     return operation(b'{"jobs":{"%b":{"revision":1,"set":{%b}}}}' % (JOB.hex().encode(), columns.encode()))
 
 
-@pytest.mark.parametrize("column", COLUMNS)
+@pytest.mark.parametrize("column", SCALAR_COLUMNS)
 @pytest.mark.parametrize("content", ["[]", "{}", '["succeeded"]'])
 def test_in_memory_columns_reject_lists_and_objects(tmp_path: Path, column: str, content: str) -> None:
     path = make_store(tmp_path / "store", operation(b"{}"), changes(f'"{column}":{content}'))

@@ -128,7 +128,7 @@ def test_unfinished_frame_is_aborted_on_open(root: str) -> None:
     operation = Operation(at=1, client="c", effects=effects, op="put_step", request=1)
     with open_store(root) as journal:
         journal.append([Frame(mark="begin", operation="big"), operation])
-        assert journal.state.tables == {}
+        assert journal.state.steps == {}
     with open_store(root) as journal:
         assert journal.state.open_frame is None
         assert journal.recovered.records == 2
@@ -136,9 +136,9 @@ def test_unfinished_frame_is_aborted_on_open(root: str) -> None:
         journal.append(
             [Frame(mark="begin", operation="big"), operation, Frame(mark="commit", operation="big")]
         )
-        assert journal.state.tables == {"steps": {"1/a": {"value": 1}}}
+        assert journal.state.steps == {"1/a": {"value": 1}}
     with open_store(root) as journal:
-        assert journal.state.tables == {"steps": {"1/a": {"value": 1}}}
+        assert journal.state.steps == {"1/a": {"value": 1}}
 
 
 def test_transactions_are_serialized(root: str) -> None:

@@ -88,10 +88,8 @@ class Simulation:
         duration = retention.milliseconds
         if duration is not None:
             for job_id, job in list(self.model.jobs.items()):
-                finished_at = None if isinstance(job, bytes) else job.terminal_at
-                if finished_at is not None and finished_at <= now - duration:
-                    self.model.drop_entry("jobs", job_id)
-                    self.model.drop_entry("results", job_id)
+                if job.terminal_at is not None and job.terminal_at <= now - duration:
+                    del self.model.jobs[job_id], self.model.results[job_id]
             self.history.ids = [job_id for job_id in self.history.ids if job_id in self.model.jobs]
         if offline:
             waiting = [

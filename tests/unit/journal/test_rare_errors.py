@@ -47,7 +47,6 @@ from django_belay.storage.journal.format.record import pack_record
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import SegmentHeader, encode_header
 from django_belay.storage.journal.format.snapshot import decode_snapshot
-from django_belay.storage.journal.state.rows import get_job_columns, read_columns_by_job
 from django_belay.storage.journal.state.store_state import StoreState
 from tests.crash.power_cut import Recorder
 
@@ -217,11 +216,6 @@ def test_exhausted_revision() -> None:
     )
     event = Cancelled(job_id=JOB, expected_revision=2**64 - 1, at=T, execution_token=None)
     assert catch_code(state.apply, event) == "logical_revision_exhausted"
-
-
-def test_trail_points_to_record_without_the_job() -> None:
-    item = Operation(at=1, client="c", effects=encode_body({}), op="x", request=1)
-    assert catch_code(get_job_columns, read_columns_by_job(item), b"j" * 16) == "trail_mismatch"
 
 
 def test_manifest_of_another_epoch(root: Path) -> None:

@@ -18,6 +18,7 @@ from django_belay.storage.journal.format.extension import Frame, Operation, Row,
 from django_belay.storage.journal.format.payloads import encode_payload
 from django_belay.storage.journal.state.store_state import StoreState
 
+from .helpers import catch_code
 from .history import definition
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
@@ -70,40 +71,29 @@ def test_rejected_commit_is_validated_again_on_retry(root: str) -> None:
         assert journal.state.jobs == {}
 
 
-def test_read_error_during_operation_changes_nothing(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_error_during_operation_changes_nothing(root: str) -> None:
     with open_store(root) as journal:
         ready, done = {"state": "ready"}, {"state": "succeeded"}
         journal.append(
             [operation({job: {"revision": 1, "set": row}}) for job, row in ((FIRST, ready), (SECOND, done))]
         )
         before = get_rows(journal.state)
-        change = operation(
-            {FIRST: {"revision": 2, "set": {"note": 1}}, SECOND: {"revision": 2, "set": {"note": 1}}}
-        )
-
-        def fail(*args: Any) -> Any:
-            raise OSError(5, "injected")
-
-        with monkeypatch.context() as patch:
-            patch.setattr(os, "pread", fail)
-            with pytest.raises(JournalError) as caught:
-                journal.append([change])
-        assert caught.value.refusal == "eio"
-        assert get_rows(journal.state) == before
-        journal.append([operation({FIRST: {"revision": 3, "set": {"late": 1}}})])
-        after = get_rows(journal.state)
+        change = operation({job: {"revision": 2, "set": {"note": 1}} for job in (FIRST, SECOND)})
+        journal.state.projection._connection.close()
+        assert catch_code(journal.append, [change]) == "projection_failed"
+        assert catch_code(journal.append, [operation({FIRST: {"revision": 3, "set": {}}})]) == "poisoned"
     with open_store(root) as journal:
-        assert get_rows(journal.state) == after
+        assert get_rows(journal.state) == before
 
 
-def test_rejected_promotion_keeps_job_location(root: str) -> None:
+def test_rejected_promotion_keeps_core_job(root: str) -> None:
     with open_store(root) as journal:
         journal.append([insertion(1, 1)])
-        location = journal.state._positions[FIRST]
+        job = journal.state.jobs[FIRST]
         row = Row(job_id=FIRST, row=encode_body({"revision": 1, "state": "ready"}))
         with pytest.raises(JournalError):
             journal.append([row, row])
-        assert journal.state._positions[FIRST] == location
+        assert (journal.state.jobs, journal.state.extended) == ({FIRST: job}, {})
         journal.append(
             [
                 Started(job_id=FIRST, expected_revision=1, at=6, attempt=1, cycle_token=1),
@@ -113,7 +103,7 @@ def test_rejected_promotion_keeps_job_location(root: str) -> None:
                 ),
             ]
         )  # fmt: skip
-        assert isinstance(journal.state.jobs[FIRST], bytes)
+        assert journal.state.jobs[FIRST].state == "completed"
 
 
 def test_rejected_promotion_keeps_job_result(root: str) -> None:
@@ -134,22 +124,20 @@ def test_rejected_promotion_keeps_job_result(root: str) -> None:
         for _ in range(2):
             with pytest.raises(JournalError):
                 journal.append([row, row])
-            location = journal.state.results[FIRST]
-            assert isinstance(location, int)
-            assert journal.recovered.reader.result(location).result == "kept"
+            assert journal.state.find_result(FIRST).result == "kept"
 
 
 def test_interrupted_state_change_poisons_journal(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The in-memory state may be inconsistent, so no records based on it can be written."""
     journal = open_store(root)
-    put = StoreState._put_job
+    put = StoreState._put
 
     def interrupted(*args: Any) -> None:
         put(*args)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(StoreState, "_put_job", interrupted)
+        patch.setattr(StoreState, "_put", interrupted)
         with pytest.raises(KeyboardInterrupt):
             journal.append([insertion(1, 1)])
     with pytest.raises(JournalError) as caught:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from django_belay.storage.journal.format import event_v1
 from django_belay.storage.journal.format.event_v1 import (
     Available,
     Cancelled,
@@ -21,15 +23,8 @@ from django_belay.storage.journal.format.event_v2 import (
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, TableRows, encode_body
 from django_belay.storage.journal.format.snapshot import Job, check_job
 from django_belay.storage.journal.state.retry import due_window
-from django_belay.storage.journal.state.rows import (
-    COLUMNS,
-    ExtendedJob,
-    FinishedRow,
-    get_job_columns,
-    read_columns_by_job,
-    shrink,
-)
 from django_belay.storage.journal.state.store_state import StoreState
+from django_belay.storage.journal.state.transition import insert, transition
 
 from .helpers import catch_code
 from .history import History, definition, draw_due, dump_state
@@ -110,60 +105,33 @@ def test_valid_history_produces_valid_snapshots(seed: int) -> None:
     assert len(seen) == 7
 
 
-class MemoryLoader:
-    """An in-memory record loader that uses record numbers as locations."""
-
-    def __init__(self) -> None:
-        self.items: dict[int, Any] = {}
-
-    def definition(self, location: int) -> Any:
-        return self.items[location].definition
-
-    def columns(self, location: int, job_id: bytes) -> dict[str, Any]:
-        return get_job_columns(read_columns_by_job(self.items[location]), job_id)
-
-
 @pytest.mark.parametrize("seed", range(2))
-def test_packed_and_unpacked_states_are_equal(seed: int) -> None:
-    loader = MemoryLoader()
-    packed, unpacked, history = StoreState(loader), StoreState(), History(seed=seed)
-    for number in range(1, 400):
-        loader.items[number] = history.draw(unpacked)
-        unpacked.apply(loader.items[number])
-        packed.apply(loader.items[number], number)
-    assert dump_state(packed) == dump_state(unpacked)
-    assert any(isinstance(entry, bytes) for entry in packed.jobs.values())
+def test_finished_core_jobs_are_read_back_unchanged(seed: int) -> None:
+    state, history, expected = StoreState(), History(seed=seed), {}
+    for _ in range(400):
+        state.apply(event := history.draw(state))
+        if type(event) in event_v1.CLASSES.values():
+            before = expected.get(event.job_id)
+            expected[event.job_id] = transition(before, event) if before else insert(event)
+    assert dict(state.jobs) == expected
+    assert 0 < len(state.jobs.open) < len(expected)
 
 
-def test_finished_rows_are_packed_and_restored() -> None:
-    loader, name = MemoryLoader(), JOB.hex()
-    packed, unpacked = StoreState(loader), StoreState()
-    steps = [
-        {
-            "revision": 1,
-            "set": {"id": 9, "state": "ready", "input": {"x": 1}, "workflow_id": "w", "order": 1},
-        },
-        {"revision": 2, "set": {"state": "running", "leased_by": "n"}},
-        {"revision": 3, "set": {"state": "failed", "leased_by": None, "finished_at": 7}},
-        {"revision": 4, "set": {"state": "ready", "finished_at": None}},
-        {"revision": 5, "set": {"state": "succeeded", "result": "big", "finished_at": 9}},
+def test_extended_job_leaves_memory_while_it_is_finished() -> None:
+    state, row = StoreState(), {}
+    changes = [
+        {"id": 9, "state": "ready", "input": {"x": 1}, "workflow_id": "w", "order": 1},
+        {"state": "running", "leased_by": "n"},
+        {"state": "failed", "leased_by": None, "finished_at": 7},
+        {"state": "ready", "finished_at": None},
+        {"state": "succeeded", "result": "big", "finished_at": 9},
     ]
-    for number, step in enumerate(steps, 1):
-        loader.items[number] = operation({"jobs": {name: step}})
-        packed.apply(loader.items[number], number)
-        unpacked.apply(loader.items[number])
-        entry = packed.extended[JOB]
-        assert isinstance(entry, FinishedRow) == (number in (3, 5))
-        assert [entry.column(key) for key in ("id", "workflow_id")] == [9, "w"]
-        assert packed.find_row(JOB) == unpacked.find_row(JOB)
-    assert packed.extended[JOB].column("finished_at") == 9
-
-
-def test_row_with_unknown_record_location_is_not_packed() -> None:
-    state = StoreState(MemoryLoader())
-    state.apply(operation({"jobs": {JOB.hex(): {"revision": 1, "set": {"state": "ready"}}}}), 0)
-    state.apply(operation({"jobs": {JOB.hex(): {"revision": 2, "set": {"state": "failed"}}}}), 5)
-    assert isinstance(state.extended[JOB], ExtendedJob)
+    for revision, change in enumerate(changes, 1):
+        state.apply(operation({"jobs": {JOB.hex(): {"revision": revision, "set": change}}}))
+        row |= change
+        assert (JOB in state.extended.open) == (revision not in (3, 5))
+        assert [(job.revision, job.row) for job in state.extended.values()] == [(revision, row)]
+        assert len(state.extended) == 1
 
 
 @pytest.mark.parametrize(
@@ -291,7 +259,7 @@ def test_result_is_accepted_for_completed_revision() -> None:
     state.apply(result)
     assert catch_code(state.apply, replace(result, expected_revision=2)) == "revision_conflict"
     state.apply(replace(result, result="later"))
-    assert state.results[JOB] == replace(result, result="later")
+    assert state.find_result(JOB) == replace(result, result="later")
     assert job(state).revision == 3
 
 
@@ -331,7 +299,7 @@ def test_effects_change_rows_and_tables() -> None:
         == "revision_conflict"
     )
     state.apply(operation({"jobs": {name: None}, "tables": {"steps": {"1/a": None}}}))
-    assert (state.extended, state.tables) == ({}, {"steps": {}})
+    assert (state.extended, state.steps) == ({}, {})
 
 
 @pytest.mark.parametrize(
@@ -394,7 +362,7 @@ def test_base_records_must_be_sorted_and_unique() -> None:
         == "duplicate_snapshot"
     )
     rows = TableRows(table="steps", rows=encode_body([["a", {}], ["b", {}]]))
-    assert base(rows).tables == {"steps": {"a": {}, "b": {}}}
+    assert base(rows).steps == {"a": {}, "b": {}}
     assert catch_code(base, rows, rows) == "snapshot_order"
     unsorted = TableRows(table="steps", rows=encode_body([["b", {}], ["a", {}]]))
     assert catch_code(base, unsorted) == "invalid_extension"
@@ -415,21 +383,15 @@ def test_availability_frontier_advances_next_order() -> None:
         {"state": "failed", "queue": "mail", "cron_name": "daily", "cron_slot": 5},
         {"state": "cancelled", "finished_at": None, "id": 2**53},
         {"parent_id": 2**70},
-        {"unique_key": "\ud800"},
+        {"input": {"big": 2**64 + 1, "small": 1e-7, "whole": 1.0}},
+        {"input": json.loads("[" * 300 + "]" * 300)},
     ],
 )
-def test_packed_row_preserves_columns(change: dict[str, Any]) -> None:
+def test_finished_row_preserves_columns(change: dict[str, Any]) -> None:
     row = {"id": 1, "state": "succeeded", "finished_at": 10, "input": {"big": "x" * 100}, **change}
-    job = ExtendedJob(job_id=JOB, revision=2**60, row=row, trail=(3, 2**63))
-    packed = shrink(job)
-    assert packed.revision == job.revision
-    assert packed.trail == job.trail
-    expected = {name: row.get(name) for name in COLUMNS if name != "queue" or row["state"] == "failed"}
-    assert {name: packed.column(name) for name in expected} == expected
-    if isinstance(packed, FinishedRow):
-        assert {name: packed.columns()[name] for name in expected} == expected
-        moved = packed.with_trail((9, 8, 7))
-        assert moved.trail == (9, 8, 7)
-        assert moved.columns() == packed.columns()
-    else:
-        assert not {"parent_id", "unique_key"}.isdisjoint(change)
+    state = StoreState()
+    for job_id in (JOB, b"Z" * 16):
+        state.apply(operation({"jobs": {job_id.hex(): {"revision": 2**64 - 1, "set": row}}}))
+    assert len(state.extended) == 2
+    assert state.extended[JOB].revision == 2**64 - 1
+    assert encode_body(state.extended[JOB].row) == encode_body(row)

@@ -22,7 +22,6 @@ from django_belay.storage.journal.format.segment import (
     encode_header,
     segment_name,
 )
-from django_belay.storage.journal.state.finished import pack_position
 
 from . import disk
 from .disk import Directory, File
@@ -62,8 +61,8 @@ class BaseWriter:
         self._crc = 0
         self._sha = hashlib.sha256()
 
-    def add(self, record_type: int, schema: int, payload: bytes) -> int:
-        """Write a record and return its location."""
+    def add(self, record_type: int, schema: int, payload: bytes) -> None:
+        """Write a record, starting a new segment if this one is full."""
         size = OVERHEAD_BYTES + len(payload)
         if HEADER_BYTES + size + FOOTER_BYTES > MAX_SEALED_BYTES:
             raise journal_error("invalid_payload", "snapshot_exceeds_segment", size)
@@ -71,10 +70,8 @@ class BaseWriter:
             self._seal()
         if self._file is None:
             self._start_segment()
-        record_location = pack_position(len(self.sealed) + 1, self._size)
         self._buffer(pack_record(record_type, schema, self.next_sequence, payload))
         self.next_sequence += 1
-        return record_location
 
     def finish(self) -> tuple[BaseSegment, ...]:
         """Seal the last segment and return the manifest entries for all segments."""

@@ -43,7 +43,6 @@ class GroupCommit:
 
     Args:
         write: Writes a batch in order and makes it durable.
-        on_written: Called in the writing thread after each successful batch.
         check: Raises an exception if the journal is no longer writable.
         poison: Called when a write fails or is interrupted. ``check`` must raise from then on.
     """
@@ -54,13 +53,11 @@ class GroupCommit:
         space: DiskSpace,
         *,
         last_sequence: int,
-        on_written: Callable[[], None],
         check: Callable[[], None],
         poison: Callable[[], None],
     ) -> None:
         self._write = write
         self._space = space
-        self._on_written = on_written
         self._check = check
         self._poison = poison
         self._mutex = threading.Lock()
@@ -223,8 +220,6 @@ class GroupCommit:
             except Exception:
                 logger.exception("A journal commit callback failed; its subscriber may miss this batch.")
         _wake(done[0] if done else None)
-        if failure is None:
-            self._on_written()
 
     def _choose_leader(self) -> _Waiter | None:
         """Start the next background write, or return a waiter to wake as leader. Requires the mutex."""

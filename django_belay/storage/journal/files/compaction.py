@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import hashlib
 import time
-from array import array
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Any, Final
 
 from django_belay.exceptions import JournalError, JournalFull
@@ -36,12 +34,11 @@ from . import disk, layout
 from .base import BaseWriter, get_fingerprint
 from .cleanup import remove_abandoned_candidates, remove_candidate, remove_previous_generation
 from .creation import publish_current
-from .delta import CompactedBase, Delta, DeltaWriter
+from .delta import DeltaWriter
 from .disk import Directory, File, compute_sha256
 from .filesystem import DiskSpace
 from .generations import open_generation, read_metadata
 from .journal import Journal
-from .relocation import drop_expired, relocate
 from .retained import Pruner, Selection, renumber_orders
 
 # Records to process between pauses. A step takes about 1 ms, and concurrent writers may wait that long.
@@ -87,8 +84,6 @@ class _Build:
     manifest: Manifest
     selection: Selection
     digest: bytes
-    keys: dict[str, list[bytes]]
-    locations: dict[str, array[int]]
     fingerprints: dict[int, tuple[int, ...] | None] = field(default_factory=dict)
 
 
@@ -142,7 +137,7 @@ def compact(
     try:
         if journal.closed:
             raise journal_error("argument", "compaction_not_admitted", "closed", path=journal.path)
-        if journal.recovered.reader.has_old_generations:  # The previous compaction stopped after its switch.
+        if journal.has_old_generation:  # The previous compaction stopped after its switch.
             raise journal_error(
                 "argument",
                 "compaction_not_admitted",
@@ -163,25 +158,25 @@ def compact(
                     throttle=checkpoint,
                     stack=stack,
                 )
-                delta_writer = DeltaWriter(_describe_base(build), start_point.next_order)
-                stack.callback(delta_writer.close)
+                delta_writer = DeltaWriter(
+                    build.manifest, build.tail, build.selection, start_point.next_order
+                )
                 _drain(journal, build, delta_writer, checkpoint)
             except BaseException:
-                _abort(journal, start_point, pruner)
+                _abort(journal)
                 raise
-            delta = _switch(journal, start_point, build, delta_writer)
+            _switch(journal, start_point, build, delta_writer)
             reclaimed = _clean_up(
                 journal,
                 build,
                 delta_writer,
-                delta,
                 is_cancelled=is_cancelled,
                 throttle=throttle or (lambda count: None),
             )
             return CompactionReport(
                 kept_records=build.manifest.tail_first_sequence - 1,
-                expired_jobs=len(build.selection.expired) + len(build.selection.expired_extended),
-                caught_up_records=len(delta),
+                expired_jobs=build.selection.expired_count,
+                caught_up_records=delta_writer.records_written,
                 base_bytes=sum(base.size for base in build.manifest.base_segments),
                 epoch_id=build.manifest.epoch_id,
                 reclaimed=reclaimed,
@@ -217,7 +212,7 @@ def _begin(journal: Journal) -> _StartPoint:
         journal.tail.rotate()
         journal.delta = []
         return _StartPoint(
-            log=journal.state.start_undo_log(),
+            log=journal.state.start_snapshot(),
             sequence=journal.tail.planned.next_sequence - 1,
             next_order=journal.state.next_order,
             sealed_below=journal.tail.planned.segment_id,
@@ -225,11 +220,11 @@ def _begin(journal: Journal) -> _StartPoint:
         )
 
 
-def _abort(journal: Journal, start_point: _StartPoint, pruner: Pruner | None) -> None:
+def _abort(journal: Journal) -> None:
     with journal.lock:
-        if pruner is not None:
-            pruner.cancel_pruning()
-        journal.state.stop_undo_log(start_point.log)
+        journal.state.expired.clear()
+        journal.state.expired_prefixes.clear()
+        journal.state.stop_snapshot()
         journal.delta = None
         journal.resume_writes()  # The interruption may have come just after writes were paused.
 
@@ -253,7 +248,6 @@ def _build(
     selection = Selection(
         journal.state,
         start_point.log,
-        journal.recovered.reader,
         now_ms,
         retention,
         orders=orders,
@@ -313,19 +307,14 @@ def _write_candidate(
     writer = BaseWriter(
         segments, generation.store_id, target=journal.options.rotation_target_bytes, space=space
     )
-    keys: dict[str, list[bytes]] = {"jobs": [], "results": [], "extended": []}
-    locations = {"jobs": array("Q"), "results": array("Q"), "extended": array("Q")}
     digest = hashlib.sha256()
     written = 0
     try:
-        for number, record in enumerate(selection.records(), start=1):
-            location = writer.add(record.record_type, record.payload_schema, record.payload)
-            digest.update(b"%d.%d.%d." % (record.record_type, record.payload_schema, len(record.payload)))
-            digest.update(record.payload)
-            if record.table in keys:
-                keys[record.table].append(record.key)
-                locations[record.table].append(location)
-            written += len(record.payload) + OVERHEAD_BYTES
+        for number, (kind, schema, payload) in enumerate(selection.records(), start=1):
+            writer.add(kind, schema, payload)
+            digest.update(b"%d.%d.%d." % (kind, schema, len(payload)))
+            digest.update(payload)
+            written += len(payload) + OVERHEAD_BYTES
             if limit is not None and written > limit:
                 raise journal_error("resource_limit", "candidate_limit", limit, path=candidate.path)
             if number % STEP_RECORDS == 0:
@@ -362,9 +351,7 @@ def _write_candidate(
     disk.write(tail, 0, header, "compact.tail.write")
     disk.fsync(tail, "compact.tail.fsync")
     disk.fsync_dir(segments, "compact.tail.fsync_dir")
-    build = _Build(
-        name, candidate, segments, tail, manifest_bytes, manifest, selection, digest.digest(), keys, locations
-    )
+    build = _Build(name, candidate, segments, tail, manifest_bytes, manifest, selection, digest.digest())
     _check_base(segments, build, journal.options.budgets.values, throttle)
     return build
 
@@ -465,50 +452,34 @@ def _drain(
         raise
 
 
-def _describe_base(build: _Build) -> CompactedBase:
-    selection = build.selection
-    return CompactedBase(
-        manifest=build.manifest,
-        directory=build.directory,
-        segments=build.segments,
-        tail=build.tail,
-        keys=build.keys,
-        locations=build.locations,
-        expired=selection.expired | selection.expired_extended,
-        dropped=selection.dropped,
-        orders=selection.orders,
-    )
-
-
-def _switch(journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: DeltaWriter) -> Delta:
-    """Publish the new generation, switch to it, and return the records committed during the build."""
+def _switch(journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: DeltaWriter) -> None:
+    """Publish the new generation and switch to it."""
     try:
         journal.pause_and_sync()
         delta = journal.delta or []
         delta_writer.write(delta[delta_writer.records_written :])
-        delta_writer.sync()
+        disk.fsync(build.tail, "compact.delta.fsync")
+        disk.fsync_dir(build.segments, "compact.delta.fsync_segments")
+        disk.fsync_dir(build.directory, "compact.delta.fsync_dir")
         _publish(journal, start_point, build)
         _check_untouched(build, "published_candidate_mismatch")
         delta_writer.check_bytes()
-        _resume_in_new_generation(journal, start_point, build, delta_writer)
+        _resume_in_new_generation(journal, build, delta_writer)
     except BaseException:
         journal.tail.poisoned = True
         raise
-    return delta
 
 
-def _resume_in_new_generation(
-    journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: DeltaWriter
-) -> None:
+def _resume_in_new_generation(journal: Journal, build: _Build, delta_writer: DeltaWriter) -> None:
     """Resume writes in the published generation. If this fails, the journal must be reopened."""
     with journal.lock:
         generation = open_generation(journal.ownership.root)
         try:
             if build.selection.pruner is None:  # With no pruner to hide them, drop expired jobs now.
-                deque(drop_expired(journal.state, build.selection), maxlen=0)
+                deque(build.selection.drop_expired(), maxlen=0)
             if build.selection.orders is not None:
                 journal.state.renumber(build.selection.orders)
-            journal.state.stop_undo_log(start_point.log)
+            journal.state.stop_snapshot()
             journal.delta = None
             journal.switch_generation(generation, delta_writer.position, delta_writer.crc)
         except BaseException:
@@ -522,21 +493,12 @@ def _clean_up(
     journal: Journal,
     build: _Build,
     delta_writer: DeltaWriter,
-    delta: Delta,
     *,
     is_cancelled: Callable[[], bool],
     throttle: Callable[[int], None],
 ) -> bool:
-    """Update record locations, then delete the old generation. Return whether it was deleted."""
-    selection, locations, prior_segments = (
-        build.selection,
-        delta_writer.locations,
-        journal.tail.prior_segments,
-    )
-    steps = chain(
-        drop_expired(journal.state, selection) if selection.pruner is not None else (),
-        relocate(journal.state, _describe_base(build), delta, locations, prior_segments),
-    )
+    """Drop the expired jobs from the state, then delete the old generation. Return whether it was deleted."""
+    steps = build.selection.drop_expired()
     is_done = False
     try:
         while not is_done:
@@ -549,10 +511,10 @@ def _clean_up(
         _check_digests(journal.recovered.generation.segments, build, "published_candidate_mismatch", throttle)
         delta_writer.check_bytes(full=True)
     except BaseException:
-        # The in-memory state may be partly updated or wrong. The next journal owner rebuilds it from disk.
+        # The state may be partly updated or wrong. The next journal owner rebuilds it from disk.
         journal.tail.poisoned = True
         raise
-    journal.recovered.reader.close_old_generations()
+    journal.has_old_generation = False
     return remove_previous_generation(journal.ownership.root, journal.recovered.generation)
 
 

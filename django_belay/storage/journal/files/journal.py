@@ -1,6 +1,6 @@
 """Open a store for writing and append records from multiple threads.
 
-Records are applied to the in-memory state and assigned their file positions under one lock. The
+Records are applied to the state and assigned their file positions under one lock. The
 ``commit`` module then writes them in batches.
 """
 
@@ -21,7 +21,6 @@ from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.payloads import Payload, encode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.format.segment import FOOTER_BYTES, HEADER_BYTES
-from django_belay.storage.journal.state.finished import pack_position
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, forked, layout
@@ -56,7 +55,7 @@ class JournalOptions:
 class Journal:
     """A store that is locked and open for writing. Use :func:`open_journal` to create an instance.
 
-    ``state`` is the store's contents in memory. Hold ``lock`` while reading it.
+    ``state`` is the store's contents. Hold ``lock`` while reading it.
     """
 
     def __init__(
@@ -70,7 +69,7 @@ class Journal:
         self.ownership = ownership
         self.recovered = recovered
         self.state = recovered.state
-        self.state.go_live()
+        self.state.projection.on_failure = self._poison
         self.options = options
         self.writer = writer
         self.lock = threading.RLock()
@@ -78,17 +77,17 @@ class Journal:
         self.tail = tail
         self._accepting = True
         self._space = DiskSpace(ownership.root, options.reserve_bytes)
-        self._evicted_through = tail.written
         self._commit = GroupCommit(
             lambda runs: self.tail.write(runs),
             self._space,
             last_sequence=tail.written.next_sequence - 1,
-            on_written=self._try_evict_written,
             check=self._check_writable,
             poison=self._poison,
         )
         self.delta: list[tuple[int, int, bytes]] | None = None
         self.compaction_lock = threading.Lock()
+        #: Whether a compaction has switched generations but not yet cleaned up.
+        self.has_old_generation = False
         self.closed = False
         self._frame_thread = threading.get_ident() if recovered.state.open_frame is not None else None
         self._process_id = forked.process_id()
@@ -134,16 +133,17 @@ class Journal:
             size += len(payload) + OVERHEAD_BYTES
         with self.lock:
             self._check_accepting()
-            self._evict_written()
             self._space.reserve(size, is_new_work=is_new_work)
             planned = self.tail.planned
             runs: list[PendingWrite] = []
             try:
-                locations = self.tail.plan(encoded, runs)
+                self.tail.plan(encoded, runs)
                 if len(items) == 1:
-                    self.state.apply(items[0], locations[0])
+                    self.state.apply(items[0], encoded[0][2])
                 else:
-                    self.state.apply_atomically(list(zip(items, locations, strict=True)))
+                    self.state.apply_atomically(
+                        [(item, record[2]) for item, record in zip(items, encoded, strict=True)]
+                    )
                 self._frame_thread = threading.get_ident() if self.state.open_frame is not None else None
                 if self.delta is not None:
                     self.delta.extend(encoded)
@@ -224,7 +224,6 @@ class Journal:
             self._accepting = False
         self.flush()
         with self.lock:
-            self._evict_written()  # The last batch may have skipped this, and no submit() will follow.
             try:
                 self.tail.sync()
             except OSError as error:
@@ -245,35 +244,29 @@ class Journal:
             with self.lock:
                 if not self._commit.is_idle:
                     continue
-                self._evict_written()
                 yield
                 return
 
     def switch_generation(self, generation: Generation, position: Position, crc: int) -> None:
-        """Switch to a new generation. The caller must hold the lock and have paused writes.
-
-        The old generation stays readable until ``SegmentReader.close_old_generations()`` is called.
-        """
-        prior_segments = self.tail.prior_segments + self.tail.written.segment_id
+        """Switch to a new generation. The caller must hold the lock and have paused writes."""
         self.writer.release(self.tail.file)
         self.tail.close()
         self.recovered.generation.close()
         self.recovered.generation = generation
-        self.recovered.reader.add_generation(generation.segments, prior_segments)
-        self.tail = _new_tail(
-            generation, position, crc, self.writer, self.options, prior_segments=prior_segments
-        )
-        self._evicted_through = self.tail.written
+        self.has_old_generation = True
+        self.tail = _new_tail(generation, position, crc, self.writer, self.options)
         self._commit.restart(position.next_sequence - 1)
 
     def recheck(self) -> None:
-        """Raise JournalError if the store's directories, lock file or CURRENT file have been replaced.
+        """Raise JournalError if the store's directories, lock file or CURRENT file have been replaced,
+        or if the projection has failed.
 
         The journal owner calls this periodically and before reporting that it is ready.
         """
         with self.lock:
             recheck_generation(self.ownership.root, self.recovered.generation)
         self.ownership.recheck()
+        self.state.projection.check()
 
     def resume_writes(self) -> None:
         with self.lock:
@@ -331,27 +324,6 @@ class Journal:
 
     def _poison(self) -> None:
         self.tail.poisoned = True
-
-    def _try_evict_written(self) -> None:
-        """Evict written records from memory if the journal lock is free.
-
-        Blocking could deadlock with a thread that holds the lock while waiting for a batch. If the lock is
-        busy, the next ``submit()`` does the eviction.
-        """
-        if self.lock.acquire(blocking=False):
-            try:
-                self._evict_written()
-            finally:
-                self.lock.release()
-
-    def _evict_written(self) -> None:
-        """Let the state drop data from memory that can now be read from disk. Requires the lock."""
-        position = self.tail.written
-        if position is not self._evicted_through:
-            self._evicted_through = position
-            self.state.mark_written(
-                pack_position(position.segment_id + self.tail.prior_segments, position.size)
-            )
 
 
 def open_journal(
@@ -490,7 +462,6 @@ def _new_tail(
     writer: SegmentWriter,
     options: JournalOptions,
     *,
-    prior_segments: int = 0,
     exhausted: str | None = None,
 ) -> Tail:
     return Tail(
@@ -501,7 +472,6 @@ def _new_tail(
         crc=crc,
         target=options.rotation_target_bytes,
         sync=options.durability == "sync",
-        prior_segments=prior_segments,
         exhausted=exhausted,
     )
 

@@ -1,4 +1,4 @@
-"""Rebuild the in-memory state by validating and replaying all records of a store."""
+"""Rebuild the state by validating and replaying all records of a store."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from django_belay.storage.journal.format.manifest import BaseSegment, Manifest
 from django_belay.storage.journal.format.payloads import Section, decode_payload
 from django_belay.storage.journal.format.scan import SegmentScan, SegmentSummary
 from django_belay.storage.journal.format.segment import check_continuity, segment_name
+from django_belay.storage.journal.state.projection import Projection
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, layout
 from .disk import Directory, File
 from .generations import Generation, open_generation, recheck_generation
 from .ownership import Ownership
-from .reader import SegmentReader
 
 Progress: TypeAlias = Callable[[int, int, int], None]
 PROGRESS_RECORDS: Final = 20_000
@@ -48,7 +48,6 @@ class RecoveredStore:
 
     generation: Generation
     state: StoreState
-    reader: SegmentReader
     segments: list[SegmentSummary]
     records: int
     extension_records: int
@@ -63,7 +62,7 @@ class RecoveredStore:
         return self.generation.manifest
 
     def close(self) -> None:
-        self.reader.close()
+        self.state.projection.close()
         self.generation.close()
 
 
@@ -74,11 +73,11 @@ def recover(
     progress: Progress | None = None,
     keep_in_memory: bool = False,
 ) -> RecoveredStore:
-    """Replay a locked store into a new in-memory state, without writing anything.
+    """Replay a locked store into a new state, without modifying the store.
 
     Args:
         progress: Called periodically with (records read, bytes read, total bytes).
-        keep_in_memory: Keep finished jobs in memory instead of reading them from disk on demand.
+        keep_in_memory: Keep finished jobs in memory instead of in a temporary file.
 
     Raises:
         JournalError: The first error found, with its path, offset and last good sequence number.
@@ -86,8 +85,7 @@ def recover(
     budgets = budgets or ReadBudgets()
     names = layout.check_root(ownership.root, budgets.max_directory_entries)
     generation = open_generation(ownership.root)
-    reader = SegmentReader(generation.segments)
-    state = StoreState(None if keep_in_memory else reader)
+    state = StoreState() if keep_in_memory else create_state(ownership.root)
     try:
         with _disable_gc():
             replay = _Replay(generation, state, budgets, progress)
@@ -95,7 +93,6 @@ def recover(
         recovered = RecoveredStore(
             generation=generation,
             state=state,
-            reader=reader,
             segments=replay.summaries,
             records=replay.next_sequence - 1,
             extension_records=replay.extension_records,
@@ -106,10 +103,17 @@ def recover(
         )
         revalidate(ownership, recovered, budgets)
     except BaseException:
-        reader.close()
+        state.projection.close()
         generation.close()
+        if state.projection.failure is not None and not keep_in_memory:  # Such as an exceeded disk quota.
+            return recover(ownership, budgets, progress=progress, keep_in_memory=True)
         raise
     return recovered
+
+
+def create_state(root: Directory) -> StoreState:
+    """Return an empty state whose projection is next to the store."""
+    return StoreState(Projection(os.path.dirname(root.path)))
 
 
 def revalidate(ownership: Ownership, recovered: RecoveredStore, budgets: ReadBudgets | None = None) -> None:
@@ -186,7 +190,7 @@ class _Replay:
             max_payload_bytes=self.budgets.max_payload_bytes,
         )
         try:
-            self._replay_records(scan, segment_id, in_base=base is not None)
+            self._replay_records(scan, in_base=base is not None)
             assert scan.summary is not None
             self._check_summary(scan.summary, base, segment_id)
         except JournalError as error:
@@ -197,22 +201,17 @@ class _Replay:
             raise disk.io_error(error, file.path) from error
         self.summaries.append(scan.summary)
 
-    def _replay_records(self, scan: SegmentScan, segment_id: int, *, in_base: bool) -> None:
+    def _replay_records(self, scan: SegmentScan, *, in_base: bool) -> None:
         state, values = self.state, self.budgets.values
         apply = state.apply_base if in_base else state.apply
         section: Section = "base" if in_base else "tail"
-        segment_bits = segment_id << 30 if segment_id < 1 << 33 else 0
         limit = self.budgets.max_replay_records
         offset = 0
         try:
-            for kind, schema, sequence, payload, offset in scan:
+            for kind, schema, sequence, payload, offset in scan:  # noqa: B007  # The handler uses offset.
                 if sequence != self.next_sequence:
                     raise journal_error("continuity", "physical_sequence", self.next_sequence, sequence)
-                apply(
-                    decode_payload(kind, schema, payload, section, values),
-                    segment_bits and segment_bits | offset,
-                    sequence,
-                )
+                apply(decode_payload(kind, schema, payload, section, values), payload, sequence)
                 self.next_sequence = sequence + 1
                 if kind in extension.CLASSES:
                     self.extension_records += 1

@@ -1,76 +1,54 @@
 """Select the records that a compaction keeps, in canonical order.
 
-A change log provides the state as it was when the compaction started, so writes can continue. The state
-is not copied, and only one list of keys is held at a time.
+An undo log provides the state as it was when the compaction started, so writes can continue.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
-from itertools import groupby
-from typing import Any, Final, NamedTuple, Protocol
+from dataclasses import dataclass, replace
+from typing import Any, Final, Protocol, TypeAlias
 
+from django_belay.contract.state import TERMINAL as TERMINAL_STATES
 from django_belay.storage.journal.format.errors import journal_error
-from django_belay.storage.journal.format.event_v2 import encode_event_v2
+from django_belay.storage.journal.format.event_v2 import ResultRecorded, encode_event_v2
 from django_belay.storage.journal.format.extension import Row, TableRows, encode_body
 from django_belay.storage.journal.format.limits import MAX_TIME, STORED_LIMITS
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.payloads import encode_payload
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
-from django_belay.storage.journal.state import finished
-from django_belay.storage.journal.state.rows import TERMINAL as TERMINAL_STATES
-from django_belay.storage.journal.state.rows import ExtendedJob, FinishedRow
-from django_belay.storage.journal.state.schedule import Schedule, checkpoint
+from django_belay.storage.journal.state.histories import get_prefix
+from django_belay.storage.journal.state.rows import ExtendedJob
+from django_belay.storage.journal.state.schedule import checkpoint
 from django_belay.storage.journal.state.store_state import StoreState, UndoLog
 
-from .reader import SegmentReader
-
 _TABLE_BODY_BYTES: Final = 1 << 20
-# Rows in these tables are deleted together with their job.
-_PER_JOB_TABLES: Final = frozenset({"steps", "events"})
+
+#: A record's type, schema and payload.
+BaseRecord: TypeAlias = tuple[int, int, bytes]
 
 
 class Pruner(Protocol):
-    """Hooks that let the storage backend keep expired jobs and update its indexes during compaction."""
+    """Lets the storage backend decide which jobs past their retention period a compaction removes."""
 
-    def try_prune(self, job_id: bytes) -> bool:
-        """Return whether a finished job can be removed. If so, no later record may refer to it."""
+    def find_pruned(self, job_id: bytes) -> int | None:
+        """Return the integer ID by which table rows refer to a job, or ``None`` if it must be kept."""
 
-    def cancel_pruning(self) -> None:
-        """Keep all jobs because the compaction was aborted. Called with the journal lock held."""
-
-    def get_job_number(self, job_id: bytes) -> int:
-        """Return the integer ID by which table rows refer to the job."""
-
-    def forget(self, job_ids: set[bytes]) -> None:
-        """Drop jobs from the indexes after they leave the state. Called with the journal lock held."""
-
-
-class BaseRecord(NamedTuple):
-    """An encoded record for the new base, with the state table and key that it came from."""
-
-    record_type: int
-    payload_schema: int
-    payload: bytes
-    table: str
-    key: Any
+    def forget(self, job_id: bytes) -> None:
+        """Forget a job that has left the state. Called with the journal lock held."""
 
 
 @dataclass(slots=True)
 class Selection:
-    """The records that a compaction keeps. Iterating over them fills ``expired`` and ``dropped``."""
+    """The records that a compaction keeps. Iterating over them fills ``state.expired``."""
 
     state: StoreState
     log: UndoLog
-    reader: SegmentReader
     captured_at: int
     retention: Retention
     orders: dict[bytes, int] | None = None
     pruner: Pruner | None = None
-    expired: set[bytes] = field(default_factory=set)
-    expired_extended: set[bytes] = field(default_factory=set)
-    dropped: list[tuple[str, str]] = field(default_factory=list)
+    expired_count: int = 0
 
     def records(self) -> Iterator[BaseRecord]:
         """Yield the new base's records: core jobs, extended jobs, schedules, results and tables."""
@@ -80,31 +58,50 @@ class Selection:
         yield from self._result_records()
         yield from self._table_records()
 
-    def _keys(self, name: str) -> Iterator[Any]:
-        """Iterate over a table's distinct keys in ascending order."""
-        return (key for key, _ in groupby(self.state.keys_at(self.log, name)))
+    def get_revision(self, job_id: bytes) -> int:
+        """Return the revision of a core job in the new base, or 0 if the job is not in it."""
+        job: Job | None = self.state.entry_at(self.log, "jobs", job_id)
+        return 0 if job is None or job_id in self.state.expired else job.revision
+
+    def drop_expired(self) -> Iterator[None]:
+        """Remove the expired jobs and their table rows from the state, yielding after each entry."""
+        state = self.state
+        for job_id in state.expired:
+            del state.jobs[job_id], state.results[job_id], state.extended[job_id], state.expired[job_id]
+            if self.pruner is not None:
+                self.pruner.forget(job_id)
+                state.table("ids").pop(job_id.hex(), None)
+            yield
+        for prefix in state.expired_prefixes:
+            state.steps.drop(prefix)
+            state.events.drop(prefix)
+            del state.expired_prefixes[prefix]
+            yield
+
+    def _entries(self, name: str, *, in_memory: bool = False) -> Iterator[tuple[Any, Any]]:
+        """Yield a table's keys and values in ascending order."""
+        for key in self.state.keys_at(self.log, name, in_memory=in_memory):
+            if (entry := self.state.entry_at(self.log, name, key)) is not None:
+                yield key, entry
 
     def _job_records(self) -> Iterator[BaseRecord]:
-        for job_id in self._keys("jobs"):
-            entry = self.state.entry_at(self.log, "jobs", job_id)
-            if entry is None:
+        for job_id, job in self._entries("jobs"):
+            if job.state in TERMINAL and self._is_past_retention(job.terminal_at) and self._expire(job_id):
                 continue
-            if self._is_expired(entry) and self._try_prune(job_id):
-                self.expired.add(job_id)
-                continue
-            if isinstance(entry, bytes):
-                entry = finished.unpack(job_id, entry, self.reader.definition)
-            if self.orders is not None and entry.availability_order is not None:
-                entry = replace(entry, availability_order=self.orders[job_id])
-            yield BaseRecord(*encode_payload(entry), "jobs", job_id)
+            if self.orders is not None and job.availability_order is not None:
+                yield encode_payload(replace(job, availability_order=self.orders[job_id]))
+            else:
+                yield encode_payload(job)
 
-    def _is_expired(self, entry: Job | bytes) -> bool:
-        if isinstance(entry, bytes):
-            return self._is_past_retention(finished.get_terminal_at(entry))
-        return entry.state in TERMINAL and self._is_past_retention(entry.terminal_at)
-
-    def _try_prune(self, job_id: bytes) -> bool:
-        return self.pruner is None or self.pruner.try_prune(job_id)
+    def _expire(self, job_id: bytes) -> bool:
+        """Mark a job for removal, unless the pruner keeps it. Return whether it was marked."""
+        if self.pruner is not None:
+            if (number := self.pruner.find_pruned(job_id)) is None:
+                return False
+            self.state.expired_prefixes[f"{number}/"] = b""
+        self.state.expired[job_id] = b""
+        self.expired_count += 1
+        return True
 
     def _is_past_retention(self, terminal_at: object) -> bool:
         duration = self.retention.milliseconds
@@ -116,100 +113,64 @@ class Selection:
 
     def _extended_job_records(self) -> Iterator[BaseRecord]:
         parents, workflows = self._find_unfinished()
-        for job_id in self._keys("extended"):
-            entry = self.state.entry_at(self.log, "extended", job_id)
-            if entry is None:
-                continue
+        for job_id, job in self._entries("extended"):
             # Keep a job that changed during the compaction (such as a child job detached from a retried
-            # parent), because the new record needs its row in the base. Check this before calling the
-            # pruner, since no later record may refer to a pruned job.
+            # parent), because the new record needs its row in the base. Check this first, since no
+            # later record may refer to an expired job.
             if (
-                self._is_row_expired(entry, parents, workflows)
+                self._is_row_expired(job, parents, workflows)
                 and ("extended", job_id) not in self.log
-                and self._try_prune(job_id)
+                and self._expire(job_id)
             ):
-                self.expired_extended.add(job_id)
                 continue
-            job = self.state.load_full_row(job_id, entry)
             row = encode_body({**job.row, "revision": job.revision})
-            yield BaseRecord(*encode_payload(Row(job_id=job_id, row=row)), "extended", job_id)
+            yield encode_payload(Row(job_id=job_id, row=row))
 
     def _find_unfinished(self) -> tuple[set[object], set[object]]:
         """Return the IDs of unfinished jobs and workflows, whose child jobs and members must be kept."""
-        parents: set[object] = set()
-        workflows: set[object] = set()
-        for job_id in self._keys("extended"):
-            entry = self.state.entry_at(self.log, "extended", job_id)
-            if entry is not None and entry.column("state") not in TERMINAL_STATES:
-                parents.add(entry.column("id"))
-                workflows.add(entry.column("workflow_id"))
-        return parents, workflows
+        jobs = self._entries("extended", in_memory=True)
+        rows = [job.row for _, job in jobs if job.state not in TERMINAL_STATES]
+        return {row.get("id") for row in rows} - {None}, {row.get("workflow_id") for row in rows} - {None}
 
-    def _is_row_expired(
-        self, entry: ExtendedJob | FinishedRow, parents: set[object], workflows: set[object]
-    ) -> bool:
-        if entry.column("state") not in TERMINAL_STATES or not self._is_past_retention(
-            entry.column("finished_at")
-        ):
-            return False
-        parent, workflow = entry.column("parent_id"), entry.column("workflow_id")
-        needed = (parent is not None and parent in parents) or (
-            workflow is not None and workflow in workflows
+    def _is_row_expired(self, job: ExtendedJob, parents: set[object], workflows: set[object]) -> bool:
+        return (
+            job.state in TERMINAL_STATES
+            and self._is_past_retention(job.row.get("finished_at"))
+            and job.row.get("parent_id") not in parents
+            and job.row.get("workflow_id") not in workflows
         )
-        return not needed
 
     def _schedule_records(self) -> Iterator[BaseRecord]:
-        names = self._keys("schedules")
-        for name in sorted(names, key=str.encode):
-            entry: Schedule | None = self.state.entry_at(self.log, "schedules", name)
-            if entry is not None:
-                event = checkpoint(entry)
-                yield BaseRecord(
-                    event.event_type, 2, encode_event_v2(event, STORED_LIMITS), "schedules", name
-                )
+        for _, schedule in self._entries("schedules"):
+            event = checkpoint(schedule)
+            yield event.event_type, 2, encode_event_v2(event, STORED_LIMITS)
 
     def _result_records(self) -> Iterator[BaseRecord]:
-        for job_id in self._keys("results"):
-            entry = self.state.entry_at(self.log, "results", job_id)
-            if entry is None or job_id in self.expired:
-                continue
-            item = self.reader.result(entry) if isinstance(entry, int) else entry
-            yield BaseRecord(10, 2, encode_event_v2(item, STORED_LIMITS), "results", job_id)
+        for job_id, payload in self._entries("results"):
+            if job_id not in self.state.expired:
+                yield ResultRecorded.event_type, 2, payload
 
     def _table_records(self) -> Iterator[BaseRecord]:
-        pruned = self._get_pruned_numbers()
         for table in sorted(self.state.tables):
             pending: list[list[Any]] = []
             size = 0
-            for key in self._keys(f"tables.{table}"):
-                row = self.state.entry_at(self.log, f"tables.{table}", key)
-                if row is None:
-                    continue
-                if self._belongs_to_pruned_job(table, key, row, pruned):
-                    self.dropped.append((table, key))
+            for key, row in self._entries(table):
+                if self._belongs_to_pruned_job(table, key):
                     continue
                 row_size = len(encode_body([key, row]))
                 if pending and size + row_size > _TABLE_BODY_BYTES:
-                    yield _table_record(table, pending)
+                    yield encode_payload(TableRows(table=table, rows=encode_body(pending)))
                     pending, size = [], 0
                 pending.append([key, row])
                 size += row_size
             if pending:
-                yield _table_record(table, pending)
+                yield encode_payload(TableRows(table=table, rows=encode_body(pending)))
 
-    def _get_pruned_numbers(self) -> set[int]:
-        if self.pruner is None:
-            return set()
-        return {self.pruner.get_job_number(job_id) for job_id in (*self.expired, *self.expired_extended)}
-
-    def _belongs_to_pruned_job(self, table: str, key: str, row: dict[str, Any], pruned: set[int]) -> bool:
+    def _belongs_to_pruned_job(self, table: str, key: str) -> bool:
         """Return whether a table row belongs to a job that is being removed."""
-        if self.pruner is None:
-            return False
         if table == "ids":
-            job_id = bytes.fromhex(key)
-            return job_id in self.expired or job_id in self.expired_extended
-        return table in _PER_JOB_TABLES and row.get("job_id") in pruned
+            return self.pruner is not None and bytes.fromhex(key) in self.state.expired
+        return table in ("steps", "events") and get_prefix(key) in self.state.expired_prefixes
 
 
 def renumber_orders(state: StoreState) -> dict[bytes, int] | None:
@@ -219,7 +180,7 @@ def renumber_orders(state: StoreState) -> dict[bytes, int] | None:
     """
     if state.extended:
         return None
-    waiting = [job for job in state.jobs.values() if isinstance(job, Job) and job.state == "available"]
+    waiting = [job for job in state.jobs.open.values() if job.state == "available"]
     waiting.sort(
         key=lambda job: (
             job.definition.queue_key.encode(),
@@ -229,9 +190,3 @@ def renumber_orders(state: StoreState) -> dict[bytes, int] | None:
         )
     )
     return {job.job_id: number for number, job in enumerate(waiting, start=1)}
-
-
-def _table_record(table: str, rows: list[list[Any]]) -> BaseRecord:
-    return BaseRecord(
-        *encode_payload(TableRows(table=table, rows=encode_body(rows))), f"tables.{table}", None
-    )

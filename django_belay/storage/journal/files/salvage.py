@@ -28,7 +28,6 @@ from django_belay.storage.journal.format.segment import (
     encode_header,
     segment_name,
 )
-from django_belay.storage.journal.state.finished import pack_position
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, layout
@@ -39,8 +38,7 @@ from .filesystem import DiskSpace, Durability, check_store_path
 from .generations import Generation, open_generation
 from .inspection import Summary, inspect
 from .ownership import Ownership, acquire, create_lock
-from .reader import SegmentReader
-from .recovery import PROGRESS_RECORDS, Progress, ReadBudgets
+from .recovery import PROGRESS_RECORDS, Progress, ReadBudgets, create_state
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail
 from .writer import InlineWriter
 
@@ -64,7 +62,11 @@ class IntactPrefix:
     """The intact records of a store, up to its first corruption."""
 
     def __init__(
-        self, generation: Generation, budgets: ReadBudgets | None, progress: Progress | None
+        self,
+        generation: Generation,
+        state: StoreState,
+        budgets: ReadBudgets | None,
+        progress: Progress | None,
     ) -> None:
         self.generation = generation
         self._limits = (budgets or ReadBudgets()).values
@@ -74,8 +76,7 @@ class IntactPrefix:
         self.fault: JournalError | None = None
         self.bytes_behind = 0
         self.segments_behind = 0
-        self._reader = SegmentReader(generation.segments)
-        self._state = StoreState(self._reader)
+        self._state = state
 
     @property
     def keep_through(self) -> int:
@@ -90,12 +91,6 @@ class IntactPrefix:
 
     def run(self) -> None:
         """Replay the store to find its last intact record."""
-        try:
-            self._run()
-        finally:
-            self._reader.close()
-
-    def _run(self) -> None:
         base = len(self.generation.manifest.base_segments)
         # Allow gaps here. A missing segment counts as the point of corruption.
         listing = layout.list_segments(self.generation.segments, contiguous=False)
@@ -109,9 +104,10 @@ class IntactPrefix:
                 if segment_id != number + 1:
                     raise journal_error("discovery", "noncontiguous_ids", number + 1, segment_id)
                 for scanned in scan_segment(self.generation, segment_id, is_last=number == len(listing) - 1):
-                    if self._progress is not None and scanned.sequence % PROGRESS_RECORDS == 0:
-                        self._progress(scanned.sequence, bytes_read + scanned.offset, total)
-                    self._apply(scanned, segment_id, in_base=segment_id <= base)
+                    _, _, sequence, _, offset = scanned
+                    if self._progress is not None and sequence % PROGRESS_RECORDS == 0:
+                        self._progress(sequence, bytes_read + offset, total)
+                    self._apply(scanned, in_base=segment_id <= base)
             except JournalError as error:
                 fault = with_location(
                     error, path=self.generation.segments.child(name), last_good_sequence=self.last_good
@@ -127,14 +123,13 @@ class IntactPrefix:
                 return
             bytes_read += size
 
-    def _apply(self, scanned: ScannedRecord, segment_id: int, *, in_base: bool) -> None:
+    def _apply(self, scanned: ScannedRecord, *, in_base: bool) -> None:
         kind, schema, sequence, payload, offset = scanned
         try:
             if sequence != self.last_good + 1:
                 raise journal_error("continuity", "physical_sequence", self.last_good + 1, sequence)
             item = decode_payload(kind, schema, payload, "base" if in_base else "tail", self._limits)
-            record_location = pack_position(segment_id, offset)
-            (self._state.apply_base if in_base else self._state.apply)(item, record_location, sequence)
+            (self._state.apply_base if in_base else self._state.apply)(item, payload, sequence)
         except JournalError as error:
             raise with_location(error, offset=offset) from None
         self.last_good = sequence
@@ -192,8 +187,9 @@ def read_prefix(
     """Replay a locked store and yield its intact records."""
     layout.check_root(ownership.root)
     with closing(open_generation(ownership.root)) as generation:
-        prefix = IntactPrefix(generation, budgets, progress)
-        with disk.wrap_os_errors(ownership.root.path):
+        state = create_state(ownership.root)
+        prefix = IntactPrefix(generation, state, budgets, progress)
+        with closing(state.projection), disk.wrap_os_errors(ownership.root.path):
             prefix.run()
         yield prefix
 
@@ -247,9 +243,11 @@ def _write_generation(
         space = DiskSpace(epochs)
         writer = BaseWriter(segments, store_id, target=ROTATION_TARGET_BYTES, space=space)
         for base in source.base_segments:
-            for item in scan_segment(prefix.generation, base.segment_id, is_last=False):
-                writer.add(item.record_type, item.payload_schema, item.payload)
-                prefix.report_progress(progress, item.sequence)
+            for kind, schema, sequence, payload, _ in scan_segment(
+                prefix.generation, base.segment_id, is_last=False
+            ):
+                writer.add(kind, schema, payload)
+                prefix.report_progress(progress, sequence)
         bases = writer.finish()
         manifest = replace(
             source,
@@ -287,11 +285,11 @@ def _write_tail(
     with closing(tail):
         runs: list[PendingWrite] = []
         size = 0
-        for item in _tail_records(prefix):
-            size += len(item.payload) + OVERHEAD_BYTES
-            space.take(len(item.payload) + OVERHEAD_BYTES)
-            tail.plan([(item.record_type, item.payload_schema, item.payload)], runs)
-            prefix.report_progress(progress, item.sequence)
+        for kind, schema, sequence, payload, _ in _tail_records(prefix):
+            size += len(payload) + OVERHEAD_BYTES
+            space.take(len(payload) + OVERHEAD_BYTES)
+            tail.plan([(kind, schema, payload)], runs)
+            prefix.report_progress(progress, sequence)
             records = tail.planned.next_sequence - tail.written.next_sequence
             if records >= _BATCH_RECORDS or size >= _BATCH_BYTES:
                 tail.write(runs)
@@ -306,7 +304,7 @@ def _tail_records(prefix: IntactPrefix) -> Iterator[ScannedRecord]:
     while sequence < prefix.keep_through:
         for item in scan_segment(prefix.generation, segment_id, is_last=True):
             yield item
-            sequence = item.sequence
+            _, _, sequence, _, _ = item
             if sequence == prefix.keep_through:
                 return
         segment_id += 1

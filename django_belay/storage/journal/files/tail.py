@@ -26,7 +26,6 @@ from django_belay.storage.journal.format.segment import (
     encode_header,
     segment_name,
 )
-from django_belay.storage.journal.state.finished import pack_position
 
 from . import disk, layout
 from .disk import Directory, File
@@ -99,7 +98,6 @@ class Tail:
     """The writable end of a generation. A failed write poisons it, so that all later writes are rejected.
 
     Args:
-        prior_segments: The number of segments in earlier generations, which is added to each location.
         exhausted: The error code to raise on writes if sequence numbers or segment IDs are exhausted.
     """
 
@@ -113,13 +111,11 @@ class Tail:
         crc: int,
         target: int = ROTATION_TARGET_BYTES,
         sync: bool = True,
-        prior_segments: int = 0,
         exhausted: str | None = None,
     ) -> None:
         self.planned = position
         self.written = position
         self.poisoned = False
-        self.prior_segments = prior_segments
         self._writer = writer
         self._segments = segments
         self._store_id = store_id
@@ -130,11 +126,10 @@ class Tail:
         self.file = self._open_segment(position.segment_id)
         self._is_open = True
 
-    def plan(self, records: Iterable[tuple[int, int, bytes]], runs: list[PendingWrite]) -> list[int]:
-        """Add (type, schema, payload) records to ``runs`` and return their future locations."""
+    def plan(self, records: Iterable[tuple[int, int, bytes]], runs: list[PendingWrite]) -> None:
+        """Add (type, schema, payload) records to ``runs``."""
         self._check_counters()
         segment_id, offset, first, sequence = self.planned
-        locations: list[int] = []
         for record_type, schema, payload in records:
             if sequence > MAX_U64:
                 raise journal_error("resource_limit", "sequence_exhausted")
@@ -145,11 +140,9 @@ class Tail:
             if not runs or runs[-1].segment_id != segment_id:
                 runs.append(PendingWrite(segment_id, offset, sequence))
             runs[-1].frames.append(pack_record(record_type, schema, sequence, payload))
-            locations.append(pack_position(segment_id + self.prior_segments, offset))
             offset += size
             sequence += 1
         self.planned = Position(segment_id, offset, first, sequence)
-        return locations
 
     def _check_counters(self) -> None:
         if self.exhausted is not None:

@@ -43,7 +43,8 @@ _POLICY: Final = text("retry_policy") + encode_value(RETRY_POLICY) + text("sched
 _TIMEOUT: Final = Template(text("timeout_ms") + b"\x04", text("worker_key") + b"\x06", ends_with_number=False)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+# Treat instances as immutable. Freezing the class would slow down recovery, which creates millions.
+@dataclass(slots=True)
 class JobDefinition:
     """A validated job definition. Two definitions are equal if their ``encoded`` bytes are equal."""
 
@@ -136,15 +137,7 @@ def match_definition(data: bytes, pos: int, end: int) -> JobDefinition | None:
     fields = _options_cache.get(options) or _match_options(options)
     if fields is None:
         return None
-    attempts, queue, scheduled, timeout, worker = fields
-    return JobDefinition(
-        encoded=data[pos:end],
-        max_attempts=attempts,
-        queue_key=queue,
-        scheduled_at=scheduled,
-        timeout_ms=timeout,
-        worker_key=worker,
-    )
+    return JobDefinition(data[pos:end], *fields)
 
 
 # The bytes after the arguments are identical for unscheduled jobs of the same kind, so cache them.

@@ -71,13 +71,13 @@ def _describe_segment(data: bytes) -> Any:
     )
     records = [
         {
-            "offset": item.offset,
-            "record_type": item.record_type,
-            "payload_schema": item.payload_schema,
-            "sequence": item.sequence,
-            "payload_bytes": len(item.payload),
+            "offset": offset,
+            "record_type": kind,
+            "payload_schema": schema,
+            "sequence": sequence,
+            "payload_bytes": len(payload),
         }
-        for item in scan
+        for kind, schema, sequence, payload, offset in scan
     ]
     assert scan.header is not None
     return {**_as_json(scan.header), **_as_json(scan.summary), "records": records}

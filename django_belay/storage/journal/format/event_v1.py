@@ -47,7 +47,8 @@ _DISPOSITIONS_BY_OUTCOME: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+# Treat instances as immutable. Freezing the class would slow down recovery, which creates millions.
+@dataclass(slots=True, kw_only=True)
 class Inserted:
     """The event recorded when a job is created."""
 

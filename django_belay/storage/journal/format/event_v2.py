@@ -82,7 +82,8 @@ class ScheduleCancelled:
         return is_name(self.schedule_id) and is_seq(self.expected_revision)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+# Treat instances as immutable. Freezing the class would slow down recovery, which creates millions.
+@dataclass(slots=True)
 class ResultRecorded:
     """The return value of a completed job."""
 
@@ -237,7 +238,7 @@ def _match_result(payload: bytes) -> ResultRecorded | None:
     except JournalError:
         return None  # The full decoder reports the error.
     job_id = payload[_ID_OFFSET : _ID_OFFSET + ID_BYTES]
-    event = ResultRecorded(at=at, expected_revision=expected, job_id=job_id, result=result)
+    event = ResultRecorded(at, expected, job_id, result)
     return event if end == len(payload) and is_time(at) and event.is_valid() else None
 
 

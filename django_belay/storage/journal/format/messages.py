@@ -64,7 +64,6 @@ FINDINGS: Final = {
     "record_profile": "a record has a type that is not allowed at its position",
     "retention_timestamp_unavailable": "a finished job has no valid finish time",
     "state_fields": "a job's fields do not fit its state, {0}",
-    "trail_mismatch": "the records of this job do not contain its columns",
     "trailing_bytes": "a record has extra bytes after its value",
     "truncated_value": "a record ends in the middle of a value",
     "unknown_tag": "a value has the unknown type tag {0}",
@@ -194,6 +193,7 @@ FINDINGS: Final = {
     "mutation_not_admitted/0": "the store is closed, or is switching to its compacted copy",
     "online_delta_too_large": "{0:,} bytes were written during the compaction, more than a segment holds",
     "poisoned": "an earlier write failed, so the store accepts no more writes",
+    "projection_failed": "the temporary SQLite file of finished jobs cannot be read or written: {0}",
     "rename_noreplace_unsupported": "the file system cannot rename a file without overwriting the target",
     "source_segments_missing": "a segment disappeared during the compaction",
     "successor_mismatch": "the next segment's file already exists",
@@ -278,6 +278,7 @@ ADVICE: Final = {
     "filesystem_not_validated": "Use a permanent directory on ext4, XFS or Btrfs. Otherwise, set the option "
     "validated_filesystem (`--validated-filesystem`) if you trust it, or durability to write in development.",
     "overlapping_paths": "Choose a path that is outside every store.",
+    "projection_failed": "The store is intact. Check the disk and its free space, then restart the process.",
     "recovery_deadline": f"The store may be intact, so increase open_timeout in {_OPTIONS}.",
     "rename_noreplace_unsupported": "Use a directory on ext4, XFS or Btrfs.",
     "resource_limit:depth": f"The data may be valid, so increase max_value_depth in {_OPTIONS}.",

@@ -21,8 +21,10 @@ from .definition import match_definition
 from .errors import journal_error
 from .event_v1 import (
     BODY_KEYS,
+    COMPLETED,
     MAX_DIAGNOSTIC,
     MAX_OUTCOME,
+    SUCCESS,
     Available,
     Cancelled,
     Finished,
@@ -161,9 +163,7 @@ def _match(payload: bytes) -> JobEvent | None:
     if kind == 3 and len(payload) == PREFIX_BYTES + _STARTED.size:
         numbers = _STARTED.match(payload, PREFIX_BYTES)
         if numbers and 1 <= numbers[0] <= 65_535 and numbers[1]:
-            return Started(
-                job_id=job_id, expected_revision=expected, at=at, attempt=numbers[0], cycle_token=numbers[1]
-            )
+            return Started(job_id, expected, at, *numbers)
     elif kind == 4:
         return _match_finished(payload, job_id, expected, at)
     elif kind == 2 and len(payload) == PREFIX_BYTES + _AVAILABLE.size:
@@ -190,10 +190,7 @@ def _match_finished(payload: bytes, job_id: bytes, expected: int, at: int) -> Jo
     if size == _SUCCEEDED.size:
         numbers = _SUCCEEDED.match(payload, PREFIX_BYTES)
         if numbers and numbers[0]:
-            return Finished(
-                job_id=job_id, expected_revision=expected, at=at, diagnostic=None, disposition=0,
-                execution_token=numbers[0], next_attempt=None, next_due_at=None, outcome=0,
-            )  # fmt: skip
+            return Finished(job_id, expected, at, None, COMPLETED, numbers[0], None, None, SUCCESS)
     elif size == _RETRYING.size:
         numbers = _RETRYING.match(payload, PREFIX_BYTES)
         if numbers:

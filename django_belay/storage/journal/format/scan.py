@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from crc32c import crc32c
 
@@ -28,14 +28,8 @@ CHUNK_BYTES: Final = 1 << 20
 ReadAt: TypeAlias = Callable[[int, int], bytes]
 
 
-class ScannedRecord(NamedTuple):
-    """A record and its file offset. This is a tuple for speed, as opening a store can read millions."""
-
-    record_type: int
-    payload_schema: int
-    sequence: int
-    payload: bytes
-    offset: int
+#: A record's type, schema, sequence number, payload and file offset. A plain tuple is the fastest to create.
+ScannedRecord: TypeAlias = tuple[int, int, int, bytes, int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,7 +117,7 @@ class SegmentScan:
                 at = end + 4
                 self.position = self._buffer_offset + at
                 self.count += 1
-                yield ScannedRecord(kind, schema, sequence, payload, offset)
+                yield kind, schema, sequence, payload, offset
             if self.position == start and not self._refill_record(at):
                 self._raise_record_error()
 

@@ -284,10 +284,8 @@ def _match(
     if attempt is None or inserted is None:
         return None
     job = Job(
-        job_id=job_id, revision=revision, cycle=cycle, execution=execution, state=state,
-        attempt=attempt, next_attempt=next_attempt, definition=definition, diagnostic=diagnostic,
-        eligible_at=eligible, inserted_at=inserted, attempted_at=attempted, completed_at=completed,
-        terminal_at=terminal, availability_order=order,
+        job_id, revision, cycle, execution, state, attempt, next_attempt, definition, diagnostic, eligible,
+        inserted, attempted, completed, terminal, order,
     )  # fmt: skip
     check_job(job)
     return job

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
-from django_belay.storage.journal.store.row import Row
 from django_belay.storage.journal.store.store import JournalStore
 
 from .file import Changes, IndexFile
@@ -23,42 +22,27 @@ def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Call
     Rows that change during the copy may be stale, so the caller must track changes from before the call and
     write them afterward. ``between_chunks`` is called after each chunk and may raise to abort the copy.
     """
+    memory = store.memory
     with store.journal.lock:
-        newest_first = store.memory.newest_first()
-        first = list(islice(newest_first, 1))
-        keys = {table: list(store.memory.table(table)) for table in TABLES}
-    # Insert in ascending ID order to fill SQLite's pages. Jobs added from now on have IDs above these.
-    job_ids = array("Q", first)
-    job_ids.extend(newest_first)
+        newest_first = memory.list_ids()
+    # Insert in ascending ID order to fill SQLite's pages.
+    job_ids = array("Q", newest_first)
     for start in range(len(job_ids) - 1, -1, -CHUNK):
         with store.journal.lock:
             chunk_ids = job_ids[max(start - CHUNK + 1, 0) : start + 1]
-            jobs = {job_id: find_row(store, job_id) for job_id in reversed(chunk_ids)}
+            jobs = {job_id: memory.find(job_id) for job_id in reversed(chunk_ids)}
         file.write(Changes({job_id: row for job_id, row in jobs.items() if row is not None}, {}))
         between_chunks()
-    for table, table_keys in keys.items():
-        for chunk in _chunks(table_keys):
+    for table in TABLES:
+        keys = memory.state.keys_at({}, table)
+        while chunk := list(islice(keys, CHUNK)):
             with store.journal.lock:
-                stored_rows = store.memory.table(table)
+                stored_rows = memory.table(table)
                 rows: dict[str, Any] = {
-                    key: stored_rows[key]
-                    for key in chunk
-                    if _should_index(store, table, stored_rows.get(key))
+                    key: row for key in chunk if _should_index(store, table, row := stored_rows.get(key))
                 }
             file.write(Changes({}, {table: rows}))
             between_chunks()
-
-
-def find_row(store: JournalStore, job_id: int) -> Row | None:
-    """Return a job's row, or ``None`` if it was pruned. The caller must hold the journal lock."""
-    memory = store.memory
-    row = memory.indexes.open.get(job_id)
-    if row is not None:
-        return row
-    key = memory.ids.get_key(job_id)
-    if key is None or not memory.state.has_job(key):
-        return None
-    return memory.find(job_id)
 
 
 def _should_index(store: JournalStore, table: str, row: dict[str, Any] | None) -> bool:
@@ -66,8 +50,3 @@ def _should_index(store: JournalStore, table: str, row: dict[str, Any] | None) -
     if row is None:
         return False
     return table not in ("steps", "events") or store.memory.has(row["job_id"])
-
-
-def _chunks(keys: list[str]) -> Iterator[list[str]]:
-    for start in range(0, len(keys), CHUNK):
-        yield keys[start : start + CHUNK]

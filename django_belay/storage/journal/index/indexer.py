@@ -20,7 +20,7 @@ from django_belay.storage.journal.store.row import Row
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
 
-from .build import CHUNK, find_row, populate_index
+from .build import CHUNK, populate_index
 from .file import CHECKPOINT_BYTES, Changes, IndexFile, Watermark, is_connection_usable, is_transient, remove
 from .pending import MAX_VALUES, REREAD, PendingChanges
 from .statements import FORMAT
@@ -99,7 +99,7 @@ class Indexer:
             for running in self._store.memory.indexes.running.values():
                 self._pending.mark_stale(running)
             # Remove jobs that were already pruned, because pruning does not advance the sequence number.
-            hidden = self._store.memory.pruned
+            hidden = self._store.memory.finished.list_pruned()
             if hidden:
                 self._pending.add_changes(0, dict.fromkeys(hidden), {})
         self._wake.set()
@@ -276,7 +276,8 @@ class Indexer:
             for start in range(0, len(reread_ids), CHUNK):
                 with self._store.journal.lock:
                     chunk |= {
-                        job_id: find_row(self._store, job_id) for job_id in reread_ids[start : start + CHUNK]
+                        job_id: self._store.memory.find(job_id)
+                        for job_id in reread_ids[start : start + CHUNK]
                     }
             yield Changes(chunk, {})
         for table, rows in batch.tables.items():

@@ -38,7 +38,7 @@ from django_belay.storage.base import (
     no_follow_ups,
 )
 from django_belay.storage.base.control import call_released_operations
-from django_belay.storage.journal.store.ids import MAX_JOB_ID
+from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 from django_belay.storage.journal.store.insert import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import JournalOperations
 

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import islice
 from typing import Any, Final
 
 from django_belay.exceptions import JournalError
@@ -16,7 +15,6 @@ from django_belay.storage.journal.files.compaction import CompactionReport, comp
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.segment import HEADER_BYTES
-from django_belay.storage.journal.state import finished
 from django_belay.storage.journal.store.stats import free_bytes
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
@@ -26,7 +24,6 @@ logger = get_logger("django_belay.journal")
 
 _MEBIBYTE: Final = 2**20
 _CHECK_INTERVAL_S: Final = 1.0
-_SAMPLE_SIZE: Final = 1000
 #: Log a warning when the free space, excluding the reserve, drops below this.
 _LOW_SPACE_BYTES: Final = 64 * _MEBIBYTE
 _MAX_INTERVAL_S: Final = 6 * 3600.0
@@ -87,7 +84,7 @@ def find_compaction_reason(policy: Policy, metrics: CompactionMetrics) -> str | 
         )
     expired_threshold = max(policy.min_expired, int(policy.expired_share * metrics.jobs))
     if metrics.expired >= expired_threshold:
-        return f"about {metrics.expired:,} of {metrics.jobs:,} jobs are past their retention period"
+        return f"{metrics.expired:,} of {metrics.jobs:,} jobs are past their retention period"
     size, limit = metrics.base_bytes + metrics.tail_bytes, metrics.max_history_bytes
     can_shrink = metrics.tail_bytes > HEADER_BYTES or metrics.expired > 0
     if limit is not None and size >= _HISTORY_SHARE * limit and can_shrink:
@@ -96,13 +93,14 @@ def find_compaction_reason(policy: Policy, metrics: CompactionMetrics) -> str | 
 
 
 def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> CompactionMetrics:
-    """Return the store's compaction metrics. The number of expired jobs is estimated from a sample."""
-    journal = store.journal
+    """Return the store's compaction metrics."""
+    journal, memory = store.journal, store.memory
     with journal.lock:
         authority = journal.recovered.generation
         segments = layout.list_segments(authority.segments)
-        jobs = len(journal.state.jobs) + len(journal.state.extended)
-        expired = _estimate_expired(store, retention, now_ms)
+        cutoff = -1 if retention.milliseconds is None else now_ms - retention.milliseconds
+        pruned, expired = memory.finished.count_pruned(until_ms=cutoff)
+        jobs = len(memory.indexes.open) + memory.finished_count + pruned
     first = authority.manifest.tail_segment_id
     tail = [size for segment_id, _, size in segments if segment_id >= first]
     return CompactionMetrics(
@@ -113,25 +111,6 @@ def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> Compac
         expired=expired,
         max_history_bytes=store.capacity.max_history_bytes,
     )
-
-
-def _estimate_expired(store: JournalStore, retention: Retention, now_ms: int) -> int:
-    """Estimate how many pruned jobs a compaction would remove."""
-    pruned, retention_ms = store.memory.pruned, retention.milliseconds
-    if retention_ms is None or not pruned:
-        return 0
-    sample = list(islice(pruned, _SAMPLE_SIZE))
-    expired = sum(_get_finished_at(store, job_id) <= now_ms - retention_ms for job_id in sample)
-    return len(pruned) * expired // len(sample)
-
-
-def _get_finished_at(store: JournalStore, job_id: int) -> int:
-    key = store.memory.get_key(job_id)
-    extended = store.journal.state.extended.get(key)
-    if extended is not None:
-        return int(extended.column("finished_at") or 0)
-    entry = store.journal.state.jobs[key]
-    return finished.get_terminal_at(entry) if isinstance(entry, bytes) else int(entry.terminal_at or 0)
 
 
 def recheck(journal: Journal) -> None:

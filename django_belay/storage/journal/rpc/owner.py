@@ -211,15 +211,17 @@ class Owner:
         self._maintenance.start()
         self._startup_status.clear()
 
-    def join_until_idle(self, stop: threading.Event) -> None:
+    def join_until_idle(self, stop: threading.Event, is_wanted: Callable[[], bool] = lambda: False) -> None:
         """Block until ``stop`` is set or no client has been connected for ``idle_exit_s``.
+
+        The idle timeout is cut short once ``is_wanted()`` reports that a command is waiting for the store.
 
         Raises:
             JournalError: The owner shut down because it lost the store or couldn't write to it.
         """
         limit_s = self.options.idle_exit_s
         while not stop.wait(0.1):
-            if self.stopped.is_set():
+            if self.stopped.is_set() or (limit_s is not None and not self.clients and is_wanted()):
                 break
             if limit_s is not None and self._server is not None and self._server.idle_for_s >= limit_s:
                 logger.info(

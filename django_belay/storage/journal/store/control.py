@@ -158,18 +158,14 @@ def _erase(txn: Transaction, row: Row) -> None:
     updated["errors"] = (
         [_erase_error(entry) for entry in row["errors"]] if isinstance(row["errors"], list) else []
     )
-    for key in list(txn.indexes.steps.get(job_id, {}).values()):
-        step = txn.table_row("steps", key)
-        if step is not None and step["value"] is not None:
+    for key, step in txn.memory.list_steps(job_id):
+        if step["value"] is not None:
             txn.put("steps", key, {**step, "value": ERASED_TEXT})
-    for seq in range(1, txn.indexes.events.get(job_id, 0) + 1):
-        event = txn.table_row("events", f"{job_id}/{seq}")
-        if event is not None:
-            txn.put("events", f"{job_id}/{seq}", {**event, "payload": dict(ERASED)})
-    scope = names.job_scope(job_id)
-    for key, signal in list(txn.table("signals")):
-        if signal["scope"] == scope:
-            txn.drop("signals", key)
+    state = txn.memory.state
+    for key, event in state.events.find_rows(job_id):
+        txn.put("events", key, {**event, "payload": dict(ERASED)})
+    for key in state.signals.list_keys(names.job_scope(job_id)):
+        txn.drop("signals", key)
 
 
 def _erase_error(entry: Any) -> dict[str, Any]:

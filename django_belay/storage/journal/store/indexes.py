@@ -1,28 +1,24 @@
-"""In-memory indexes that let operations find jobs without scanning the store.
+"""Indexes that let operations find jobs without scanning the store.
 
-Unfinished ("open") jobs are kept as full rows. For a finished job, only its finish time, workflow membership,
-parent, unique key and schedule slot are indexed.
+Unfinished ("open") jobs are kept in memory as full rows. Lookups that include finished jobs also query the
+projection.
 """
 
 from __future__ import annotations
 
 import heapq
-from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
-from operator import gt
 from typing import Any, Final
 
 from django_belay.contract.names import read_scopes
 from django_belay.contract.state import TERMINAL, State, source_states
 
+from .finished import FinishedJob, FinishedJobs
 from .ready_queue import ReadyQueue, is_claimable
 from .row import Row
 
-#: The number of array items that are sorted at a time.
-_SORT_CHUNK_SIZE: Final = 1 << 16
 RETRIABLE: Final = source_states("retry")
 WINDOWED: Final = frozenset({"window", "always"})
 
@@ -37,44 +33,45 @@ class Workflow:
     dependents: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
     #: For each held member, a dependency that was unfinished when it was last checked.
     open_deps: dict[int, str] = field(default_factory=dict)
-    open: int = 0
-    #: The number of failed or cancelled members.
-    retriable: int = 0
-
-    def count(self, state: State, by: int) -> None:
-        """Adjust the member counts for a job that enters (``by=1``) or leaves (``by=-1``) a state."""
-        self.open += by * (state not in TERMINAL)
-        self.retriable += by * (state in RETRIABLE)
-
-
-@dataclass(slots=True)
-class Children:
-    """The states of a job's child jobs (§8.4)."""
-
-    states: dict[int, State] = field(default_factory=dict)
     open: set[int] = field(default_factory=set)
+
+    def put(self, job_id: int, name: str | None, state: State) -> None:
+        """Add a member or update its state."""
+        self.states[job_id], self.names[job_id] = state, name
+        (self.open.discard if state in TERMINAL else self.open.add)(job_id)
+        if name is not None:
+            self.newest[name] = max(job_id, self.newest.get(name, 0))
+
+    def remove(self, job_id: int) -> None:
+        """Remove a finished member."""
+        del self.states[job_id]
+        name = self.names.pop(job_id)
+        if name is not None and self.newest[name] == job_id:
+            del self.newest[name]
+            for other, other_name in self.names.items():
+                if other_name == name:
+                    self.put(other, name, self.states[other])
 
 
 class Indexes:
     """The store's indexes by queue, lease, signal, workflow, parent and unique key."""
 
-    def __init__(self) -> None:
+    def __init__(self, finished: FinishedJobs) -> None:
+        self.finished = finished
         self.open: dict[int, Row] = {}
         self.ready_queues: dict[str, ReadyQueue] = {}
         self.running: defaultdict[str, set[int]] = defaultdict(set)
         self.leases: list[tuple[int, int]] = []
         self.no_expiry_before = 0
         self.waiting: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
+        #: The workflows that have an unfinished member, with all their members.
         self.workflows: dict[str, Workflow] = {}
-        self.children: dict[int, Children] = {}
+        self.open_children: defaultdict[int, set[int]] = defaultdict(set)
+        #: Unfinished jobs by unique key, separately for keys that are released and kept when a job finishes.
         self.open_keys: dict[str, int] = {}
-        self.retained_keys: dict[str, int] = {}
-        self.slots: dict[tuple[str, int], int] = {}
-        self.failed: Counter[str] = Counter()
-        self.steps: defaultdict[int, dict[str, str]] = defaultdict(dict)
-        self.events: Counter[int] = Counter()
-        # Alternating finished_at and job ID values in finishing order, which takes 16 bytes per job.
-        self.finished: dict[State, array[int]] = {state: array("q") for state in TERMINAL}
+        self._retained_keys: dict[str, int] = {}
+        self._slots: dict[tuple[str, int], int] = {}
+        self.failed = Counter(finished.count_failed())
 
     def get_ready_queue(self, queue: str) -> ReadyQueue:
         """Return the claimable jobs of a queue, creating an empty backlog on first use."""
@@ -83,27 +80,27 @@ class Indexes:
             backlog = self.ready_queues[queue] = ReadyQueue(queue, self.open.get)
         return backlog
 
-    def replace(self, before: Row | None, after: Row | None) -> None:
-        """Reindex a changed job. ``before`` is ``None`` for an insert, and ``after`` for a removal."""
+    def replace(self, before: Row | None, after: Row) -> None:
+        """Reindex a job after its change has been applied to the state. ``before`` is ``None`` for an insert."""
         if before is not None:
             self._leave_state(before)
-        if after is not None:
-            self._enter_state(after)
-        if before is None:
-            assert after is not None
-            self._add_relations(after)
-        elif after is None:
-            self._remove_relations(before)
-        else:
-            self._update_relations(before, after)
+        self._enter_state(after)
+        if after["workflow_id"] is not None:
+            self._update_workflow(after["workflow_id"], before, after)
+
+    def prune(self, job: FinishedJob) -> None:
+        """Remove a finished job from all indexes."""
+        self.finished.mark_pruned(job)
+        if job.state == "failed":
+            self.failed[job.queue] -= 1
+        if job.workflow_id is not None and job.workflow_id in self.workflows:
+            self.workflows[job.workflow_id].remove(job.id)
 
     def _enter_state(self, row: Row) -> None:
         job_id, state = row["id"], row["state"]
         if state in TERMINAL:
             if state == "failed":
                 self.failed[row["queue"]] += 1
-            if row["finished_at"] is not None:
-                self.finished[state].extend((row["finished_at"], job_id))
             return
         self.open[job_id] = row
         if is_claimable(row):
@@ -114,8 +111,12 @@ class Indexes:
         elif state == "awaiting":
             for signal in list_awaited_signals(row):
                 self.waiting[signal].add(job_id)
-        if row["unique_mode"] == "incomplete" and row["unique_key"] is not None:
-            self.open_keys[row["unique_key"]] = job_id
+        if row["unique_key"] is not None:
+            self._get_key_index(row)[row["unique_key"]] = job_id
+        if row["cron_name"] is not None and row["cron_slot"] is not None:
+            self._slots[row["cron_name"], row["cron_slot"]] = job_id
+        if row["parent_id"] is not None:
+            self.open_children[row["parent_id"]].add(job_id)
 
     def _leave_state(self, row: Row) -> None:
         job_id, state = row["id"], row["state"]
@@ -128,97 +129,56 @@ class Indexes:
             self.running[row["queue"]].discard(job_id)
         elif state == "awaiting":
             for signal in list_awaited_signals(row):
-                waiters = self.waiting[signal]
-                waiters.discard(job_id)
-                if not waiters:
-                    del self.waiting[signal]
+                _discard(self.waiting, signal, job_id)
         key = row["unique_key"]
-        if row["unique_mode"] == "incomplete" and key is not None and self.open_keys.get(key) == job_id:
-            del self.open_keys[key]
-
-    def _add_relations(self, row: Row) -> None:
-        job_id, is_open = row["id"], row["state"] not in TERMINAL
-        if row["unique_key"] is not None and row["unique_mode"] in WINDOWED:
-            self.retained_keys[row["unique_key"]] = job_id
+        if key is not None and (holders := self._get_key_index(row)).get(key) == job_id:
+            del holders[key]
         if row["cron_name"] is not None and row["cron_slot"] is not None:
-            self.slots[row["cron_name"], row["cron_slot"]] = job_id
+            self._slots.pop((row["cron_name"], row["cron_slot"]), None)
         if row["parent_id"] is not None:
-            children = self.children.setdefault(row["parent_id"], Children())
-            children.states[job_id] = row["state"]
-            if is_open:
-                children.open.add(job_id)
-        if row["workflow_id"] is not None:
-            workflow = self.workflows.setdefault(row["workflow_id"], Workflow())
-            workflow.states[job_id] = row["state"]
-            workflow.names[job_id] = name = row["wf_name"]
-            workflow.count(row["state"], +1)
-            if name is not None:
-                workflow.newest[name] = max(job_id, workflow.newest.get(name, 0))
-            self._add_dependent(workflow, row)
+            _discard(self.open_children, row["parent_id"], job_id)
 
-    def _remove_relations(self, row: Row) -> None:
-        job_id = row["id"]
-        key = row["unique_key"]
-        if key is not None and row["unique_mode"] in WINDOWED and self.retained_keys.get(key) == job_id:
-            del self.retained_keys[key]
-        if row["cron_name"] is not None and row["cron_slot"] is not None:
-            self.slots.pop((row["cron_name"], row["cron_slot"]), None)
-        if row["parent_id"] is not None:
-            children = self.children[row["parent_id"]]
-            del children.states[job_id]
-            children.open.discard(job_id)
-            if not children.states:
-                del self.children[row["parent_id"]]
-        if row["workflow_id"] is not None:
-            self._leave_workflow(row["workflow_id"], row)
+    def _get_key_index(self, row: Row) -> dict[str, int]:
+        """Return the index for a job's unique key. A key without a known mode is not indexed."""
+        mode = row["unique_mode"]
+        return self.open_keys if mode == "incomplete" else self._retained_keys if mode in WINDOWED else {}
 
-    def _leave_workflow(self, workflow_id: str, row: Row) -> None:
-        workflow = self.workflows[workflow_id]
-        job_id = row["id"]
-        del workflow.states[job_id]
-        name = workflow.names.pop(job_id)
-        workflow.count(row["state"], -1)
-        self._remove_dependent(workflow, row)
-        if not workflow.states:
+    def _update_workflow(self, workflow_id: str, before: Row | None, after: Row) -> None:
+        if workflow_id not in self.workflows and after["state"] in TERMINAL:
+            return
+        workflow = self.workflows[workflow_id] = self.load_workflow(workflow_id)
+        workflow.put(after["id"], after["wf_name"], after["state"])
+        for dep in before["wf_deps"] if before is not None and before["state"] == "held" else ():
+            workflow.dependents[dep].discard(after["id"])
+        for dep in after["wf_deps"] if after["state"] == "held" else ():
+            workflow.dependents[dep].add(after["id"])
+        if not workflow.open:
             del self.workflows[workflow_id]
-        elif name is not None and workflow.newest[name] == job_id:
-            remaining = [other for other, other_name in workflow.names.items() if other_name == name]
-            workflow.newest.pop(name)
-            if remaining:
-                workflow.newest[name] = max(remaining)
 
-    def _update_relations(self, before: Row, after: Row) -> None:
-        """Update a job's state in the parent and workflow indexes. The relations themselves never change."""
-        job_id = after["id"]
-        if after["parent_id"] is not None:
-            children = self.children[after["parent_id"]]
-            children.states[job_id] = after["state"]
-            if after["state"] in TERMINAL:
-                children.open.discard(job_id)
-            else:
-                children.open.add(job_id)
-        if after["workflow_id"] is not None:
-            workflow = self.workflows[after["workflow_id"]]
-            workflow.states[job_id] = after["state"]
-            workflow.count(before["state"], -1)
-            workflow.count(after["state"], +1)
-            self._remove_dependent(workflow, before)
-            self._add_dependent(workflow, after)
+    def load_workflow(self, workflow_id: str) -> Workflow:
+        """Return a workflow, even if it has finished. It has no members if the ID is unknown."""
+        workflow = self.workflows.get(workflow_id)
+        if workflow is None:
+            workflow = Workflow()
+            for member in self.finished.list_members(workflow_id):
+                workflow.put(*member)
+        return workflow
 
-    def _add_dependent(self, workflow: Workflow, row: Row) -> None:
-        if row["state"] == "held":
-            for dep in row["wf_deps"]:
-                workflow.dependents[dep].add(row["id"])
+    def list_children(self, parent_id: int) -> list[int]:
+        """Return the IDs of a job's child jobs in ascending order."""
+        return sorted([*self.open_children.get(parent_id, ()), *self.finished.list_children(parent_id)])
 
-    def _remove_dependent(self, workflow: Workflow, row: Row) -> None:
-        if row["state"] == "held":
-            for dep in row["wf_deps"]:
-                workflow.dependents[dep].discard(row["id"])
+    def find_retained_key(self, key: str) -> int | None:
+        """Return the ID of the job that holds a unique key that outlasts its job."""
+        return self._retained_keys.get(key) or self.finished.find_key_holder(key)
 
-    def sort_finished(self) -> None:
-        """Sort the finished jobs by finish time, after they were loaded in key order."""
-        for entries in self.finished.values():
-            _sort_by_time(entries)
+    def find_slot(self, cron_name: str, slot: int) -> int | None:
+        """Return the ID of the job for a schedule's slot."""
+        return self._slots.get((cron_name, slot)) or self.finished.find_slot_holder(cron_name, slot)
+
+    def list_slots(self) -> list[tuple[str, int]]:
+        """Return ``(schedule name, slot)`` pairs that include each schedule's latest slot with a job."""
+        return [*self._slots, *self.finished.list_last_slots()]
 
     def renew(self, row: Row, until_ms: int) -> None:
         """Extend a running job's lease in memory only."""
@@ -226,20 +186,6 @@ class Indexes:
         renewed["lease_until"] = until_ms
         self.open[row["id"]] = renewed
         heapq.heappush(self.leases, (until_ms, row["id"]))
-
-    def index_table_row(
-        self, table: str, key: str, row: dict[str, Any] | None, before: dict[str, Any] | None
-    ) -> None:
-        """Update the step and event indexes for a changed extension table row."""
-        if table == "steps":
-            if row is not None:
-                self.steps[row["job_id"]][row["name"]] = key
-            elif before is not None:
-                self.steps[before["job_id"]].pop(before["name"], None)
-                if not self.steps[before["job_id"]]:
-                    del self.steps[before["job_id"]]
-        elif table == "events" and row is not None:
-            self.events[row["job_id"]] = max(self.events[row["job_id"]], row["seq"])
 
     def expired(self, now_ms: int) -> Iterator[Row]:
         """Yield the running jobs whose leases have expired, oldest expiry first.
@@ -269,8 +215,7 @@ class Indexes:
         descendants: set[int] = set()
         to_visit = [job_id]
         while to_visit:
-            children = self.children.get(to_visit.pop())
-            new = [] if children is None else [child for child in children.states if child not in descendants]
+            new = [child for child in self.list_children(to_visit.pop()) if child not in descendants]
             descendants.update(new)
             to_visit += new
         return sorted(descendants - {job_id})
@@ -281,25 +226,11 @@ class Indexes:
         return [row for row in rows if (row["lease_until"] or 0) > now_ms]
 
 
-def _sort_by_time(pairs: array[int]) -> None:
-    """Sort alternating timestamps and job IDs in place, by timestamp.
-
-    Jobs finish roughly in ID order, so sorting overlapping chunks is usually enough. A full sort is only the
-    fallback, because for a million jobs it needs more than half as much memory as the store itself.
-    """
-    for begin in (0, _SORT_CHUNK_SIZE // 2):
-        for start in range(begin, len(pairs), _SORT_CHUNK_SIZE):
-            _sort_chunk(pairs, start, start + _SORT_CHUNK_SIZE)
-    times = pairs[::2]
-    if any(map(gt, times, islice(times, 1, None))):
-        _sort_chunk(pairs, 0, len(pairs))
-
-
-def _sort_chunk(pairs: array[int], start: int, end: int) -> None:
-    times, ids = pairs[start:end:2], pairs[start + 1 : end : 2]
-    order = sorted(range(len(times)), key=times.__getitem__)
-    pairs[start:end:2] = array("q", map(times.__getitem__, order))
-    pairs[start + 1 : end : 2] = array("q", map(ids.__getitem__, order))
+def _discard(index: dict[Any, set[int]], key: Any, job_id: int) -> None:
+    """Remove a job from an index entry, and delete the entry if that empties it."""
+    index[key].discard(job_id)
+    if not index[key]:
+        del index[key]
 
 
 def list_awaited_signals(row: Row) -> list[tuple[str, str]]:

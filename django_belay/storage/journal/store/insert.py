@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from functools import partial
 from typing import Final
 
 from django_belay.contract.job import NewJob
@@ -15,7 +14,7 @@ from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.base.marks import write
 
 from .capacity import JOB_BYTES
-from .ids import check_job_id
+from .ids import check_job_id, find_marked
 from .indexes import WINDOWED
 from .operations import atomic
 from .read import ReadOperations
@@ -46,8 +45,9 @@ class InsertOperations(ReadOperations):
             raise ValueError(f"Expected one marker per job ({len(jobs)}), got {len(marks)}.")
 
         def run(txn: Transaction) -> list[Inserted]:
-            find = partial(self.memory.ids.find_marked, since_ms=txn.now_ms)
-            existing_ids = [find(mark) if self._is_resent else None for mark in marks]
+            existing_ids: list[int | None] = [None] * len(marks)
+            if self._is_resent:
+                existing_ids = find_marked(self.memory.state.list_job_ids, marks, since_ms=txn.now_ms)
             inserted = list(map(Inserter(txn).add, jobs, existing_ids, marks))
             self.capacity.check_inserts(txn)
             return inserted
@@ -164,10 +164,10 @@ class Inserter:
         if key is not None and job.unique_mode == "incomplete":
             holder_id = self._open_keys.get(key) or indexes.open_keys.get(key)
         elif key is not None and job.unique_mode in WINDOWED:
-            holder_id = self._retained_keys.get(key) or indexes.retained_keys.get(key)
+            holder_id = self._retained_keys.get(key) or indexes.find_retained_key(key)
         if holder_id is None and job.cron_name is not None and job.cron_slot is not None:
             slot = (job.cron_name, floor_ms(job.cron_slot))
-            holder_id = self._slots.get(slot) or indexes.slots.get(slot)
+            holder_id = self._slots.get(slot) or indexes.find_slot(*slot)
         if holder_id is None:
             return None
         if self.get_state(holder_id) is None:
@@ -178,7 +178,7 @@ class Inserter:
 
     def get_state(self, job_id: int) -> State | None:
         """Return a job's state. Include pruned jobs, so that a resent request doesn't insert them again."""
-        return self._txn.get_state(job_id) or self._txn.memory.get_last_state(job_id)
+        return self._txn.get_state(job_id) or self._txn.memory.get_state(job_id, include_pruned=True)
 
     def _remember(self, job: NewJob, job_id: int) -> None:
         """Record a job's unique key and schedule slot, to detect duplicates later in the batch.

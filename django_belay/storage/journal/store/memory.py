@@ -1,4 +1,4 @@
-"""The journal owner's in-memory state, and the conversion of transactions to journal records.
+"""The journal owner's state, and the conversion of transactions to journal records.
 
 The state built from the journal's records is authoritative, and the indexes are derived from it. All access
 requires the journal's lock.
@@ -7,7 +7,9 @@ requires the journal's lock.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from itertools import chain
+from heapq import merge
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final, Literal, TypeAlias
 
 import orjson
@@ -15,16 +17,15 @@ import orjson
 from django_belay.contract.state import TERMINAL, State
 from django_belay.exceptions import JournalError, JournalFull
 from django_belay.storage.journal.files.journal import Journal
-from django_belay.storage.journal.format.event_v2 import ResultRecorded
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.extension import MAX_BODY_BYTES, Frame, Operation, encode_body
 from django_belay.storage.journal.format.extension import Row as RowRecord
 from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.payloads import Payload
-from django_belay.storage.journal.format.snapshot import Job as CoreJob
-from django_belay.storage.journal.state import finished
-from django_belay.storage.journal.state.rows import ExtendedJob, FinishedRow
+from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 
 from . import core, responses, strict
+from .finished import FinishedJob, FinishedJobs
 from .ids import IdMap
 from .indexes import Indexes
 from .row import COLUMNS, Row
@@ -43,13 +44,7 @@ Profile: TypeAlias = Literal["belay", "strict"]
 BODY_BYTES: Final = 4 * 2**20
 #: No lease expires for this long after an ack found the disk full. Workers retry acks more often than that.
 ACK_GRACE_MS: Final = 15_000
-_Relation: TypeAlias = tuple[str, Any]
-_RELATION_COLUMNS: Final = ("parent_id", "workflow_id")
-_FINISHED_STATES: Final[dict[str, State]] = {
-    "completed": "succeeded",
-    "discarded": "failed",
-    "cancelled": "cancelled",
-}
+_COLUMN_SET: Final = frozenset(COLUMNS)
 
 
 class Memory:
@@ -66,120 +61,109 @@ class Memory:
         self.journal = journal
         self.profile = profile
         self.state = journal.state
-        self.indexes = Indexes()
         self.ids = IdMap()
-        self.pruned: set[int] = set()
-        #: The IDs of pruned jobs, by the ``(column, value)`` that links them to a parent or workflow.
-        self.pruned_by_relation: dict[_Relation, set[int]] = {}
-        #: Entries that a running compaction removed from that index. They're restored if it's aborted.
-        self._being_compacted: list[tuple[_Relation, int]] = []
+        self.finished = FinishedJobs(self.state, self.ids)
+        self.indexes = Indexes(self.finished)
         self.observers: list[Observer] = []
+        #: The number of finished jobs that haven't been pruned.
+        self.finished_count = 0
+        self._open_keys: dict[int, bytes] = {}
+        # For unfinished jobs, these cache the table key of each step name, and the last event's number.
+        self._step_keys: dict[int, dict[str, str]] = {}
+        self._last_events: dict[int, int] = {}
         self._recover(now_ms + lease_ms)
 
     def find(self, job_id: int) -> Row | None:
-        """Return a job's full row, or ``None`` if it doesn't exist. Finished jobs are read from disk."""
+        """Return a job's full row, or ``None`` if it doesn't exist."""
         row = self.indexes.open.get(job_id)
         if row is not None:
             return row
-        key = self.ids.get_key(job_id)
-        if key is None or job_id in self.pruned:
-            return None
-        return self._read(job_id, key)
+        job = self.finished.find(job_id)
+        return None if job is None or job.is_pruned else self.read(job_id, job.key)
+
+    def get_state(self, job_id: int, *, include_pruned: bool = False) -> State | None:
+        """Return a job's state without decoding its row, or ``None`` if it doesn't exist."""
+        row = self.indexes.open.get(job_id)
+        if row is not None:
+            return row["state"]
+        job = self.finished.find(job_id)
+        return None if job is None or (job.is_pruned and not include_pruned) else job.state
 
     def has(self, job_id: int) -> bool:
         """Return whether the job exists and hasn't been pruned."""
-        return job_id in self.indexes.open or (
-            job_id not in self.pruned and self.ids.get_key(job_id) is not None
-        )
+        return self.get_state(job_id) is not None
 
     def is_core(self, job_id: int) -> bool:
         """Return whether an existing job is stored entirely in standard Store-v2 records."""
         return self.get_key(job_id) in self.state.jobs
 
-    def get_finished_state(self, job_id: int) -> State | None:
-        """Return a finished job's state without reading from disk, or ``None`` if the job was pruned."""
-        return None if job_id in self.pruned else self.get_last_state(job_id)
+    def newest_first(self, *, below: int | None = None) -> Iterator[tuple[int, State | None]]:
+        """Yield the ID and state of each job, or of those with an ID less than ``below``, in descending order.
 
-    def get_last_state(self, job_id: int) -> State | None:
-        """Return a finished job's state, even if it was pruned, until compaction removes the job."""
-        key = self.ids.get_key(job_id)
-        if key is None:
-            return None
-        extended = self.state.extended.get(key)
-        if extended is not None:
-            state: State = extended.column("state")
-            return state
-        entry = self.state.jobs[key]
-        return _FINISHED_STATES[finished.get_state(entry) if isinstance(entry, bytes) else entry.state]
+        The state of a pruned job is ``None``. The iteration may continue without the journal's lock.
+        """
+        below = MAX_JOB_ID + 1 if below is None else min(below, MAX_JOB_ID + 1)
+        job_ids = sorted(
+            (n for n in (*self.indexes.open, *self.ids.foreign.values()) if n < below), reverse=True
+        )
+        in_memory = ((job_id, self.get_state(job_id)) for job_id in job_ids)
+        jobs = merge(in_memory, self.finished.newest_first(below), key=itemgetter(0), reverse=True)
+        return (next(same) for _, same in groupby(jobs, itemgetter(0)))
 
-    def newest_first(self, *, below: int | None = None) -> Iterator[int]:
-        """Return job IDs in descending order, optionally only those less than ``below``."""
-        ids = self.ids.newest_first() if below is None else self.ids.newest_first(below=below)
-        return (job_id for job_id in ids if job_id not in self.pruned)
-
-    def get_indexed_columns(self, job_id: int) -> Row | None:
-        """Return a finished job's indexed columns, avoiding a disk read. Other columns may be ``None``."""
-        key = self.ids.get_key(job_id)
-        if key is None or job_id in self.pruned:
-            return None
-        entry = self.state.extended.get(key) or self.state.jobs[key]
-        if isinstance(entry, FinishedRow) or not isinstance(entry, bytes):
-            return self._load_index_row(job_id, key, entry)
-        state = _FINISHED_STATES[finished.get_state(entry)]
-        if state == "failed":  # Failed jobs are counted per queue, and the queue name is only on disk.
-            return self._read(job_id, key)
-        return _fill_columns({"id": job_id, "state": state, "finished_at": finished.get_terminal_at(entry)})
+    def list_ids(self) -> Iterator[int]:
+        """Yield the IDs of all jobs in descending order."""
+        return (job_id for job_id, state in self.newest_first() if state is not None)
 
     def table(self, name: str) -> Mapping[str, dict[str, Any]]:
         """Return the rows of an extension table, by key."""
-        return self.state.tables.setdefault(name, {})
+        return self.state.table(name)
 
-    def _read(self, job_id: int, key: bytes) -> Row:
+    def list_steps(self, job_id: int) -> list[tuple[str, dict[str, Any]]]:
+        """Return the table key and row of each of a job's steps, in no particular order."""
+        return self.state.steps.find_rows(job_id) if self.has(job_id) else []
+
+    def get_step_keys(self, job_id: int) -> dict[str, str]:
+        """Return the table key of each of a job's steps, by step name."""
+        keys = self._step_keys.get(job_id)
+        if keys is None:
+            keys = {row["name"]: key for key, row in self.list_steps(job_id)}
+            if job_id in self.indexes.open:
+                self._step_keys[job_id] = keys
+        return keys
+
+    def get_last_event(self, job_id: int) -> int:
+        """Return the sequence number of a job's last event, or 0 if it has none."""
+        last = self._last_events.get(job_id)
+        if last is None:
+            events = self.state.events.find_rows(job_id) if self.has(job_id) else []
+            last = max((row["seq"] for _, row in events), default=0)
+            if job_id in self.indexes.open:
+                self._last_events[job_id] = last
+        return last
+
+    def read(self, job_id: int, key: bytes) -> Row:
+        """Build an existing job's row from the state."""
         extended = self.state.find_row(key)
         if extended is not None:
             return _fill_columns(extended.row)
-        job = self.state.find_job(key)
-        assert job is not None
-        return core.build_row(job_id, job, self._result(key))
-
-    def _result(self, key: bytes) -> ResultRecorded | None:
-        entry = self.state.results.get(key)
-        return self.journal.recovered.reader.result(entry) if isinstance(entry, int) else entry
+        job = self.state.jobs[key]
+        return core.build_row(job_id, job, self.state.find_result(key) if job.state == "completed" else None)
 
     def _recover(self, lease_until: int) -> None:
         """Build the indexes, and extend the leases of running jobs to at least ``lease_until``."""
+        state = self.state
+        open_keys = sorted([*state.jobs.open, *state.extended.open])
+        own_ids = {int.from_bytes(key[:8]) for key in open_keys}
         recorded = {bytes.fromhex(key): row["number"] for key, row in self.table("ids").items()}
-        for key in sorted(chain(self.state.jobs, self.state.extended)):
-            number = self.ids.add(key, recorded=recorded)
-            entry = self.state.extended.get(key) or self.state.jobs[key]
-            row = self._load_index_row(number, key, entry)
-            if row is not None:
-                if row["state"] == "running":
-                    row = row.copy()
-                    row["lease_until"] = max(row["lease_until"] or 0, lease_until)
-                self.indexes.replace(None, row)
-        self.indexes.sort_finished()
-        for table in ("steps", "events"):
-            for key_text, table_row in self.table(table).items():
-                self.indexes.index_table_row(table, key_text, table_row, None)
-
-    def _load_index_row(self, number: int, key: bytes, entry: Any) -> Row | None:
-        """Return the row to index for a stored job.
-
-        For a succeeded or cancelled core job, index only its finish time and return ``None``.
-        """
-        if isinstance(entry, FinishedRow):
-            return _fill_columns(entry.columns())
-        if isinstance(entry, bytes):
-            if finished.get_state(entry) == "discarded":
-                return self._read(number, key)
-            state = _FINISHED_STATES[finished.get_state(entry)]
-            self.indexes.finished[state].extend((finished.get_terminal_at(entry), number))
-            return None
-        if isinstance(entry, CoreJob):
-            return core.build_row(number, entry, self._result(key))
-        assert isinstance(entry, ExtendedJob)
-        return _fill_columns(entry.row)
+        self.ids.load(state.list_job_ids(), recorded, lambda n: n in own_ids or bool(self.finished.find(n)))
+        self.finished_count = len(state.jobs) + len(state.extended) - len(open_keys)
+        for key in open_keys:
+            row = self.read(job_id := self.ids.get_id(key), key)
+            if row["state"] == "running":
+                row = row.copy()
+                row["lease_until"] = max(row["lease_until"] or 0, lease_until)
+            self._open_keys[job_id] = key
+            self.indexes.replace(None, row)
 
     def commit(self, txn: Transaction) -> int:
         """Write a transaction's changes. Return the sequence number to wait for, or 0 if nothing changed.
@@ -190,95 +174,81 @@ class Memory:
         if txn.is_empty:
             return 0
         records = _RecordBuilder(self, txn)
-        batch = records.build()
+        try:
+            batch = records.build()
+        except JournalError as error:
+            if error.kind != "argument":
+                raise
+            jobs = [key.hex() for key in records.keys.values()] if len(txn.rows) == 1 else []
+            raise journal_error(
+                error.kind, error.refusal, *error.details, *jobs, path=self.journal.path
+            ) from None
         try:
             sequence = self.journal.submit(batch, is_new_work=txn.is_new_work) if batch else 0
         except JournalFull:
             if txn.name == "ack":
                 self.indexes.no_expiry_before = txn.now_ms + ACK_GRACE_MS
             raise
-        for job_id, key in txn.keys.items():
-            number = self.ids.add(key)
-            assert number == job_id
-        for job_id, after in txn.rows.items():
-            before, key = records.old_rows[job_id], records.keys[job_id]
-            stored = self.state.extended.get(key)
+        if txn.keys:
+            self.ids.advance(max(txn.keys))
+        for job_id, row in txn.rows.items():
+            key = records.keys[job_id]
             if self.profile == "strict":
-                after = txn.rows[job_id] = strict.reload_row(self.state, key, after)
-            if isinstance(stored, ExtendedJob):
-                after = stored.row  # type: ignore[assignment]  # Share the row to save memory.
-            self.indexes.replace(before, after)
-        for relation in records.detached:
-            self.pruned_by_relation.pop(relation, None)
-        for table, rows in txn.tables.items():
-            for key_text, row in rows.items():
-                self.indexes.index_table_row(table, key_text, row, records.old_tables.get((table, key_text)))
+                txn.rows[job_id] = strict.reload_row(self.state, key, row)
+            self._index_job(key, records.old_rows[job_id], txn.rows[job_id])
+        if txn.tables:
+            self._index_histories(txn.tables)
         for observer in self.observers:
             observer(sequence, txn.rows, txn.tables)
         return sequence
 
+    def _index_job(self, key: bytes, before: Row | None, after: Row) -> None:
+        job_id = after["id"]
+        if before is not None and before["state"] in TERMINAL:
+            self.finished_count -= 1
+        if after["state"] in TERMINAL:
+            self.finished_count += 1
+            for cache in (self._open_keys, self._step_keys, self._last_events):
+                cache.pop(job_id, None)
+        else:
+            self._open_keys[job_id] = key
+            if stored := self.state.extended.open.get(key):
+                after = stored.row  # type: ignore[assignment]  # Share the row to save memory.
+        self.indexes.replace(before, after)
+
+    def _index_histories(self, tables: Mapping[str, Mapping[str, dict[str, Any] | None]]) -> None:
+        """Add new steps and events to the caches. Transactions never delete them."""
+        for key, step in tables.get("steps", {}).items():
+            if step is not None and step["job_id"] in self._step_keys:
+                self._step_keys[step["job_id"]][step["name"]] = key
+        for event in tables.get("events", {}).values():
+            if event is not None and (job_id := event["job_id"]) in self._last_events:
+                self._last_events[job_id] = max(self._last_events[job_id], event["seq"])
+
     def get_key(self, job_id: int) -> bytes:
         """Return the 16-byte key of an existing job."""
-        key = self.ids.get_key(job_id)
-        assert key is not None
+        key = self._open_keys.get(job_id)
+        if key is None:
+            job = self.finished.find(job_id)
+            assert job is not None
+            key = job.key
         return key
 
-    def prune(self, row: Row) -> None:
+    def prune(self, job: FinishedJob) -> None:
         """Hide a finished job from all reads. Its records stay on disk until a compaction removes them."""
-        self.indexes.replace(row, None)
-        self.pruned.add(row["id"])
-        self.indexes.steps.pop(row["id"], None)
-        self.indexes.events.pop(row["id"], None)
-        self._track_pruned(row)
+        self.indexes.prune(job)
+        self.finished_count -= 1
         for observer in self.observers:
-            observer(0, {row["id"]: None}, {})
+            observer(0, {job.id: None}, {})
 
-    def _track_pruned(self, row: Row) -> None:
-        """Track a pruned job under its parent and workflow for as long as they exist and can be retried."""
-        self.pruned_by_relation.pop(("parent_id", row["id"]), None)
-        for relation in _get_relations(row):
-            name, value = relation
-            if self.has(value) if name == "parent_id" else value in self.indexes.workflows:
-                self.pruned_by_relation.setdefault(relation, set()).add(row["id"])
-            else:
-                self.pruned_by_relation.pop(relation, None)
+    def find_pruned(self, job_id: bytes) -> int | None:
+        """Return the integer ID for a job's key if the job was pruned, so that compaction may remove it."""
+        job = self.finished.find(self.ids.get_id(job_id))
+        return job.id if job is not None and job.is_pruned else None
 
-    def try_prune(self, job_id: bytes) -> bool:
-        """Return whether compaction may remove a finished job, which requires that it has been pruned.
-
-        Once this returns ``True``, no new record may refer to the job.
-        """
-        number = self.ids.get_id(job_id)
-        if number not in self.pruned:
-            return False
-        entry = self.state.extended.get(job_id)
-        for relation in (
-            _get_relations({name: entry.column(name) for name in _RELATION_COLUMNS})
-            if entry is not None
-            else ()
-        ):
-            job_ids = self.pruned_by_relation.get(relation, set())
-            if number in job_ids:
-                job_ids.discard(number)
-                self._being_compacted.append((relation, number))
-            if not job_ids:
-                self.pruned_by_relation.pop(relation, None)
-        return True
-
-    def cancel_pruning(self) -> None:
-        """Resume tracking the pruned jobs that an aborted compaction was going to remove."""
-        for relation, number in self._being_compacted:
-            self.pruned_by_relation.setdefault(relation, set()).add(number)
-        self._being_compacted.clear()
-
-    def get_job_number(self, job_id: bytes) -> int:
-        """Return the integer ID for an existing job's 16-byte key."""
-        return self.ids.get_id(job_id)
-
-    def forget(self, job_ids: set[bytes]) -> None:
-        """Drop the IDs of the pruned jobs that a compaction has removed."""
-        self._being_compacted.clear()
-        self.pruned -= self.ids.remove(job_ids)
+    def forget(self, job_id: bytes) -> None:
+        """Drop the key of a pruned job that a compaction has removed."""
+        self.ids.forget(job_id)
 
 
 class _RecordBuilder:
@@ -293,10 +263,7 @@ class _RecordBuilder:
         self._promoted: dict[int, int] = {}
         self._needs_operation = False
         self.old_rows: dict[int, Row | None] = {}
-        #: The parents and workflows whose pruned jobs this transaction detaches.
-        self.detached: list[_Relation] = []
         self.keys: dict[int, bytes] = dict(txn.keys)
-        self.old_tables: dict[tuple[str, str], dict[str, Any]] = {}
 
     def build(self) -> list[Payload]:
         """Return the core records and promotions, followed by the extension records.
@@ -378,9 +345,8 @@ class _RecordBuilder:
         columns: Mapping[str, Any] = before
         if revision is None:
             stored = self._memory.state.extended[key]
-            revision = stored.revision
-            if isinstance(stored, ExtendedJob):
-                columns = stored.row  # ``before`` may include lease renewals that were never written.
+            # ``before`` may include lease renewals that were never written.
+            revision, columns = stored.revision, stored.row
         _check_row_size(row)
         changes = {name: row[name] for name in COLUMNS if row[name] != columns.get(name)}  # type: ignore[literal-required]
         self._jobs[key.hex()] = {"revision": revision + 1, "set": changes}
@@ -392,24 +358,18 @@ class _RecordBuilder:
 
         Otherwise the next owner would consider them still needed, and they would reappear.
         """
-        for relation in (("parent_id", row["id"]), ("workflow_id", row["workflow_id"])):
-            for job_id in sorted(self._memory.pruned_by_relation.get(relation, ())):
-                key = self._memory.get_key(job_id)
-                revision = self._memory.state.extended[key].revision
-                effect = self._jobs.setdefault(key.hex(), {"revision": revision + 1, "set": {}})
-                effect["set"][relation[0]] = None
-            self.detached.append(relation)
+        state, finished, workflow_id = self._memory.state, self._memory.finished, row["workflow_id"]
+        members = [] if workflow_id is None else finished.list_members(workflow_id, pruned=True)
+        links = [(job_id, "parent_id") for job_id in finished.list_children(row["id"], pruned=True)]
+        for job_id, column in (*links, *((member[0], "workflow_id") for member in members)):
+            key = self._memory.get_key(job_id)
+            if key not in state.expired:
+                revision = state.extended[key].revision
+                self._jobs.setdefault(key.hex(), {"revision": revision + 1, "set": {}})["set"][column] = None
 
     def _table_effects(self, table: str, rows: Mapping[str, dict[str, Any] | None]) -> dict[str, Any]:
         stored = self._memory.table(table)
-        effects: dict[str, Any] = {}
-        for key, row in rows.items():
-            before = stored.get(key)
-            if before is not None:
-                self.old_tables[table, key] = before
-            if row != before:
-                effects[key] = row
-        return effects
+        return {key: row for key, row in rows.items() if row != stored.get(key)}
 
     def _add_operations(self, jobs: dict[str, Any], tables: dict[str, Any]) -> None:
         """Append the operation records, adding begin and commit markers where atomicity requires them."""
@@ -439,11 +399,6 @@ class _RecordBuilder:
     def _has_core_records(self) -> bool:
         """Return whether the batch has core records, which must be committed together with the operation."""
         return any(not isinstance(record, RowRecord) for record in self._records)
-
-
-def _get_relations(row: Mapping[str, Any]) -> list[_Relation]:
-    """Return the ``(column, value)`` pairs that link a job to its parent and workflow."""
-    return [(name, row[name]) for name in _RELATION_COLUMNS if row[name] is not None]
 
 
 def _check_row_size(row: Row) -> None:
@@ -489,6 +444,6 @@ def _is_due(row: Row, at: int) -> bool:
 
 def _fill_columns(row: Mapping[str, Any]) -> Row:
     """Return a stored row with any missing columns, such as those added later, set to ``None``."""
-    if row.keys() >= set(COLUMNS):
+    if row.keys() >= _COLUMN_SET:
         return row  # type: ignore[return-value]
     return {**dict.fromkeys(COLUMNS), **row}  # type: ignore[typeddict-item]

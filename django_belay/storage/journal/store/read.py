@@ -11,7 +11,7 @@ from typing import Final
 
 from django_belay.contract.job import Job
 from django_belay.contract.names import spawn_key_prefix
-from django_belay.contract.state import TERMINAL
+from django_belay.contract.state import TERMINAL, State
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.base.marks import read
 
@@ -22,8 +22,8 @@ from .transaction import Transaction
 
 #: The work allowed per scan (about 20 ms) before other requests are served. Each job costs 1, plus
 #: _DISK_READ_COST if it has to be read from disk.
-_SCAN_BUDGET: Final = 20_000
-_DISK_READ_COST: Final = 100
+_SCAN_BUDGET: Final = 5_000
+_DISK_READ_COST: Final = 10
 _SPAWN_KEY = re.compile(r"^(.*):[0-9]+$", re.DOTALL)
 
 
@@ -57,13 +57,11 @@ class ReadOperations(Operations):
         """Return up to ``limit`` matching jobs, newest first, stopping early if the scan budget is used up."""
         matches: list[Job] = []
         cost = 0
-        for job_id in _candidates(txn, jobs):
-            if jobs.before_id is not None and job_id >= jobs.before_id:
-                continue
+        for job_id, state in _candidates(txn, jobs):
             if len(matches) >= limit or cost >= _SCAN_BUDGET:
                 return ScanResult(jobs=matches, before_id=job_id + 1)
             cost += 1
-            if jobs.states is not None and txn.get_state(job_id) not in jobs.states:
+            if state is None or (jobs.states is not None and state not in jobs.states):
                 continue
             cost += 0 if job_id in txn.indexes.open else _DISK_READ_COST
             row = txn.find(job_id)
@@ -73,42 +71,33 @@ class ReadOperations(Operations):
 
     @locked
     def find_by_unique_key(self, txn: Transaction, key: str) -> Job | None:
-        job_id = max(txn.indexes.open_keys.get(key, 0), txn.indexes.retained_keys.get(key, 0))
+        job_id = max(txn.indexes.open_keys.get(key, 0), txn.indexes.find_retained_key(key) or 0)
         return row_to_job(txn.get(job_id)) if job_id else None
 
     @locked
     def children(self, txn: Transaction, parent_id: int) -> list[Job]:
-        family = txn.indexes.children.get(parent_id)
-        return [] if family is None else [row_to_job(txn.get(job_id)) for job_id in sorted(family.states)]
+        return [row_to_job(txn.get(job_id)) for job_id in txn.indexes.list_children(parent_id)]
 
     @locked
     def has_incomplete_child(
         self, txn: Transaction, parent_id: int, *, spawns: Sequence[str] | None = None
     ) -> bool:
-        family = txn.indexes.children.get(parent_id)
-        if family is None or not family.open:
-            return False
+        children = txn.indexes.open_children.get(parent_id, ())
         if spawns is None:
-            return True
+            return bool(children)
         stems = {spawn_key_prefix(parent_id, name) for name in spawns}
-        return any(_stem(txn.indexes.open[job_id]["unique_key"]) in stems for job_id in family.open)
+        return any(_stem(txn.indexes.open[job_id]["unique_key"]) in stems for job_id in children)
 
     @locked
     def find_spawned(self, txn: Transaction, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
-        family = txn.indexes.children.get(parent_id)
-        if family is None:
-            return {}
-        matches = ((key, txn.indexes.retained_keys.get(key)) for key in keys)
-        return {key: job_id for key, job_id in matches if job_id is not None and job_id in family.states}
+        children = set(txn.indexes.list_children(parent_id))
+        matches = ((key, txn.indexes.find_retained_key(key)) for key in keys if children)
+        return {key: job_id for key, job_id in matches if job_id is not None and job_id in children}
 
     @locked
     def child_outcomes(self, txn: Transaction, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
-        family = txn.indexes.children.get(parent_id)
-        if family is None:
-            return []
-        return [
-            _to_child_outcome(txn.get(job_id)) for job_id in dict.fromkeys(ids) if job_id in family.states
-        ]
+        rows = map(txn.find, dict.fromkeys(ids))
+        return [_to_child_outcome(row) for row in rows if row is not None and row["parent_id"] == parent_id]
 
     @locked
     def has_retry_ahead(self, txn: Transaction, queues: Sequence[str], *, now: datetime) -> bool:
@@ -124,22 +113,20 @@ class ReadOperations(Operations):
 
     @locked
     def workflow_jobs(self, txn: Transaction, workflow_id: str) -> list[Job]:
-        workflow = txn.indexes.workflows.get(workflow_id)
-        return [] if workflow is None else [row_to_job(txn.get(job_id)) for job_id in sorted(workflow.states)]
+        members = txn.indexes.load_workflow(workflow_id).states
+        return [row_to_job(txn.get(job_id)) for job_id in sorted(members)]
 
     @locked
     def workflow_states(self, txn: Transaction, workflow_id: str) -> list[MemberState]:
-        workflow = txn.indexes.workflows.get(workflow_id)
-        if workflow is None:
-            return []
+        workflow = txn.indexes.load_workflow(workflow_id)
         return [
             MemberState(job_id=job_id, name=workflow.names[job_id], state=state)
             for job_id, state in sorted(workflow.states.items())
         ]
 
-    def has_open_member(self, workflow_id: str) -> bool:
-        workflow = self.memory.indexes.workflows.get(workflow_id)
-        return workflow is not None and workflow.open > 0
+    @locked
+    def has_open_member(self, txn: Transaction, workflow_id: str) -> bool:
+        return workflow_id in txn.indexes.workflows
 
     @locked
     def queue_stats(self, txn: Transaction, *, now: datetime) -> list[QueueStats]:
@@ -167,20 +154,21 @@ class ReadOperations(Operations):
         self.notifier.register_waiter(job_id, until_ms=floor_ms(until), now_ms=floor_ms(now))
 
 
-def _candidates(txn: Transaction, jobs: JobFilter) -> Iterable[int]:
-    """Return the IDs of the jobs that could match the filter, in descending order."""
-    indexes = txn.indexes
+def _candidates(txn: Transaction, jobs: JobFilter) -> Iterable[tuple[int, State | None]]:
+    """Return the ID and state of the jobs that could match the filter, in descending order."""
+    job_ids: Iterable[int]
     if jobs.ids is not None:
-        return sorted(set(jobs.ids), reverse=True)
-    if jobs.parent_id is not None:
-        children = indexes.children.get(jobs.parent_id)
-        return [] if children is None else sorted(children.states, reverse=True)
-    if jobs.workflow_id is not None:
-        workflow = indexes.workflows.get(jobs.workflow_id)
-        return [] if workflow is None else sorted(workflow.states, reverse=True)
-    if jobs.states is not None and not TERMINAL & set(jobs.states):
-        return sorted(indexes.open, reverse=True)
-    return txn.memory.newest_first(below=jobs.before_id)
+        job_ids = set(jobs.ids)
+    elif jobs.parent_id is not None:
+        job_ids = txn.indexes.list_children(jobs.parent_id)
+    elif jobs.workflow_id is not None:
+        job_ids = txn.indexes.load_workflow(jobs.workflow_id).states
+    elif jobs.states is not None and not TERMINAL & set(jobs.states):
+        job_ids = txn.indexes.open
+    else:
+        return txn.memory.newest_first(below=jobs.before_id)
+    job_ids = (job_id for job_id in job_ids if jobs.before_id is None or job_id < jobs.before_id)
+    return ((job_id, txn.get_state(job_id)) for job_id in sorted(job_ids, reverse=True))
 
 
 def _matches_filter(row: Row, jobs: JobFilter) -> bool:

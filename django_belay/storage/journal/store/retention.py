@@ -15,9 +15,10 @@ from django_belay.contract.uniqueness import window_ends_at
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
 
+from .finished import FinishedJob
 from .indexes import RETRIABLE
 from .memory import Memory
-from .row import Row, row_to_job
+from .row import row_to_job
 from .timestamps import floor_ms, to_datetime
 
 
@@ -79,74 +80,61 @@ def _prune_state(
     limit: int,
     workflow_times: dict[str, int] | None,
 ) -> int:
-    now_ms, period_ms = floor_ms(now), period // timedelta(milliseconds=1)
-    cutoff = floor_ms(now - period)
-    entries = memory.indexes.finished[state]
-    pruned = index = 0
-    retained: list[int] = []
-    while index < len(entries) and pruned < limit and not cutoff < entries[index] <= now_ms:
-        finished_at, job_id = entries[index], entries[index + 1]
-        index += 2
-        if finished_at > now_ms:  # The clock moved backward, so later entries may still have expired.
-            retained += (finished_at, job_id)
-            continue
-        if memory.get_finished_state(job_id) != state:
-            continue  # The job has been retried.
-        row = memory.get_indexed_columns(job_id)
-        if row is None or row["finished_at"] != finished_at:
-            continue
+    period_ms = period // timedelta(milliseconds=1)
+    jobs = memory.finished.oldest_first(state, until_ms=floor_ms(now - period))
+    pruned = 0
+    while pruned < limit and (job := next(jobs, None)) is not None:
         is_id_reused = workflow_times is not None and _is_workflow_id_reused(
-            memory, row, finished_at + period_ms, workflow_times
+            memory, job, job.finished_at + period_ms, workflow_times
         )
-        if _is_needed(memory, row, now, is_id_reused=is_id_reused):
-            retained += (finished_at, job_id)
-            continue
-        memory.prune(row)
-        pruned += 1
-    entries[:index] = type(entries)("q", retained)
+        if not _is_needed(memory, job, now, is_id_reused=is_id_reused):
+            memory.prune(job)
+            pruned += 1
     return pruned
 
 
-def _is_workflow_id_reused(memory: Memory, row: Row, until: int, workflow_times: dict[str, int]) -> bool:
+def _is_workflow_id_reused(
+    memory: Memory, job: FinishedJob, until: int, workflow_times: dict[str, int]
+) -> bool:
     """Return whether a job's workflow ID was reused after the job's retention ended at ``until``."""
-    workflow_id, name = row["workflow_id"], row["wf_name"]
+    workflow_id, name = job.workflow_id, job.wf_name
     if workflow_id is None:
         return False
-    workflow = memory.indexes.workflows[workflow_id]
-    if not (workflow.open or workflow.retriable):
-        return False  # This workflow retains no jobs, so avoid the disk read below.
-    if name is not None and workflow.newest[name] == row["id"] and workflow.dependents.get(name):
+    workflow = memory.indexes.workflows.get(workflow_id)
+    if workflow is None:
+        if not memory.finished.has_retriable_member(workflow_id):
+            return False  # This workflow retains no jobs, so avoid loading it below.
+    elif name is not None and workflow.newest[name] == job.id and workflow.dependents.get(name):
         return False  # Another SDK may add jobs to an existing workflow.
     if workflow_id not in workflow_times:
-        newest = memory.find(max(workflow.states))
+        newest = memory.find(max(memory.indexes.load_workflow(workflow_id).states))
         assert newest is not None
         workflow_times[workflow_id] = newest["inserted_at"]
     return workflow_times[workflow_id] >= until
 
 
-def _is_needed(memory: Memory, row: Row, now: datetime, *, is_id_reused: bool) -> bool:
-    indexes, parent_id, has_succeeded = memory.indexes, row["parent_id"], row["state"] == "succeeded"
-    if parent_id is not None:
-        if parent_id in indexes.open:
+def _is_needed(memory: Memory, job: FinishedJob, now: datetime, *, is_id_reused: bool) -> bool:
+    indexes, has_succeeded = memory.indexes, job.state == "succeeded"
+    if job.parent_id is not None:
+        if job.parent_id in indexes.open:
             return True
-        if has_succeeded and memory.get_finished_state(parent_id) in RETRIABLE:
+        if has_succeeded and memory.get_state(job.parent_id) in RETRIABLE:
             return True
-    if row["id"] in indexes.children and _is_budget_in_use(memory, row["id"]):
+    if indexes.open_children and _is_budget_in_use(memory, job):
         return True
-    is_member = row["workflow_id"] is not None and not is_id_reused
-    workflow = indexes.workflows.get(row["workflow_id"] or "") if is_member else None
-    if workflow is not None and (workflow.open or (has_succeeded and workflow.retriable)):
-        return True
-    if row["unique_mode"] != "window" or row["unique_key"] is None:
+    if job.workflow_id is not None and not is_id_reused:
+        if job.workflow_id in indexes.workflows:
+            return True
+        if has_succeeded and memory.finished.has_retriable_member(job.workflow_id):
+            return True
+    if job.unique_mode != "window" or job.unique_key is None:
         return False
-    full_row = memory.find(row["id"])
-    assert full_row is not None
-    ends_at = window_ends_at(row["unique_key"], to_datetime(full_row["inserted_at"]))
+    ends_at = window_ends_at(job.unique_key, to_datetime(memory.read(job.id, job.key)["inserted_at"]))
     return ends_at is not None and ends_at > now
 
 
-def _is_budget_in_use(memory: Memory, job_id: int) -> bool:
-    row = memory.find(job_id)
-    if row is None or not get_child_meta(row_to_job(row)):
+def _is_budget_in_use(memory: Memory, job: FinishedJob) -> bool:
+    indexes = memory.indexes
+    if not indexes.list_children(job.id) or not get_child_meta(row_to_job(memory.read(job.id, job.key))):
         return False
-    return any(child_id in memory.indexes.open for child_id in memory.indexes.list_descendants(job_id))
+    return any(child_id in indexes.open for child_id in indexes.list_descendants(job.id))

@@ -122,7 +122,7 @@ class RuntimeOperations(Operations):
     def last_cron_slots(self, txn: Transaction) -> dict[str, datetime]:
         """Return the latest fired slot of each schedule, from the ``slots`` table and from existing jobs."""
         newest = {name: row["slot"] for name, row in txn.table("slots")}
-        for name, slot in txn.indexes.slots:
+        for name, slot in txn.indexes.list_slots():
             newest[name] = max(slot, newest.get(name, slot))
         return {name: to_datetime(slot) for name, slot in newest.items()}
 
@@ -141,7 +141,7 @@ class RuntimeOperations(Operations):
         txn.put("slots", job.cron_name, {"slot": slot, "fired_at": txn.now_ms})
         [inserted] = Inserter(txn).insert([job])
         self.capacity.check_inserts(txn)
-        if inserted.duplicate and txn.indexes.slots.get((job.cron_name, slot)) == inserted.job_id:
+        if inserted.duplicate and txn.indexes.find_slot(job.cron_name, slot) == inserted.job_id:
             return None
         return inserted
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import islice
 from typing import Any
 
 from django_belay.contract.job import JSON, Lease, Signal
@@ -34,8 +35,8 @@ class SignalOperations(StepOperations):
     @locked
     def list_signals(self, txn: Transaction, scope: str) -> list[Signal]:
         """Return the signals in a scope, ordered by name."""
-        signals = [_to_signal(row) for _, row in txn.table("signals") if row["scope"] == scope]
-        return sorted(signals, key=lambda signal: signal.name)
+        signals = self.memory.state.signals
+        return [_to_signal(signals[key]) for key in signals.list_keys(scope)]
 
     @atomic("put_signal")
     def put_signal(
@@ -104,12 +105,12 @@ class SignalOperations(StepOperations):
     @atomic("resettle")
     def resettle_parents(self, txn: Transaction, *, now: datetime, limit: int = 500) -> int:
         woken = 0
-        for parent_id, children in sorted(txn.indexes.children.items()):
-            row = txn.indexes.open.get(parent_id)
-            if row is None or children.open or row["state"] != "awaiting":
+        indexes = txn.indexes
+        waiting = {n for (_, name), ids in indexes.waiting.items() if name == CHILDREN_SIGNAL for n in ids}
+        for parent_id in sorted(waiting - indexes.open_children.keys()):
+            if not indexes.list_children(parent_id):
                 continue
-            if row["await_name"] != CHILDREN_SIGNAL:
-                continue
+            row = indexes.open[parent_id]
             transitions.change(txn, row, wake(txn.now))
             woken += 1
             if woken == limit:
@@ -122,15 +123,11 @@ class SignalOperations(StepOperations):
 
         Signals to unfinished jobs and workflows are kept, because they may not have been read yet.
         """
-        cutoff = floor_ms(older_than)
-        old = sorted(
-            (row["inserted_at"], key)
-            for key, row in txn.table("signals")
-            if row["inserted_at"] <= cutoff and not _is_scope_active(txn, row["scope"])
-        )
-        for _, key in old[:limit]:
+        old = self.memory.state.signals.oldest_first(until_ms=floor_ms(older_than))
+        keys = list(islice((key for key in old if not _is_scope_active(txn, key.partition("\0")[0])), limit))
+        for key in keys:
             txn.drop("signals", key)
-        return len(old[:limit])
+        return len(keys)
 
 
 def _check_target(txn: Transaction, scope: str, *, to_job: bool) -> None:
@@ -151,8 +148,7 @@ def _clear(txn: Transaction, scope: str, name: str) -> bool:
 
 def _is_scope_active(txn: Transaction, scope: str) -> bool:
     """Return whether the scope belongs to an unfinished job or workflow."""
-    workflow = txn.indexes.workflows.get(parse_workflow_scope(scope) or "")
-    return parse_job_scope(scope) in txn.indexes.open or (workflow is not None and workflow.open > 0)
+    return parse_job_scope(scope) in txn.indexes.open or parse_workflow_scope(scope) in txn.indexes.workflows
 
 
 def _to_signal(row: dict[str, Any]) -> Signal:

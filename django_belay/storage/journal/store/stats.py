@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 
 from django_belay.contract.job import JSON
-from django_belay.contract.state import INCOMPLETE
 from django_belay.storage.journal.files import layout
 from django_belay.storage.journal.files.journal import Journal
 
@@ -27,8 +26,6 @@ def collect_stats(journal: Journal, memory: Memory) -> dict[str, JSON]:
     """
     authority = journal.recovered.generation
     segments = layout.list_segments(authority.segments)
-    jobs = len(journal.state.jobs) + len(journal.state.extended) - len(memory.pruned)
-    jobs_open = sum(row["state"] in INCOMPLETE for row in memory.indexes.open.values())
     return {
         "store_id": journal.store_id.hex(),
         "generation": authority.current.epoch_id.hex(),
@@ -39,6 +36,6 @@ def collect_stats(journal: Journal, memory: Memory) -> dict[str, JSON]:
         "base_bytes": sum(base.size for base in authority.manifest.base_segments),
         "room_bytes": max(free_bytes(journal), 0),
         "last_write_s": journal.last_write_s,
-        "jobs_open": jobs_open,
-        "jobs_finished": jobs - jobs_open,
+        "jobs_open": len(memory.indexes.open),
+        "jobs_finished": memory.finished_count,
     }

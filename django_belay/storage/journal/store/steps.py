@@ -28,14 +28,14 @@ class StepOperations(Operations):
 
     @locked
     def get_steps(self, txn: Transaction, job_id: int) -> list[Step]:
-        rows = (txn.table_row("steps", key) for key in txn.indexes.steps.get(job_id, {}).values())
-        return sorted((_to_step(row) for row in rows if row is not None), key=lambda step: step.seq)
+        steps = (_to_step(row) for _, row in txn.memory.list_steps(job_id))
+        return sorted(steps, key=lambda step: step.seq)
 
     @locked
     def get_short_histories(self, txn: Transaction, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
         histories: dict[int, list[Step]] = {}
         for job_id in job_ids:
-            if len(txn.indexes.steps.get(job_id, {})) > SHORT_HISTORY_STEPS:
+            if len(txn.memory.get_step_keys(job_id)) > SHORT_HISTORY_STEPS:
                 continue
             steps = self.get_steps(job_id)
             if all(len(step.value or b"") <= SHORT_STEP_BYTES for step in steps):
@@ -87,14 +87,14 @@ class StepOperations(Operations):
     def append_event(self, txn: Transaction, job_id: int, payload: JSON, *, now: datetime) -> int:
         if not txn.has(job_id):
             raise JobNotFound(job_id)
-        seq = txn.indexes.events.get(job_id, 0) + 1
+        seq = txn.memory.get_last_event(job_id) + 1
         row = {"job_id": job_id, "seq": seq, "payload": payload, "inserted_at": txn.now_ms}
         txn.put("events", f"{job_id}/{seq}", row)
         return seq
 
     @locked
     def list_events(self, txn: Transaction, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
-        last = txn.indexes.events.get(job_id, 0)
+        last = txn.memory.get_last_event(job_id)
         numbers = range(max(after, 0) + 1, min(last, max(after, 0) + limit) + 1)
         rows = (txn.table_row("events", f"{job_id}/{seq}") for seq in numbers)
         return [
@@ -125,7 +125,7 @@ def to_run_status(row: Row) -> RunStatus:
 def add_steps(txn: Transaction, job_id: int, steps: Sequence[NewStep]) -> None:
     """Append steps to a job's history. Call this at most once per job and transaction."""
     # A job's steps are only pruned together, so their count equals the highest sequence number.
-    for seq, step in enumerate(steps, len(txn.indexes.steps.get(job_id, {})) + 1):
+    for seq, step in enumerate(steps, len(txn.memory.get_step_keys(job_id)) + 1):
         row = {
             "job_id": job_id,
             "seq": seq,
@@ -139,7 +139,7 @@ def add_steps(txn: Transaction, job_id: int, steps: Sequence[NewStep]) -> None:
 
 
 def _find_step(txn: Transaction, job_id: int, name: str) -> Step | None:
-    key = txn.indexes.steps.get(job_id, {}).get(name)
+    key = txn.memory.get_step_keys(job_id).get(name)
     row = None if key is None else txn.table_row("steps", key)
     return None if row is None else _to_step(row)
 

@@ -92,9 +92,9 @@ class Transaction:
         return job_id in self.rows or self.memory.has(job_id)
 
     def get_state(self, job_id: int) -> State | None:
-        """Return a job's state without reading from disk, or ``None`` if the job doesn't exist."""
-        row = self.rows.get(job_id) or self.indexes.open.get(job_id)
-        return self.memory.get_finished_state(job_id) if row is None else row["state"]
+        """Return a job's state without decoding its row, or ``None`` if the job doesn't exist."""
+        row = self.rows.get(job_id)
+        return self.memory.get_state(job_id) if row is None else row["state"]
 
     def table_row(self, table: str, key: str) -> dict[str, Any] | None:
         """Return a row of an extension table, or ``None`` if it doesn't exist."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
+from operator import itemgetter
 from typing import Any, Final
 
 from django_belay.exceptions import StorageError
+from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 from django_belay.storage.transfer import (
     TABLES,
     TIMESTAMP_COLUMNS,
@@ -19,7 +21,6 @@ from django_belay.utils.log import get_logger
 
 from . import transitions
 from .claims import rate_key
-from .ids import MAX_JOB_ID
 from .row import check_numbers, check_payloads, row_to_job
 from .store import JournalStore
 from .timestamps import ceil_ms, floor_ms, to_datetime
@@ -41,9 +42,9 @@ class JournalRows:
 
     def _keys(self, table: str) -> Iterator[Any]:
         if table == "jobs":
-            return self._memory.newest_first()
+            return self._memory.list_ids()
         if table in ("steps", "events"):
-            return (key for key, _ in self._unpruned_rows(table))
+            return self._job_rows(table)
         if table == "queues":
             return iter(self._store.list_queues())
         return iter(self._memory.table(table))
@@ -59,11 +60,11 @@ class JournalRows:
         if table == "jobs":
             return self._jobs()
         if table in ("steps", "events"):
-            return (_to_exported(table, row) for _, row in sorted(self._unpruned_rows(table), key=_sort_key))
+            return (_to_exported(table, row) for row in self._job_rows(table))
         return (_to_exported(table, _add_name(table, key, row)) for key, row in self._rows(table))
 
     def _jobs(self) -> Iterator[Row]:
-        for job_id in sorted(self._memory.newest_first()):
+        for job_id in sorted(self._memory.list_ids()):
             row = self._memory.find(job_id)
             if row is None:
                 raise StorageError(
@@ -71,10 +72,11 @@ class JournalRows:
                 )
             yield job_to_row(row_to_job(row))
 
-    def _unpruned_rows(self, table: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
-        """Return a table's rows, skipping those of pruned jobs, which remain until the next compaction."""
-        rows = self._memory.table(table).items()
-        return ((key, row) for key, row in rows if self._memory.has(row["job_id"]))
+    def _job_rows(self, table: str) -> Iterator[Mapping[str, Any]]:
+        """Yield steps or events in order, skipping those of pruned jobs, which remain until a compaction."""
+        stored = self._memory.state.steps if table == "steps" else self._memory.state.events
+        for job_id in sorted(self._memory.list_ids()):
+            yield from sorted((row for _, row in stored.find_rows(job_id)), key=itemgetter("seq"))
 
     def _rows(self, table: str) -> Iterator[tuple[str, dict[str, Any]]]:
         queue_names = {row.name for row in self._store.list_queues()}
@@ -152,10 +154,6 @@ def _key(table: str, row: Mapping[str, Any]) -> str:
 
 def _add_name(table: str, key: str, row: dict[str, Any]) -> dict[str, Any]:
     return {"name": key, **row} if table in _KEY_COLUMNS else row
-
-
-def _sort_key(item: tuple[str, Mapping[str, Any]]) -> tuple[int, int]:
-    return item[1]["job_id"], item[1]["seq"]
 
 
 def _to_exported(table: str, row: Mapping[str, Any]) -> Row:

@@ -16,7 +16,7 @@ from django_belay.contract.error_entry import append_error_entry, storable_entry
 from django_belay.contract.job import JSON
 from django_belay.contract.outcome import Awaiting, Changes
 from django_belay.contract.settlement import Member, Settlement, settle
-from django_belay.contract.state import is_terminal
+from django_belay.contract.state import State, is_terminal
 from django_belay.contract.wait_record import latest_newer_than, recorded_wait
 
 from .indexes import Workflow, list_awaited_signals
@@ -112,7 +112,7 @@ def get_wait(txn: Transaction, row: Row) -> Awaiting | None:
 
 def get_newer_than(txn: Transaction, job_id: int, name: str) -> datetime | None:
     """Return the timestamp that a signal must be newer than to satisfy the job's current wait."""
-    keys = txn.indexes.steps.get(job_id, {})
+    keys = txn.memory.get_step_keys(job_id)
     rows = ((step, txn.table_row("steps", key)) for step, key in keys.items() if step.startswith("$await:"))
     return latest_newer_than(name, ((step, unpack(row["value"])) for step, row in rows if row is not None))
 
@@ -146,7 +146,7 @@ def resettle(txn: Transaction, workflow_id: str) -> int:
 
 
 def _members(txn: Transaction, workflow_id: str) -> Iterable[tuple[int, Member]]:
-    workflow = txn.indexes.workflows.get(workflow_id, Workflow())
+    workflow = txn.indexes.load_workflow(workflow_id)
     ids = {
         *workflow.states,
         *(job_id for job_id, row in txn.rows.items() if row["workflow_id"] == workflow_id),
@@ -202,8 +202,7 @@ def _may_settle(txn: Transaction, workflow: Workflow, held: Row, finished_name: 
 
     Stop at the first unfinished dependency, because the job cannot become ready yet.
     """
-    newest = workflow.newest.get(finished_name)
-    state = None if newest is None else txn.get_state(newest)
+    state = _get_state(txn, workflow, finished_name)
     if state in ("failed", "cancelled") and state not in held["wf_ignore"]:
         return True
     last = workflow.open_deps.get(held["id"])
@@ -218,9 +217,14 @@ def _may_settle(txn: Transaction, workflow: Workflow, held: Row, finished_name: 
 
 
 def _is_open(txn: Transaction, workflow: Workflow, name: str) -> bool:
-    newest = workflow.newest.get(name)
-    state = None if newest is None else txn.get_state(newest)
+    state = _get_state(txn, workflow, name)
     return state is not None and not is_terminal(state)
+
+
+def _get_state(txn: Transaction, workflow: Workflow, name: str) -> State | None:
+    """Return the state of the newest member with this name, if there is one."""
+    newest = workflow.newest.get(name, 0)
+    return txn.rows[newest]["state"] if newest in txn.rows else workflow.states.get(newest)
 
 
 def _apply(txn: Transaction, settlement: Settlement) -> Sequence[int]:

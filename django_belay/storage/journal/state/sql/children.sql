@@ -1,0 +1,1 @@
+SELECT key FROM entries WHERE parent_id = ? AND is_pruned = ?

@@ -1,0 +1,1 @@
+SELECT key, revision FROM entries WHERE name = 'jobs' AND key >= ? AND state = 'succeeded' ORDER BY key LIMIT ?

@@ -1,0 +1,1 @@
+SELECT state, count(*) FROM entries WHERE name = 'jobs' GROUP BY state

@@ -1,0 +1,1 @@
+DELETE FROM entries WHERE name = ? AND key = ?

@@ -1,0 +1,1 @@
+SELECT body, crc FROM entries WHERE name = ? AND key = ?

@@ -1,0 +1,1 @@
+SELECT key FROM entries WHERE name = ? AND key >= ? AND key < ? ORDER BY key LIMIT ?

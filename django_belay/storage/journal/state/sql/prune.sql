@@ -1,0 +1,1 @@
+UPDATE entries SET is_pruned = 1 WHERE rowid = ?

@@ -1,0 +1,1 @@
+SELECT key FROM entries WHERE is_pruned = 1 AND state IS NOT NULL

@@ -1,0 +1,157 @@
+"""The mappings of a journal's state that are kept in its projection, and the encodings of their entries."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from heapq import merge
+from typing import Any, Final, TypeVar
+
+import orjson
+
+from django_belay.contract.state import TERMINAL, State
+from django_belay.storage.journal.format.definition import JobDefinition
+from django_belay.storage.journal.format.snapshot import Job, JobState
+
+from .projection import PAGE, Projection, Table
+from .rows import ExtendedJob
+
+J = TypeVar("J", Job, ExtendedJob)
+
+#: The state in which a core job is stored in the projection.
+FINISHED_STATES: Final[dict[JobState, State]] = {
+    "completed": "succeeded",
+    "discarded": "failed",
+    "cancelled": "cancelled",
+}
+_FINISHED: Final = frozenset({*FINISHED_STATES, *TERMINAL})
+_INDEXED_COLUMNS: Final = (
+    "finished_at", "state", "queue", "parent_id", "workflow_id", "wf_name", "unique_key", "unique_mode",
+    "cron_name", "cron_slot",
+)  # fmt: skip
+
+
+class JobTable(Table[bytes, J]):
+    """Jobs by ID. Unfinished jobs are kept in ``open``, and move to the projection when they finish."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.open: dict[bytes, J] = {}
+        #: Called with a job's ID and ``True`` when it enters ``open``, and ``False`` when it leaves.
+        self.on_move: Callable[[bytes, bool], None] = lambda key, is_open: None
+        self._last_finished: J | None = None  # A job's result is recorded right after it finishes.
+
+    def get(self, key: bytes, default: Any = None) -> Any:
+        job = self.open.get(key) or self._last_finished
+        return job if job is not None and job.job_id == key else Table.get(self, key, default)
+
+    def __setitem__(self, key: bytes, job: J) -> None:
+        if job.state in _FINISHED:
+            Table.__setitem__(self, key, job)
+            self._last_finished = job
+            if self.open.pop(key, None) is not None:
+                self.on_move(key, False)
+        elif key in self.open:
+            self.open[key] = job
+        else:
+            self.open[key], self._last_finished = job, None
+            Table.__delitem__(self, key)
+            self.on_move(key, True)
+
+    def __delitem__(self, key: bytes) -> None:
+        self._last_finished = None
+        if self.open.pop(key, None) is None:
+            Table.__delitem__(self, key)
+        else:
+            self.on_move(key, False)
+
+    def __len__(self) -> int:
+        return len(self.open) + super().__len__()
+
+    def __iter__(self) -> Iterator[bytes]:
+        open_keys = set(self.open)
+        return merge(sorted(open_keys), (key for key in super().__iter__() if key not in open_keys))
+
+
+class SignalTable(Table[str, dict[str, Any]]):
+    """Signals by key. A key consists of the scope, a NUL character and the name."""
+
+    def __init__(self, projection: Projection) -> None:
+        super().__init__(
+            projection,
+            "signals",
+            "put_row",
+            lambda row: (_to_column(row.get("inserted_at")), dumps(row)),
+            lambda key, body: loads(body),
+        )
+
+    def list_keys(self, scope: str) -> list[str]:
+        """Return the keys of the signals in a scope, ordered by name."""
+        return [key for key in self.scan(f"{scope}\0", f"{scope}\1") if key in self]
+
+    def oldest_first(self, *, until_ms: int) -> Iterator[str]:
+        """Yield the keys of the signals that were sent no later than ``until_ms``."""
+        after = (-(2**63), "")
+        while rows := self._projection.query("oldest_signals", until_ms, *after, PAGE):
+            yield from (key for _, key in rows)
+            after = rows[-1]
+
+
+def make_core_jobs(projection: Projection) -> JobTable[Job]:
+    return JobTable(projection, "jobs", "put_core_job", _encode_core_job, _decode_core_job)
+
+
+def make_extended_jobs(projection: Projection) -> JobTable[ExtendedJob]:
+    return JobTable(projection, "extended", "put_extended_job", _encode_extended_job, _decode_extended_job)
+
+
+def make_byte_table(projection: Projection, name: str) -> Table[Any, bytes]:
+    return Table(projection, name, "put_row", lambda body: (0, body), lambda key, body: body)
+
+
+def _encode_core_job(job: Job) -> tuple[Any, ...]:
+    definition = job.definition
+    fields = (
+        job.revision, job.cycle, job.state, job.attempt, job.diagnostic, job.inserted_at, job.attempted_at,
+        job.completed_at, job.terminal_at, definition.max_attempts, definition.queue_key,
+        definition.scheduled_at, definition.timeout_ms, definition.worker_key,
+    )  # fmt: skip
+    body = b"%b\n%b" % (orjson.dumps(fields), definition.encoded)
+    return job.terminal_at, FINISHED_STATES[job.state], definition.queue_key, _to_column(job.revision), body
+
+
+def _decode_core_job(key: bytes, body: bytes) -> Job:
+    fields, _, encoded = body.partition(b"\n")
+    revision, cycle, state, attempt, diagnostic, *rest = orjson.loads(fields)
+    inserted_at, attempted_at, completed_at, terminal_at, *options = rest
+    definition = JobDefinition(encoded, *options)
+    return Job(
+        key, revision, cycle, None, state, attempt, None, definition, diagnostic, None, inserted_at,
+        attempted_at, completed_at, terminal_at, None,
+    )  # fmt: skip
+
+
+def _encode_extended_job(job: ExtendedJob) -> tuple[Any, ...]:
+    return *map(_to_column, map(job.row.get, _INDEXED_COLUMNS)), dumps((job.revision, job.row))
+
+
+def _decode_extended_job(key: bytes, body: bytes) -> ExtendedJob:
+    revision, row = loads(body)
+    return ExtendedJob(job_id=key, revision=revision, row=row)
+
+
+def _to_column(value: Any) -> Any:
+    """Return a value for an indexed column, or ``None`` if it is not text or an integer that SQLite allows."""
+    return value if type(value) is str or (type(value) is int and -(2**63) <= value < 2**63) else None
+
+
+def dumps(value: Any) -> bytes:
+    """Encode a JSON value without loss. The first byte tells :func:`loads` which library to use."""
+    try:
+        return b" " + orjson.dumps(value)  # The copy also releases orjson's oversized buffer.
+    except orjson.JSONEncodeError:  # Deep nesting, or an integer that exceeds 64 bits.
+        return json.dumps(value).encode()
+
+
+def loads(body: bytes) -> Any:
+    return orjson.loads(body) if body.startswith(b" ") else json.loads(body)

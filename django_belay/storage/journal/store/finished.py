@@ -1,0 +1,109 @@
+"""Queries for finished jobs, which are kept in the state's projection instead of in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from django_belay.contract.state import State
+from django_belay.storage.journal.state.projection import PAGE
+from django_belay.storage.journal.state.store_state import MAX_JOB_ID, StoreState
+
+from .ids import IdMap
+
+
+class FinishedJob(NamedTuple):
+    """The columns of a finished job that can be read without decoding its row."""
+
+    id: int
+    key: bytes
+    state: State
+    finished_at: int
+    queue: str
+    parent_id: int | None
+    workflow_id: str | None
+    wf_name: str | None
+    unique_key: str | None
+    unique_mode: str | None
+    is_pruned: bool
+    position: int
+
+
+class FinishedJobs:
+    """Finds finished jobs. Pruned jobs stay until a compaction, but are omitted unless a method says so."""
+
+    def __init__(self, state: StoreState, ids: IdMap) -> None:
+        self._state = state
+        self._projection = state.projection
+        self._query = state.projection.query
+        self._ids = ids
+
+    def find(self, job_id: int) -> FinishedJob | None:
+        """Return a finished job, even if it was pruned."""
+        if not 0 < job_id <= MAX_JOB_ID:
+            return None
+        prefix = self._ids.get_key_prefix(job_id)
+        if prefix > (self._state.jobs.highest or b"") and prefix > (self._state.extended.highest or b""):
+            return None
+        jobs = map(self._to_job, self._query("find_job", prefix, prefix + b"\xff" * 9))
+        return next((job for job in jobs if job.id == job_id), None)
+
+    def oldest_first(self, state: State, *, until_ms: int) -> Iterator[FinishedJob]:
+        """Yield the jobs that reached a state no later than ``until_ms``, in the order that they finished."""
+        after = (-(2**63), 0)
+        while jobs := [*map(self._to_job, self._query("oldest_jobs", state, until_ms, *after, PAGE))]:
+            yield from jobs
+            after = (jobs[-1].finished_at, jobs[-1].position)
+
+    def newest_first(self, below: int) -> Iterator[tuple[int, State | None]]:
+        """Yield the ID and state of each job with a lower ID, except foreign ones. A pruned job has no state."""
+        end = max(below, 0).to_bytes(8)
+        while rows := self._query("newest_jobs", end, PAGE):
+            for key, state, is_pruned in rows:
+                if key not in self._ids.foreign:
+                    yield self._ids.get_id(key), None if is_pruned else state
+            end = rows[-1][0]
+
+    def list_children(self, parent_id: int, *, pruned: bool = False) -> list[int]:
+        return self._list_ids("children", parent_id, pruned)
+
+    def list_members(self, workflow_id: str, *, pruned: bool = False) -> list[tuple[int, str | None, State]]:
+        """Return the ID, name and state of a workflow's finished members."""
+        rows = self._query("members", workflow_id, pruned)
+        return [(self._ids.get_id(key), name, state) for key, name, state in rows]
+
+    def has_retriable_member(self, workflow_id: str) -> bool:
+        return bool(self._query("retriable_member", workflow_id))
+
+    def find_key_holder(self, unique_key: str) -> int | None:
+        """Return the ID of the newest job that keeps this unique key after finishing."""
+        return max(self._list_ids("key_holders", unique_key), default=None)
+
+    def find_slot_holder(self, cron_name: str, slot: int) -> int | None:
+        return max(self._list_ids("slot_holders", cron_name, slot), default=None)
+
+    def list_last_slots(self) -> list[tuple[str, int]]:
+        """Return the name and the latest slot of each schedule."""
+        return self._query("last_slots")
+
+    def count_failed(self) -> dict[str, int]:
+        """Return the number of failed jobs in each queue."""
+        return dict(self._query("count_failed"))
+
+    def count_pruned(self, *, until_ms: int) -> tuple[int, int]:
+        """Return the number of pruned jobs, and how many of them finished no later than ``until_ms``."""
+        [(total, older)] = self._query("count_pruned", until_ms)
+        return total, older
+
+    def list_pruned(self) -> list[int]:
+        return self._list_ids("pruned_jobs")
+
+    def mark_pruned(self, job: FinishedJob) -> None:
+        self._query("prune", job.position)
+        self._projection.count_change()
+
+    def _list_ids(self, statement: str, *parameters: Any) -> list[int]:
+        return [self._ids.get_id(key) for (key,) in self._query(statement, *parameters)]
+
+    def _to_job(self, columns: tuple[Any, ...]) -> FinishedJob:
+        return FinishedJob(self._ids.get_id(columns[0]), *columns)
