@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import reprlib
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -14,6 +13,7 @@ from django_belay.contract.json_value import check_json
 from django_belay.contract.money import Budget
 from django_belay.contract.parsing import hint_for
 from django_belay.contract.settings import as_delays, as_seconds
+from django_belay.contract.validation import MAX_INT4, check_name
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.registry import Chunk, Isolation, JobOptions, Unique
 
@@ -28,12 +28,8 @@ OF_THE_CODE = (
     "backoff", "retry_on", "give_up_on", "timeout", "expires", "chunk", "isolation", "on_failure",
 )  # fmt: skip
 
-MAX_NAME_LENGTH = 255
-MAX_INT4 = 2**31 - 1
 # A smaller limit was almost certainly not meant in bytes.
 MIN_MEMORY = 1024 * 1024
-# Control characters and lone surrogates. PostgreSQL cannot store some of these as text.
-_INVALID_CHARACTERS = re.compile("[\x00-\x1f\x7f\ud800-\udfff]")
 
 
 def merge_options(
@@ -50,21 +46,6 @@ def merge_options(
             raise ConfigurationError(f"{where} does not accept the option {name!r}. {hint}")
         cleaned[name] = _CHECKS[name](f"{where}: {name}", value)
     return replace(base, **cleaned)
-
-
-def check_name(label: str, value: object, error: Callable[[str], Exception] = ConfigurationError) -> str:
-    """Return ``value`` if it is a valid name, as for a queue or kind. Otherwise raise ``error``."""
-    if (
-        not isinstance(value, str)
-        or not value
-        or len(value) > MAX_NAME_LENGTH
-        or _INVALID_CHARACTERS.search(value)
-    ):
-        raise error(
-            f"{label} must be a string of 1 to {MAX_NAME_LENGTH} characters without control characters, "
-            f"got {reprlib.repr(value)}."
-        )
-    return value
 
 
 def _invalid(label: str, expected: str, value: object) -> ConfigurationError:

@@ -19,6 +19,7 @@ from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import is_terminal
 from django_belay.contract.step_history import Header, read_value, unwrap
+from django_belay.contract.validation import check_text
 from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.db import storage_for_client
 from django_belay.engine.context.async_context import call_sync
@@ -315,9 +316,9 @@ def _answer(
     job_id: int, request_id: str | None, approved: bool, by: Any, data: Mapping[str, Any] | None, comment: str
 ) -> None:
     by = str(by.get_username()) if hasattr(by, "get_username") else by
-    if not control.check_text("by", by):
+    if not check_text("by", by):
         raise InvalidInput("must be a name or an authenticated user.", path="by")
-    control.check_text("comment", comment)
+    check_text("comment", comment)
     job, steps = control.get_row(job_id), control.get_steps(job_id)
     matches = [approval for approval in _list_pending(job, steps) if request_id in (None, approval.id)]
     if not matches:

@@ -17,10 +17,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay import conf
 from django_belay._api.enqueue import JobBuilder, insert_many, insert_one
-from django_belay._options import OF_THE_CODE, OF_THE_ROW, check_name, merge_options
+from django_belay._options import OF_THE_CODE, OF_THE_ROW, merge_options
 from django_belay.contract.inputs import InputCodec, ModelInputCodec
 from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
 from django_belay.contract.pydantic_models import is_model
+from django_belay.contract.validation import check_name
 from django_belay.db import CallersTransaction
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError

@@ -15,10 +15,10 @@ from typing import Any
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.elixir import get_override_warning
-from django_belay._options import check_name
 from django_belay.contract import queue_opts
 from django_belay.contract.job import JSON
 from django_belay.contract.queue_opts import QueueOpts
+from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidQueue
 from django_belay.storage.base import QueueRow

@@ -14,10 +14,7 @@ from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.shared_budget import shares_budget
-from django_belay.contract.validation import MAX_TEXT as MAX_TEXT
-from django_belay.contract.validation import check_budget as check_budget
 from django_belay.contract.validation import check_number
-from django_belay.contract.validation import check_text as check_text
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge

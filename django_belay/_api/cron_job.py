@@ -9,10 +9,11 @@ from typing import Any
 
 from django_belay import conf
 from django_belay._api.enqueue import build_foreign_job, make_row_builder
-from django_belay._options import check_name, merge_options
+from django_belay._options import merge_options
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.validation import check_name
 from django_belay.exceptions import ConfigurationError, InvalidCron
 from django_belay.registry import JobDefinition, JobOptions, Unique, registry
 from django_belay.storage.base import CronRow, ForeignCronRow

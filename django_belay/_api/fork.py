@@ -15,6 +15,7 @@ from django_belay.contract.names import spawn_step
 from django_belay.contract.shared_budget import SHARED_KEY, get_ancestors, shares_budget, without_budget_keys
 from django_belay.contract.state import is_terminal
 from django_belay.contract.step_history import CHILD
+from django_belay.contract.validation import check_budget, check_text
 from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.context.child_jobs import encode_outcome
 from django_belay.engine.context.steps import find_foreign_step
@@ -31,9 +32,9 @@ def insert_fork(job_id: int, from_step: str | None, budget: Budget | None) -> In
 def prepare_fork(job_id: int, from_step: str | None, budget: Budget | None) -> tuple[NewJob, list[NewStep]]:
     """Return the row and the steps of a fork without storing them, or raise the reason to reject it."""
     if from_step is not None:
-        control.check_text("from_step", from_step)
+        check_text("from_step", from_step)
     if budget is not None:
-        control.check_budget(budget)
+        check_budget(budget)
     # Read the row last, so that it shows whether the steps had been erased or pruned.
     steps, job = control.get_steps(job_id), control.get_row(job_id)
     check_input_not_erased(job_id, job.input)

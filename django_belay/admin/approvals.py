@@ -16,8 +16,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop
 
 from django_belay import approvals
-from django_belay._api.control import MAX_TEXT
 from django_belay._api.timezones import to_project_time
+from django_belay.contract.validation import MAX_TEXT
 from django_belay.db import storage_for_client
 from django_belay.exceptions import (
     ApprovalNotPending,

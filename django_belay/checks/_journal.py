@@ -96,9 +96,9 @@ def _check_directory(journal: conf.JournalOptions) -> Iterator[checks.CheckMessa
         check_store_path(store, journal.durability, validated=journal.validated_filesystem)
     except JournalError as error:
         is_location = error.refusal in ("filesystem_not_durable", "filesystem_not_validated")
-        problem = f"{directory} may not be durable ({error.details[0]})" if is_location else str(error)
+        problem = f"{directory} may not be durable ({error.details[0]})." if is_location else str(error)
         yield checks.Error(
-            f'{PATH}["directory"]: {problem}.',
+            f'{PATH}["directory"]: {problem}',
             hint="Keep the journal on ext4, XFS or Btrfs, outside /tmp. If another location is durable, add "
             '"validated_filesystem": True to OPTIONS. For development, add "durability": "write".',
             id="belay.E021",

@@ -99,7 +99,9 @@ def _run(
     try:
         return to_json(value)
     except (TypeError, ValueError) as error:
-        raise UnstorableResult(f"The task's return value is not JSON-serializable: {error}") from error
+        raise UnstorableResult(
+            f"The task's return value is not JSON-serializable: {error}. Return JSON values only."
+        ) from error
 
 
 def _record_attempt(ctx: JobContext) -> list[Step]:

@@ -26,6 +26,7 @@ UNSAFE_MODULES = {
 }  # fmt: skip
 #: Modules that import multiprocessing, whose connections pickle their messages.
 PICKLED = {
+    "_compat/cpython.py:<module>": "only wraps the start of a process",
     "db/temporary_directories.py:<module>": "only asks which test run this process belongs to",
     "engine/isolation.py:<module>": "the worker's end of the socket pair to an isolated job",
     "engine/worker/isolated_executor.py:<module>": "isolated jobs have the same privileges as their worker",
@@ -45,7 +46,7 @@ IMPORTERS = {
 IMPORTS = {
     "__init__.py:__getattr__": "a fixed table of lazy imports",
     "testing/__init__.py:__getattr__": "a fixed table of lazy imports",
-    "db/__init__.py:_backend": "one of the two backend modules",
+    "db/__init__.py:_load": "one of the three provider modules",
     "apps.py:_is_belay_backend": "the TASKS setting",
     "checks/__init__.py:check_discovery": "the ROOT_URLCONF setting",
     "contrib/celery/bridge.py:_import_tasks": "the ROOT_URLCONF setting",
@@ -204,14 +205,12 @@ def test_loggers_escape_their_arguments() -> None:
         "utils/log.py:get_logger", "engine/context/sync_context.py:log", "engine/context/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
-        "testing/postgres.py:<module>",
+        "testing/postgres.py:<module>", "contrib/sentry.py:report_worker_errors",
     }  # fmt: skip
 
 
 def test_html_is_always_escaped() -> None:
-    assert find_locations(lambda _, node: _called(node) in ("mark_safe", "SafeString", "SafeText")) == {
-        "admin/overview/sparkline.py:_path"  # Contains only numbers.
-    }
+    assert find_locations(lambda _, node: _called(node) in ("mark_safe", "SafeString", "SafeText")) == set()
     templates = [
         path
         for path in PACKAGE.rglob("*.html")

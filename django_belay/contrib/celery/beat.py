@@ -13,8 +13,8 @@ from kombu.utils import json as kombu_json
 
 from django_belay import conf
 from django_belay._api import cron_job
-from django_belay._options import check_name
 from django_belay.contract.cron import parse_schedule
+from django_belay.contract.validation import check_name
 from django_belay.contrib.celery.beat_timing import convert_timing
 from django_belay.contrib.celery.routing import schedule_options
 from django_belay.exceptions import BelayError, InvalidCron

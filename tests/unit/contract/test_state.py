@@ -6,17 +6,10 @@ from typing import get_args
 
 import pytest
 
-from django_belay.contract.state import (
-    INCOMPLETE,
-    STATES,
-    TERMINAL,
-    State,
-    Writer,
-    is_terminal,
-    source_states,
-)
+from django_belay.contract.actions import Cancel, Freeze, Retry, Unfreeze
+from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State, is_terminal
 
-from .transitions import may_write
+from .transitions import Writer, may_write, source_states
 
 WRITERS: tuple[Writer, ...] = get_args(Writer)
 
@@ -87,3 +80,10 @@ def test_only_settlement_and_cancel_leave_held_state() -> None:
 
 def test_succeeded_state_is_final() -> None:
     assert not any(may_write(writer, "succeeded", after) for writer in WRITERS for after in STATES)
+
+
+def test_actions_apply_to_the_states_of_the_contract() -> None:
+    assert Retry.states == source_states("retry")
+    assert Cancel.states == source_states("cancel") | {"running"}
+    assert Freeze.states == source_states("freeze")
+    assert Unfreeze.states == source_states("unfreeze")

@@ -9,9 +9,9 @@ import pytest
 from django_belay.contract import transition
 from django_belay.contract.actions import Retry, Subject, Unfreeze
 from django_belay.contract.outcome import Changes
-from django_belay.contract.state import State, Writer
+from django_belay.contract.state import State
 
-from .transitions import may_write
+from .transitions import Writer, may_write
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 

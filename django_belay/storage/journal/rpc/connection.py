@@ -21,6 +21,7 @@ from .operations import Operation
 Connect: TypeAlias = Callable[[float], socket.socket]
 
 _READ_BYTES: Final = 256 * 1024
+_RESTART = "Restart the journal owner and this process with the same version of django_belay."
 
 
 class ConnectionLost(Exception):
@@ -156,7 +157,8 @@ class ClientSession:
                     return operation.result_codec.from_json(result)
                 except (ValueError, TypeError, LookupError) as error:  # Raised by unvalidated decoding.
                     raise StorageError(
-                        f"Could not decode the journal owner's response to {operation.method}(): {error}"
+                        f"Could not decode the journal owner's response to {operation.method}(): {error}. "
+                        + _RESTART
                     ) from error
             case [int(number), 1, failure] if number == self._request_number:
                 raise decode_error(failure)
@@ -169,7 +171,9 @@ class ClientSession:
                     )
                 raise StorageError(f"The journal owner rejected {operation.method}(): {reason}")
         self.close()
-        raise StorageError(f"The journal owner's response does not match the {operation.method}() request.")
+        raise StorageError(
+            f"The journal owner's response does not match the {operation.method}() request. {_RESTART}"
+        )
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
@@ -214,7 +218,7 @@ class SessionPool:
         if not slots.acquire(timeout=self.timeout_s):
             raise Unavailable(
                 f"{operation.method}() timed out after {self.timeout_s:g} s waiting for a free connection "
-                f"to the journal owner (pool size: {self._max_size})."
+                f"to the journal owner (pool size: {self._max_size}). The request was not sent. Try again later."
             )
         try:
             session = self._acquire()
@@ -264,7 +268,10 @@ class SessionPool:
                 timeout_s=max(deadline - time.monotonic(), 0.001),
             )
         except TimeoutError as error:
-            raise Unavailable("The journal owner accepted the connection but did not respond.") from error
+            raise Unavailable(
+                "The journal owner accepted the connection but did not respond. Check whether it is suspended "
+                "or blocked on the disk."
+            ) from error
         except ConnectionRejected as error:
             raise Unavailable(f"The handshake with the journal owner failed: {error}") from error
         if self._store is None:

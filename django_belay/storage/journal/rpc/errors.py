@@ -54,7 +54,10 @@ def decode_error(data: Any) -> Exception:
                 )
             except (TypeError, ValueError):  # Includes DecodeError.
                 pass
-    return StorageError("The journal owner returned an error that this version does not recognize.")
+    return StorageError(
+        "The journal owner returned an error that this version does not recognize. "
+        "Check its log, and upgrade this process to the same version of django_belay."
+    )
 
 
 def _rebuild(cls: type[BelayError], text: str, attributes: dict[str, Any]) -> BelayError:

@@ -296,7 +296,8 @@ class Owner:
             return self.journal_dir.listen()
         except OSError as error:
             raise JournalError(
-                f"Could not create the socket {self.journal_dir.socket}: {error.strerror}",
+                f"Could not create the socket {self.journal_dir.socket}: {error.strerror}. "
+                "Check that its directory is writable and that its file system supports Unix sockets.",
                 path=str(self.journal_dir.socket),
             ) from error
 

@@ -12,14 +12,15 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from django_belay.contract.actions import Retry
 from django_belay.contract.names import read_scopes
-from django_belay.contract.state import TERMINAL, State, source_states
+from django_belay.contract.state import TERMINAL, State
 
 from .finished import FinishedJob, FinishedJobs
 from .ready_queue import ReadyQueue, is_claimable
 from .row import Row
 
-RETRIABLE: Final = source_states("retry")
+RETRIABLE: Final = Retry.states
 WINDOWED: Final = frozenset({"window", "always"})
 
 
