@@ -77,6 +77,7 @@ def test_read_error_during_operation_changes_nothing(root: str) -> None:
         journal.append(
             [operation({job: {"revision": 1, "set": row}}) for job, row in ((FIRST, ready), (SECOND, done))]
         )
+        journal.append([operation({b"Z" * 16: {"revision": 1, "set": done}})])  # The newest is cached.
         before = get_rows(journal.state)
         change = operation({job: {"revision": 2, "set": {"note": 1}} for job in (FIRST, SECOND)})
         journal.state.projection._connection.close()
