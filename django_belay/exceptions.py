@@ -287,6 +287,12 @@ class ForeignReservedStep(BelayError):
     """A job has an internal step that another SDK recorded and only that SDK can interpret (§2)."""
 
 
+class ProcessDied(BelayError):
+    """The process of a job with ``isolation="process"`` exited before the job finished."""
+
+    __module__ = "django_belay.engine.isolation"  # Stored errors contain this path.
+
+
 class Interrupt(BaseException):
     """The base class of exceptions that stop a running job. ``except Exception`` does not catch them."""
 

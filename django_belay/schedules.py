@@ -28,17 +28,14 @@ from django_belay._api.cron_job import (
     is_external,
 )
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
-from django_belay.contract.cron import find_zone, parse_schedule
-from django_belay.contract.cron.due import CATCH_UP, CatchUp
-from django_belay.contract.cron.interval import to_expression
+from django_belay.contract.cron import CATCH_UP, CatchUp, find_zone, parse_schedule, to_expression
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
-from django_belay.engine.supervisor.schedule_edits import record_edit
-from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries
+from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries, record_edit
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import Any
 
 from django_belay import conf
-from django_belay._api.unique_keys import derive_key
 from django_belay._compat.django import has_receivers
+from django_belay.contract.encryption import decrypt_if_needed, is_encrypted, keyed_digest
+from django_belay.contract.inputs.signatures import omit_defaults, read_signature
 from django_belay.contract.job import NewJob
-from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.json_value import dump_jsonb, json_text
+from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.engine.rows import Decode, RowBuilder, wrap_insert
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput
-from django_belay.registry import JobDefinition, JobOptions
+from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted, NewStep
 
@@ -31,8 +35,32 @@ def make_row_builder(kind: str, options: JobOptions, *, now: datetime, decode: D
         meta_sources=conf.meta_sources(),
         now=now,
         decode=decode,
-        derive_key=partial(derive_key, kind, encrypted=options.encrypted),
+        derive_key=partial(_derive_key, kind, encrypted=options.encrypted),
     )
+
+
+def _derive_key(kind: str, input: dict[str, Any], *, encrypted: bool) -> str:
+    """Return the key for ``unique=True`` (§5.2). Keys are stored, so their format must not change."""
+    keys = conf.get().encryption_keys
+    arguments = decrypt_if_needed(input, keys)
+    if definition := registry.find(kind):
+        kind = definition.kind
+        # Tasks and call_kind() can enqueue arguments that do not match the signature.
+        with suppress(InvalidInput, TypeError):
+            arguments = _normalize_arguments(definition, arguments)
+    data = json_text([kind, arguments]).encode()
+    is_secret = encrypted or is_encrypted(input)
+    return DERIVED_PREFIX + (keyed_digest(data, keys) if is_secret else hashlib.sha256(data).hexdigest())
+
+
+def _normalize_arguments(definition: JobDefinition, input: dict[str, Any]) -> dict[str, Any]:
+    task = getattr(definition.function, "task", None)
+    if task is None:
+        return definition.codec.normalize(input)
+    signature = read_signature(task.func)
+    context = [None] if task.takes_context else []
+    bound = signature.bind(*context, *input.get("args", ()), **input.get("kwargs", {}))
+    return omit_defaults(signature, bound.arguments)
 
 
 def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:

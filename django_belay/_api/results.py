@@ -11,9 +11,9 @@ from asgiref.sync import sync_to_async
 from django_belay._api.control import check_id
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
-from django_belay.contract.inputs.returns import return_codec
+from django_belay.contract.error_entry import job_error
+from django_belay.contract.inputs import return_codec
 from django_belay.contract.job import JSON, Job
-from django_belay.contract.job_error import job_error
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from django_belay import signals
@@ -9,17 +10,19 @@ from django_belay._api.enqueue import send_job_enqueued
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
+from django_belay.contract.settlement import DOOMED
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.db.transactions import find_callers_transaction
 from django_belay.engine.context.sync_context import JobContext
-from django_belay.engine.execution.doomed import find_doomed
 from django_belay.engine.telemetry import Hooks, StoredOutcome, call_hook, outcome_name
-from django_belay.storage.base import JobFilter
+from django_belay.storage.base import JobFilter, Storage
 
 #: The tasks backend's callbacks by kind, called with the job, its stored state and its encoded result.
 #: A receiver of ``job_finished`` would make the jobs of every kind wait for their acks.
 task_listeners: dict[str, Callable[[Job, State, bytes | None], None]] = {}
+
+_ALL = 2**31 - 1
 
 
 def signal_hooks() -> Hooks:
@@ -51,7 +54,7 @@ def _finished(job: Job, stored: StoredOutcome | None, duration_s: float) -> None
     try:  # Read first: a receiver may retry the job.
         if job.workflow_id is not None and state in ("failed", "cancelled"):
             storage = storage_for_client().storage.pinned_to([job])
-            doomed = find_doomed(storage, [storage.get_job(job.id)])
+            doomed = _find_doomed(storage, [storage.get_job(job.id)])
     finally:
         result = stored.outcome.result if isinstance(stored.outcome, Succeeded) else None
         call_hook(task_listeners.get(job.kind), job, state, result)
@@ -68,7 +71,7 @@ def send_cancellations(job_ids: Sequence[int]) -> None:
     """Report committed cancellations, and the workflow members that they cancelled in turn."""
     storage = storage_for_client().storage
     jobs = storage.list_jobs(JobFilter(ids=job_ids), limit=len(job_ids))[::-1]
-    _send_cancelled([*jobs, *find_doomed(storage, jobs)])
+    _send_cancelled([*jobs, *_find_doomed(storage, jobs)])
 
 
 def _send_cancelled(jobs: Sequence[Job]) -> None:
@@ -85,3 +88,36 @@ def _send_finished(job: Job, state: State, outcome: str, duration_s: float) -> N
 
 def _lease_lost(job: Job) -> None:
     signals.lease_lost.send_robust(sender=job.kind, job=job)
+
+
+def _find_doomed(storage: Storage, finished: Sequence[Job]) -> list[Job]:
+    """Return the workflow members that were cancelled, directly or not, because these stored rows finished.
+
+    Settlement shares a transaction, and therefore ``finished_at``, with its cause. A member with several
+    causes is attributed to the one with the lowest id, so that only one caller finds it.
+    """
+    dependents: defaultdict[int, list[Job]] = defaultdict(list)
+    times = {job.finished_at for job in finished}
+    for workflow_id in {job.workflow_id for job in finished if job.workflow_id is not None}:
+        cancelled = storage.list_jobs(JobFilter(workflow_id=workflow_id, states=["cancelled"]), limit=_ALL)
+        doomed = [job for job in cancelled if job.finished_at in times and _is_doomed(job)]
+        if not doomed:
+            continue
+        failed = storage.list_jobs(JobFilter(workflow_id=workflow_id, states=["failed"]), limit=_ALL)
+        members = {(job.wf_name, job.finished_at): job for job in (*cancelled, *failed)}
+        for job in reversed(doomed):
+            deps = (members.get((name, job.finished_at)) for name in job.wf_deps)
+            if causes := [dep.id for dep in deps if dep is not None and dep.state not in job.wf_ignore]:
+                dependents[min(causes)].append(job)
+    result: list[Job] = []
+    while finished:
+        finished = [dependent for job in finished for dependent in dependents.pop(job.id, ())]
+        result += finished
+    return result
+
+
+def _is_doomed(job: Job) -> bool:
+    match job.errors:
+        case [*_, {"reason": str(reason)}]:
+            return reason == DOOMED
+    return False

@@ -21,8 +21,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import conf, schedules
 from django_belay._api import queue_names
-from django_belay.contract.cron import find_zone, parse_schedule
-from django_belay.contract.cron.due import CATCH_UP
+from django_belay.contract.cron import CATCH_UP, find_zone, parse_schedule
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.parsing import clean
 from django_belay.contract.validation import MAX_INT4

@@ -23,7 +23,7 @@ from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay.conf import _default_journal
 from django_belay.contract.cron import find_zone, parse_schedule
-from django_belay.contract.inputs.returns import return_codec
+from django_belay.contract.inputs import return_codec
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.parsing import suggest
 from django_belay.databases import ENGINE, INDEX, ROUTER

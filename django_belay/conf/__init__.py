@@ -23,8 +23,7 @@ from django_belay.conf import _default_journal
 from django_belay.conf._celery import MAX_MESSAGE_BYTES, SHUTDOWN_GRACE_S, CelerySettings, read_celery
 from django_belay.contract import parsing, queue_opts
 from django_belay.contract.admission import Partition
-from django_belay.contract.cron.due import CATCH_UP
-from django_belay.contract.cron.interval import to_expression
+from django_belay.contract.cron import CATCH_UP, to_expression
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.settings import Problem, Section, get_keys, setting
 from django_belay.engine.clock import Clock, SystemClock

@@ -1,4 +1,4 @@
-"""Build, sanitize and truncate the entries in a job's ``errors`` column (§7).
+"""Build, sanitize, truncate and read the entries in a job's ``errors`` column (§7).
 
 These functions must never raise, because that would prevent the job's failure from being recorded.
 """
@@ -17,6 +17,8 @@ from typing import Final
 from django_belay.contract.job import JSON
 from django_belay.contract.masking import MASK, is_secret_name, mask_secrets
 from django_belay.contract.outcome import iso
+from django_belay.contract.state import State
+from django_belay.exceptions import BudgetExceeded, JobCancelled, JobError, JobFailed
 
 ERROR_BYTES: Final = 2048
 TRACEBACK_BYTES: Final = 4096
@@ -102,6 +104,26 @@ def format_error_entry(entry: Mapping[str, JSON]) -> str:
     """Format an error entry as "Type: message", leaving out any part that is missing."""
     error, kind = str(entry.get("error", "")), str(entry.get("type", ""))
     return f"{kind}: {error}" if kind and error and kind != error else error or kind
+
+
+def job_error(
+    job_id: int, kind: str, state: State, errors: JSON, *, attempt: int, max_attempts: int
+) -> JobError:
+    """Return the exception for a failed or cancelled job. Malformed entries in ``errors`` are ignored."""
+    items = errors if isinstance(errors, list) else []
+    entries = [entry for entry in items if isinstance(entry, dict)]
+    last = entries[-1] if entries else {}
+    if state == "cancelled":
+        reason = last.get("reason") or "no reason was given"
+        return JobCancelled(f"Job {job_id} ({kind}) was cancelled: {reason}", job_id=job_id, errors=entries)
+    text = format_error_entry(last) or "no error was recorded"
+    error_class = BudgetExceeded if last.get("error") == "budget_exceeded" else JobFailed
+    detail = f" ({last['detail']})" if error_class is BudgetExceeded and "detail" in last else ""
+    return error_class(
+        f"Job {job_id} ({kind}) failed on attempt {attempt} of {max_attempts}: {text}{detail}",
+        job_id=job_id,
+        errors=entries,
+    )
 
 
 def storable_entry(entry: Mapping[str, JSON]) -> dict[str, JSON]:

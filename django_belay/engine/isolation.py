@@ -8,7 +8,9 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from django_belay.engine.run import Interruption, Run
-from django_belay.exceptions import BelayError, LeaseLost
+from django_belay.exceptions import LeaseLost, ProcessDied
+
+__all__ = ["IsolatedRun", "ProcessDied"]
 
 
 class IsolatedRun(Run):
@@ -62,8 +64,3 @@ class IsolatedRun(Run):
                 with contextlib.suppress(OSError):
                     connection.send(self._pending.__name__)
         return True
-
-
-# Stored errors contain the import path of this class.
-class ProcessDied(BelayError):
-    """The process of a job with ``isolation="process"`` exited before the job finished."""

@@ -8,6 +8,7 @@ Outside job code, an interrupt stays pending until control next passes between t
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 import time
@@ -266,6 +267,46 @@ class Run:
                 # The exception may still be undelivered. Discard it and raise it synchronously later.
                 self._sent = False
                 discard_sent_exception(self._thread_id)
+
+
+class AsyncRun(Run):
+    """The run of an ``async def`` job, which is interrupted by cancelling its task while it is in job code.
+
+    Context methods run in other threads and raise a pending interrupt on entry and exit, as in any run.
+    """
+
+    __slots__ = ("_loop", "_task")
+
+    _loop: asyncio.AbstractEventLoop | None
+    _task: asyncio.Task[Any] | None
+
+    def attach(self, loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
+        """Set the task that runs the job. Call this in the event loop before the job's code starts."""
+        self._loop, self._task = loop, task
+
+    def begin(self) -> None:
+        """Enter job code, or raise the pending interrupt. Call this in the event loop."""
+        with self._lock:
+            self.check()
+            self._in_user_code = True
+
+    def leave(self) -> None:
+        """Leave job code, so that interrupts no longer cancel the task. Call this in the event loop."""
+        self._in_user_code = False
+
+    def _deliver(self, reason: Interruption) -> None:
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._cancel)
+
+    def _cancel(self) -> None:
+        if self._in_user_code and self._task is not None:
+            self._task.cancel()
+
+    def _allow_interrupts(self) -> None:
+        """Do nothing, because only ``begin()`` makes the task interruptible."""
+
+    def _defer_interrupts(self) -> None:
+        """Do nothing, because only ``leave()`` protects the task from interrupts."""
 
 
 class _EngineCall:

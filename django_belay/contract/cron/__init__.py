@@ -6,13 +6,15 @@ and weekdays can use English names, whose ranges can wrap around, as in ``SAT-SU
 ``W``, ``#``, ``?`` and ``@reboot`` are not supported.
 
 If both day fields are restricted, a date must match either of them, or both if the day of
-the week starts with ``&``. An expression that starts with ``@every`` is an interval: see ``interval``.
+the week starts with ``&``.
 
 When the time zone's UTC offset changes, as for daylight saving time:
 
 * A fixed time (no ``*`` or step in the minute or hour) runs once per local day. A skipped time runs in the
   first minute after the change, and a repeated time runs only at its first occurrence.
 * Any other schedule runs at every actual minute whose local time matches.
+
+An expression such as ``@every 1h30m`` is an interval. The contract has no intervals, so other SDKs skip them.
 """
 
 from __future__ import annotations
@@ -20,14 +22,16 @@ from __future__ import annotations
 import re
 import reprlib
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
+from typing import Literal, TypeAlias
 
 from cronsim import CronSim, CronSimError
 
-from django_belay.contract.cron import interval, wall_clock
-from django_belay.contract.parsing import ParseError, clean, parse_zone
+from django_belay.contract.cron import wall_clock
+from django_belay.contract.parsing import ParseError, clean, parse_duration, parse_zone
 from django_belay.exceptions import InvalidCron
 
 CRON_ALIASES = {
@@ -42,6 +46,21 @@ CRON_ALIASES = {
 
 #: The maximum length of an expression. Listing all 60 minutes takes only 169 characters.
 MAX_EXPRESSION = 500
+
+_INTERVAL_PREFIX = "@every"
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_UNIT_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
+_MIN_INTERVAL, _MAX_INTERVAL = timedelta(milliseconds=100), timedelta(days=3650)
+
+CatchUp: TypeAlias = Literal["latest", "all", "none"]
+
+CATCH_UP: tuple[CatchUp, ...] = ("latest", "all", "none")
+
+#: Missed slots older than this are not caught up.
+MAX_AGE = timedelta(days=7)
+#: The maximum number of missed slots per schedule that the ``all`` policy enqueues.
+MAX_CAUGHT_UP = 100
 
 _SYNTAX_HINT = (
     "Use five fields (minute, hour, day of the month, month, day of the week) containing *, numbers, "
@@ -114,12 +133,61 @@ class Schedule:
         return wall_clock.matching(self.normalized, self.zone, timestamp, reverse=True)
 
 
+@dataclass(frozen=True, slots=True)
+class Interval:
+    """A schedule whose slots are the multiples of ``every`` since the Unix epoch."""
+
+    every: timedelta
+
+    def after(self, timestamp: datetime) -> Iterator[datetime]:
+        """Iterate over the scheduled times after a timestamp, oldest first."""
+        return self._iterate((timestamp - _EPOCH) // self.every + 1, 1)
+
+    def until(self, timestamp: datetime) -> Iterator[datetime]:
+        """Iterate over the scheduled times at or before a timestamp, newest first."""
+        return self._iterate((timestamp - _EPOCH) // self.every, -1)
+
+    def _iterate(self, index: int, step: int) -> Iterator[datetime]:
+        with suppress(OverflowError):
+            while True:
+                yield _EPOCH + index * self.every
+                index += step
+
+
+def _parse_interval(text: str) -> Interval:
+    """Parse an ``@every`` expression. Raise ``InvalidCron`` if it is invalid."""
+    try:
+        every = parse_duration(text[len(_INTERVAL_PREFIX) :].lstrip(), unit=None)
+    except ParseError as error:
+        problem = f"{error} "
+    else:
+        if _MIN_INTERVAL <= every <= _MAX_INTERVAL:
+            return Interval(every)
+        problem = ""
+    raise InvalidCron(
+        f"Invalid interval {text!r:.80}. {problem}Use a duration from 100ms to 3650d, such as '@every 90s'."
+    )
+
+
+def to_expression(value: str | timedelta) -> str:
+    """Convert a ``timedelta`` to an ``@every`` expression, to the millisecond. Return a string unchanged."""
+    if not isinstance(value, timedelta):
+        return value
+    total_ms = round(value / timedelta(milliseconds=1))
+    text, rest_ms = "", abs(total_ms)
+    for unit, size in _UNIT_MS.items():
+        amount, rest_ms = divmod(rest_ms, size)
+        if amount:
+            text += f"{amount}{unit}"
+    return f"{_INTERVAL_PREFIX} {'-' if total_ms < 0 else ''}{text or '0s'}"
+
+
 @lru_cache(maxsize=1024)
-def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | interval.Interval:
+def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | Interval:
     """Parse an expression in an IANA time zone (default UTC). Raise ``InvalidCron`` if it is invalid."""
-    if isinstance(expression, str) and (text := clean(expression)).lower().startswith(interval.PREFIX):
+    if isinstance(expression, str) and (text := clean(expression)).lower().startswith(_INTERVAL_PREFIX):
         find_zone(timezone)
-        return interval.parse_interval(text)
+        return _parse_interval(text)
     texts = _split(expression)
     needs_both_days = texts[4].startswith(wall_clock.BOTH_DAYS)
     texts[4] = texts[4].removeprefix(wall_clock.BOTH_DAYS)
@@ -138,6 +206,40 @@ def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | i
         is_fixed=_is_fixed(texts, values),
         normalized=" ".join([*fields, wall_clock.BOTH_DAYS + weekdays if needs_both_days else weekdays]),
     )
+
+
+def due_slots(
+    schedule: Schedule | Interval,
+    *,
+    since: datetime,
+    on_time_since: datetime,
+    now: datetime,
+    catch_up: CatchUp,
+) -> list[datetime]:
+    """Return the scheduled times (slots) to enqueue now, oldest first.
+
+    Args:
+        since: The newest slot already handled. Only later slots are considered.
+        on_time_since: Slots after this time are always included. Earlier slots count as missed, as
+            do all but the newest slot of an interval, so that a short interval does not fire in bursts.
+        catch_up: The policy for missed slots. ``all`` includes the newest ``MAX_CAUGHT_UP``, ``latest``
+            includes the newest unless another slot is on time, and ``none`` skips them.
+    """
+    since = max(since, now - MAX_AGE)
+    if isinstance(schedule, Interval):
+        on_time_since = max(on_time_since, now - schedule.every)
+    on_time: list[datetime] = []
+    missed: list[datetime] = []
+    for slot in schedule.until(now):
+        if slot <= since:
+            break
+        if slot > on_time_since:
+            on_time.append(slot)
+        elif len(missed) < {"all": MAX_CAUGHT_UP, "latest": 0 if on_time else 1, "none": 0}[catch_up]:
+            missed.append(slot)
+        else:
+            break
+    return [*reversed(missed), *reversed(on_time)]
 
 
 def find_zone(timezone: str | None) -> tzinfo:

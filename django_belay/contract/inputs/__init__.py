@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any, Never, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.inputs.compiler import Compiler, allow_default
@@ -277,3 +277,20 @@ class ModelInputCodec(InputCodec):
             return dict(dump_model(self._function, item, exact=True))
         except JsonError as error:
             raise error.as_invalid_input(path) from None
+
+
+def return_codec(function: Callable[..., Any]) -> TypeCodec:
+    """Return the codec for a function's return values, which is ``ANY`` if it has no return annotation.
+
+    Raises:
+        ConfigurationError: The annotation is undefined or unsupported.
+    """
+    annotation = read_signature(function).return_annotation
+    if annotation is inspect.Signature.empty:
+        return ANY
+    parameter = _Parameter("result", _Parameter.KEYWORD_ONLY, annotation=annotation)
+    try:
+        resolved = require_annotation(function, parameter)
+        return ANY if resolved in (NoReturn, Never) else Compiler(returns=True).compile(resolved)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"The return type of {function_name(function)}(): {error}") from error

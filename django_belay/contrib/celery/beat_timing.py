@@ -10,7 +10,7 @@ from celery import schedules
 from celery.utils.time import timezone
 from django.conf import settings
 
-from django_belay.contract.cron.interval import to_expression
+from django_belay.contract.cron import to_expression
 from django_belay.contract.cron.wall_clock import BOTH_DAYS
 from django_belay.exceptions import InvalidCron
 

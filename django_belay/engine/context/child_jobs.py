@@ -15,8 +15,8 @@ from typing import Any, NoReturn
 
 from django_belay.contract import envelope, names
 from django_belay.contract.erasure import check_result_not_erased
+from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, NewJob, Step
-from django_belay.contract.job_error import job_error
 from django_belay.contract.shared_budget import get_child_meta
 from django_belay.contract.state import is_terminal
 from django_belay.contract.step_history import CHILD, join_path

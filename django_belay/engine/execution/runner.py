@@ -20,7 +20,6 @@ from django_belay.contract.error_entry import named_entry
 from django_belay.contract.inputs import ModelArguments
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Failed, Snoozed
-from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
@@ -30,7 +29,7 @@ from django_belay.engine.execution.finishing import AttemptResult, Finisher, Sub
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.execution.outcomes import build_error_entry, park_to_outcome
 from django_belay.engine.isolation import IsolatedRun
-from django_belay.engine.run import Run, current_run
+from django_belay.engine.run import AsyncRun, Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze

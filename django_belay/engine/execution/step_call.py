@@ -11,7 +11,7 @@ from functools import cached_property, partial
 from typing import Any, NoReturn
 
 from django_belay.contract import envelope
-from django_belay.contract.inputs.returns import return_codec
+from django_belay.contract.inputs import return_codec
 from django_belay.contract.inputs.scalars import TypeCodec
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso

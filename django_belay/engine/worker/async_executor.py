@@ -16,13 +16,12 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from django_belay._compat.cpython import allow_another_thread
-from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.context.blocking import BlockingCalls
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
-from django_belay.engine.run import Resource, Run, active_run, current_run
+from django_belay.engine.run import AsyncRun, Resource, Run, active_run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import Hooks, call_hook, worker_log
 from django_belay.storage.base import Ack

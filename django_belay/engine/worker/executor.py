@@ -10,11 +10,10 @@ from queue import SimpleQueue
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import LeaseKey
 from django_belay.contract.outcome import Failed
-from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import DecidedRun, Runner
 from django_belay.engine.isolation import IsolatedRun
-from django_belay.engine.run import Interruption, Run
+from django_belay.engine.run import AsyncRun, Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, worker_log
 from django_belay.engine.worker.acks import AckWriter

@@ -25,7 +25,7 @@ from typing import Any
 from django_belay.contract.job import Job
 from django_belay.engine.execution.runner import DecidedRun, Runner
 from django_belay.engine.ipc import Channel
-from django_belay.engine.isolation import IsolatedRun, ProcessDied
+from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.launcher import describe_exit
 from django_belay.engine.queue_table import QueueState
 from django_belay.engine.rollups import Recorder
@@ -34,7 +34,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.forkserver import KILL, REQUEST, RESPONSE, RUN
 from django_belay.engine.worker.timeouts import Watchdog
-from django_belay.exceptions import LeaseLost, Shutdown, Snooze, Timeout
+from django_belay.exceptions import LeaseLost, ProcessDied, Shutdown, Snooze, Timeout
 from django_belay.storage.base import Ack
 
 Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]

@@ -20,12 +20,10 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.acks import AckWriter
-from django_belay.engine.worker.adaptive import AdaptiveLimits
 from django_belay.engine.worker.executor import Executor
-from django_belay.engine.worker.fairness import get_capacities, rotate_queues, share_slots
 from django_belay.engine.worker.isolated_executor import START_S
 from django_belay.engine.worker.leases import LeaseTracker
-from django_belay.engine.worker.slots import Slots
+from django_belay.engine.worker.slots import AdaptiveLimits, Slots, get_capacities, rotate_queues, share_slots
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Claimed, ClaimRound, Demand

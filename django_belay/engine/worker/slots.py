@@ -1,9 +1,12 @@
-"""Count the jobs that are running in a worker process."""
+"""Count a worker process's occupied slots, and divide the free ones among its queues."""
 
 from __future__ import annotations
 
 import threading
 from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+
+from django_belay.engine.options import QueueOptions
 
 
 class Slots:
@@ -56,3 +59,97 @@ class Slots:
     def poke(self) -> None:
         """Wake the claim loop."""
         self._wake.set()
+
+
+class AdaptiveLimits:
+    """The current concurrency of each queue in this process. Only the claim loop may use it.
+
+    A queue whose limit has a minimum and a maximum starts at the minimum (§3). Its concurrency doubles when a
+    claim fills all of its free slots, and halves when a claim finds it empty.
+    """
+
+    def __init__(self) -> None:
+        self._current: dict[str, int] = {}
+
+    def get_limits(self, queues: Mapping[str, QueueOptions]) -> dict[str, int]:
+        """Return each queue's current concurrency, clamped to its latest minimum and maximum."""
+        return {name: self._current_limit(name, queue) for name, queue in queues.items()}
+
+    def record_round(
+        self, name: str, queue: QueueOptions, *, capacity: int, requested: int, claimed: int, is_idle: bool
+    ) -> None:
+        """Adjust a queue's concurrency after a claim round.
+
+        Args:
+            capacity: The number of additional jobs that the queue's concurrency allowed.
+            requested: The number of jobs requested, which is lower if the process had too few free slots.
+            is_idle: Whether the queue had no claimable jobs, as opposed to jobs held back by a limit.
+        """
+        if queue.min_limit is None:
+            return
+        limit = self._current_limit(name, queue)
+        if claimed and claimed >= requested >= capacity:
+            self._current[name] = min(limit * 2, queue.limit)
+        elif is_idle:
+            self._current[name] = max(limit // 2, queue.min_limit)
+
+    def _current_limit(self, name: str, queue: QueueOptions) -> int:
+        if queue.min_limit is None or queue.min_limit >= queue.limit:
+            return queue.limit
+        return min(max(self._current.get(name, queue.min_limit), queue.min_limit), queue.limit)
+
+
+def share_slots(
+    free: int, capacities: Sequence[tuple[str, int]], *, quiet: Collection[str] = ()
+) -> dict[str, int]:
+    """Divide free slots equally among queues, redistributing the slots that a queue cannot use.
+
+    Args:
+        capacities: Each queue with the number of jobs it may still start. Earlier queues win scarce slots.
+        quiet: Recently empty queues, which get at most one slot while other queues are busy.
+    """
+    open_queues = [(queue, capacity) for queue, capacity in capacities if capacity > 0]
+    if quiet and not all(queue in quiet for queue, _ in open_queues):
+        open_queues = [(queue, 1 if queue in quiet else capacity) for queue, capacity in open_queues]
+    shares: dict[str, int] = {}
+    remaining = dict(open_queues)
+    while free > 0 and remaining:
+        share = max(free // len(remaining), 1)
+        for queue in list(remaining):
+            granted = min(share, remaining[queue], free)
+            if granted:
+                shares[queue] = shares.get(queue, 0) + granted
+            free -= granted
+            remaining[queue] -= granted
+            if not remaining[queue]:
+                del remaining[queue]
+    return shares
+
+
+def rotate_queues(
+    capacities: Sequence[tuple[str, int]], offset: int, *, quiet: Collection[str] = ()
+) -> list[tuple[str, int]]:
+    """Return the queues with capacity, rotated by ``offset``, with recently empty queues last.
+
+    Busy queues rotate separately. Otherwise a queue listed after five empty, paused or full queues would get
+    the only free slot six times as often as the others.
+    """
+    busy = [entry for entry in capacities if entry[1] > 0 and entry[0] not in quiet]
+    return [
+        *_rotate(busy, offset),
+        *_rotate([entry for entry in capacities if entry[1] > 0 and entry[0] in quiet], offset),
+    ]
+
+
+def _rotate(capacities: Sequence[tuple[str, int]], offset: int) -> list[tuple[str, int]]:
+    if not capacities:
+        return []
+    start = offset % len(capacities)
+    return [*capacities[start:], *capacities[:start]]
+
+
+def get_capacities(
+    limits: Mapping[str, int], running: Mapping[str, int], order: Sequence[str]
+) -> list[tuple[str, int]]:
+    """Return each queue in ``order`` with the number of jobs it may still start in this process."""
+    return [(queue, limits[queue] - running.get(queue, 0)) for queue in order]

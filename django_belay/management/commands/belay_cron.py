@@ -9,8 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import schedules
 from django_belay._api.cron_job import external_schedule_error
-from django_belay.contract.cron import find_zone
-from django_belay.contract.cron.due import CATCH_UP
+from django_belay.contract.cron import CATCH_UP, find_zone
 from django_belay.contract.parsing import clean
 from django_belay.exceptions import BelayError
 from django_belay.handles import JobHandle

@@ -14,8 +14,14 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from django_belay.contract.cron import CRON_ALIASES, MAX_EXPRESSION, Schedule, parse_schedule
-from django_belay.contract.cron.interval import Interval, to_expression
+from django_belay.contract.cron import (
+    CRON_ALIASES,
+    MAX_EXPRESSION,
+    Interval,
+    Schedule,
+    parse_schedule,
+    to_expression,
+)
 from django_belay.exceptions import InvalidCron
 
 MINUTE = timedelta(minutes=1)

@@ -8,8 +8,7 @@ from typing import cast
 
 import pytest
 
-from django_belay.contract.cron import Schedule, parse_schedule
-from django_belay.contract.cron.due import MAX_CAUGHT_UP, CatchUp, due_slots
+from django_belay.contract.cron import MAX_CAUGHT_UP, CatchUp, Schedule, due_slots, parse_schedule
 
 NOW = datetime(2030, 1, 10, 12, 0, 20, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pkgutil
 import re
 from datetime import UTC, datetime
 from typing import Any
@@ -23,6 +24,7 @@ from django_belay.contract.error_entry import (
     named_entry,
     storable_entry,
 )
+from django_belay.exceptions import ProcessDied
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -138,3 +140,9 @@ def test_location_prefers_project_code_to_installed_packages(shop_file: str, loc
         shop["send"]()
     error = raised.value.with_traceback(raised.tb.tb_next)  # Leaves out this test's frame.
     assert error_entry(error, attempt=1, at=datetime.now(UTC))["location"] == location
+
+
+def test_process_died_keeps_its_stored_path() -> None:
+    entry = error_entry(ProcessDied("boom"), attempt=1, at=datetime(2026, 1, 1, tzinfo=UTC))
+    assert entry["type"] == "django_belay.engine.isolation.ProcessDied"
+    assert pkgutil.resolve_name(entry["type"]) is ProcessDied

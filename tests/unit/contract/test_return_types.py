@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from django_belay.contract.inputs.returns import return_codec
+from django_belay.contract.inputs import return_codec
 from django_belay.contract.inputs.scalars import ANY
 from django_belay.exceptions import ConfigurationError
 

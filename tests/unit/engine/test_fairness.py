@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_belay.engine.worker.fairness import get_capacities, rotate_queues, share_slots
+from django_belay.engine.worker.slots import get_capacities, rotate_queues, share_slots
 
 
 def test_free_slots_are_shared_equally() -> None:

@@ -7,7 +7,7 @@ import pytest
 from django_belay.contract.admission import Limits, Rate
 from django_belay.engine.options import QueueOptions, WorkerOptions
 from django_belay.engine.queue_table import QueueTable, rows_from_json, rows_to_json
-from django_belay.engine.worker.adaptive import AdaptiveLimits
+from django_belay.engine.worker.slots import AdaptiveLimits
 from django_belay.storage.base import QueueRow
 
 
