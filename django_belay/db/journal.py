@@ -173,7 +173,10 @@ def adopt_database(*, discard_jobs: bool) -> int:
     """Tie the default journal to the current database, and return the number of jobs cancelled."""
     tie: DatabaseTie | None = db.journal_provider().database_tie()
     if tie is None:
-        raise ConfigurationError("Only the default journal of a SQLite project is tied to a database.")
+        raise ConfigurationError(
+            'The storage in BELAY["STORAGE"] is not tied to a database, so it can be used without adopting one. '
+            "Only the default journal of a SQLite project needs this command."
+        )
     return tie.adopt(_shared_store(), discard_jobs=discard_jobs)
 
 

@@ -50,7 +50,9 @@ def serve(directory: str | None, *, idle_exit_s: float | None, log: Callable[[st
             journal, options, wait_s=LOCK_TIMEOUT_S, idle_exit_s=idle_exit_s
         )
     except JournalLocked:
-        log(f"Another process is already serving the journal {journal.directory}")
+        log(
+            f"Another process is already serving the journal {journal.directory}. To replace it, stop it first."
+        )
         return False
     _disable_full_collections()
     orphans = OrphanReaper()

@@ -24,10 +24,11 @@ from pathlib import Path
 from typing import Any
 
 from django_belay.exceptions import JournalLocked
+from django_belay.storage.journal.files.recovery import Progress
 from django_belay.storage.journal.rpc import maintenance
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.maintenance import Policy
-from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, Progress
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 
 def main() -> None:

@@ -299,7 +299,9 @@ def test_file_permissions_keep_other_users_out(open_directory: Path) -> None:
         add(store)
         client, owner = as_nobody(owners.journal_dir.directory, timeout_s=0.3)
         assert client.startswith("Unavailable")
+        assert f"Permission to connect to the journal at {owners.journal_dir.directory} was denied" in client
         assert f"this process runs as user {NOBODY}" in client
+        assert f"Run it as the user that {owners.journal_dir.run} belongs to" in client
         assert owner.startswith("ConfigurationError")
         assert f"User {NOBODY} does not have permission" in owner
         assert len(ids(store)) == 1
@@ -316,6 +318,8 @@ def test_owner_rejects_other_users_despite_open_permissions(open_directory: Path
         client, owner = as_nobody(owners.journal_dir.directory, timeout_s=30.0)
         assert client.startswith("Unavailable")
         assert f"user {NOBODY} is not allowed to use a journal that belongs to user 0" in client
+        assert f"journal at {owners.journal_dir.directory}" in client
+        assert "Run all processes that share the journal as that user." in client
         assert owner.startswith("ConfigurationError")
         assert "belongs to user 0" in owner
         assert len(ids(store)) == 1

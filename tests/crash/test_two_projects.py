@@ -109,9 +109,11 @@ def test_durability_mismatch_between_projects_is_reported(projects: Projects) ->
     rejected = projects.enqueue("second")
     errors = rejected.communicate(timeout=60)[1]
     assert rejected.returncode == 1
+    pid = projects.journal_dir.find_owner()
     assert errors.splitlines()[-1] == (
-        "django_belay.exceptions.Unavailable: The handshake with the journal owner failed: the client "
+        "django_belay.exceptions.Unavailable: The owner of the journal at "
+        f"{projects.journal_dir.directory} (process {pid}) cannot be used: the client "
         "requires durability 'sync', but the owner uses 'write', which confirms writes before they are "
         "synced to disk. Use the same settings in all processes that share the journal, then stop process "
-        f"{projects.journal_dir.find_owner()} so that a new owner starts with those settings."
+        f"{pid} so that a new owner starts with those settings. The insert_marked() request was not sent."
     )

@@ -117,10 +117,10 @@ def test_store_is_compacted_above_a_threshold(
     thread = make_maintenance(journal_store, clock)
     thread.start()
     wait_until(lambda: journal_store.durable_sequence()[0] != generation)
-    wait_until(lambda: thread.stats() != {})
+    wait_until(lambda: "Compacted the journal" in caplog.text)
     thread.stop()
     assert journal_store.get_job(job_id).state == "ready"
-    assert thread.stats()["kept_records"] == 1
+    assert "(records kept: 1," in caplog.text
     assert "bytes were written since the last compaction" in caplog.text
 
 
@@ -146,17 +146,17 @@ def test_failed_compaction_is_logged_and_retried(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
+    caplog.set_level(logging.INFO, "django_belay.journal")
     failures: list[BaseException] = []
     monkeypatch.setattr(maintenance, "free_bytes", lambda journal: 1_000)
     thread = make_maintenance(journal_store, clock, on_failure=failures.append)
     add(journal_store, clock)
     thread.start()
-    wait_until(lambda: "failure" in thread.stats())
-    assert failures == []
-    assert "Not enough disk space" in thread.stats()["failure"]
     wait_until(lambda: "no data was changed" in caplog.text)
+    assert failures == []
+    assert "Not enough disk space" in caplog.text
     monkeypatch.setattr(maintenance, "free_bytes", lambda journal: 10**12)
-    wait_until(lambda: thread.stats().get("kept_records") == 1)
+    wait_until(lambda: "(records kept: 1," in caplog.text)
     thread.stop()
 
 

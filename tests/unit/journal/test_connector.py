@@ -73,7 +73,8 @@ def test_start_timeout_suggests_retry_and_quotes_log(journal_dir: JournalDirecto
     journal_dir.prepare()
     journal_dir.log.write_text("Process 7 exited.\n", encoding="utf-8")  # Left by a previous owner.
     with pytest.raises(
-        Unavailable, match=r"was not sent\. Try again later\. If the problem persists, .*: Process 7 exited"
+        Unavailable,
+        match=r"Try again later\. If the problem persists, check .*owner\.log, .* 'Process 7 exited",
     ):
         Connector(journal_dir, start=lambda: None)(0.1)
 

@@ -283,22 +283,22 @@ def check_workflow_size(jobs: Sequence[NewJob], *, workflow_id: str, now: dateti
 
     A workflow is inserted atomically, so its jobs can't be split across requests.
     """
-    _check_size(
-        JournalOperations.insert_members, jobs, [MAX_JOB_ID] * len(jobs), workflow_id=workflow_id, now=now
-    )
+    ids, subject = [MAX_JOB_ID] * len(jobs), f"The journal request for workflow {workflow_id!r}"
+    _check_size(subject, JournalOperations.insert_members, jobs, ids, workflow_id=workflow_id, now=now)
 
 
 def check_fork_size(job: NewJob, steps: Sequence[NewStep], *, now: datetime) -> None:
     """Raise ``StorageError`` if a fork is too large to send in one request."""
+    subject = f"The journal request for a fork of {job.kind}"
     try:
-        _check_size(JournalOperations.insert_fork, job, MAX_JOB_ID, steps, now=now)
+        _check_size(subject, JournalOperations.insert_fork, job, MAX_JOB_ID, steps, now=now)
     except TooMuch as error:
-        raise TooMuch("The kept steps exceed one journal request. Fork from an earlier step.") from error
+        raise TooMuch(f"{subject} is too large with its kept steps. Fork from an earlier step.") from error
 
 
-def _check_size(method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+def _check_size(subject: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
     operation, arguments = prepare_call(method, *args, **kwargs)
-    encode_frame([MAX_JOB_ID, operation.name, arguments, False], limit=REQUEST_BYTES)
+    encode_frame([MAX_JOB_ID, operation.name, arguments, False], limit=REQUEST_BYTES, subject=subject)
 
 
 def _sanitize_ack(ack: Ack) -> Ack:

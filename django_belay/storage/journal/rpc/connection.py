@@ -12,16 +12,18 @@ from typing import Any, Final, TypeAlias
 
 from django_belay.exceptions import StorageError, Unavailable
 
+from .connector import UNRESPONSIVE, Connector
 from .errors import decode_error
-from .frames import REQUEST_BYTES, RESPONSE_BYTES, BadFrame, FrameReader, encode_frame
+from .frames import REQUEST_BYTES, RESPONSE_BYTES, BadFrame, FrameReader, TooMuch, encode_frame
 from .handshake import ConnectionRejected, Role, WriteSettings, build_hello, parse_welcome
 from .operations import Operation
+from .peer_credentials import get_peer_pid
 
 #: Takes a timeout in seconds and returns a connected socket, or raises ``Unavailable``.
 Connect: TypeAlias = Callable[[float], socket.socket]
 
 _READ_BYTES: Final = 256 * 1024
-_RESTART = "Restart the journal owner and this process with the same version of django_belay."
+_RESTART: Final = "Check the owner's log, and restart both processes with the same version of django_belay."
 
 
 class ConnectionLost(Exception):
@@ -116,6 +118,7 @@ class ClientSession:
         self._pool = pool
         self._client = os.urandom(16).hex()
         self._request_number = 0
+        self._was_sent = False
         self._connection: Connection | None = None
 
     def call(self, operation: Operation, arguments: list[Any]) -> Any:
@@ -127,63 +130,61 @@ class ClientSession:
         self._request_number += 1
         deadline = time.monotonic() + self._pool.timeout_s
         content = [self._request_number, operation.name, arguments, False]
-        data = encode_frame(content, limit=REQUEST_BYTES)
+        self._was_sent = False
+        try:
+            response = self._exchange(operation, content, deadline)
+        except (Unavailable, TooMuch) as error:
+            # Only this method knows whether an earlier owner received the request.
+            if not self._was_sent:
+                error.args = (f"{error} The {operation.method}() request was not sent.",)
+            elif not operation.is_read_only:
+                error.args = (f"{error} The {operation.method}() request may or may not have been applied.",)
+            raise
+        return self._decode_response(operation, response)
+
+    def _exchange(self, operation: Operation, content: list[Any], deadline: float) -> Any:
+        pool = self._pool
         while True:
+            data = encode_frame(content, limit=REQUEST_BYTES, subject="A request to " + pool.journal)
             try:
-                response = self._exchange(data, deadline)
+                if self._connection is None:
+                    self._connection = pool.connect(self._client, "calls", deadline)
+                self._connection.send(data, timeout_s=deadline - time.monotonic())
+                self._was_sent = True
+                return self._connection.receive(timeout_s=deadline - time.monotonic())
             except ConnectionLost as lost:
                 self.close()
                 if time.monotonic() >= deadline:
-                    raise _unavailable_error(operation, str(lost)) from lost
+                    raise Unavailable(pool.describe(f"could not be reached: {lost}", UNRESPONSIVE)) from lost
             except TimeoutError as error:
-                raise _unavailable_error(
-                    operation, f"no response within {self._pool.timeout_s:g} s"
-                ) from error
-            else:
-                return self._decode_response(operation, response)
+                finding = f"did not respond to {operation.method}() within {pool.timeout_s:g} s"
+                raise Unavailable(pool.describe(finding, UNRESPONSIVE)) from error
             content[3] = True
-            data = encode_frame(content, limit=REQUEST_BYTES)
-
-    def _exchange(self, data: bytes, deadline: float) -> Any:
-        if self._connection is None:
-            self._connection = self._pool.connect(self._client, "calls", deadline)
-        self._connection.send(data, timeout_s=deadline - time.monotonic())
-        return self._connection.receive(timeout_s=deadline - time.monotonic())
 
     def _decode_response(self, operation: Operation, response: Any) -> Any:
+        describe, method = self._pool.describe, operation.method
         match response:
             case [int(number), 0, result] if number == self._request_number:
                 try:
                     return operation.result_codec.from_json(result)
                 except (ValueError, TypeError, LookupError) as error:  # Raised by unvalidated decoding.
-                    raise StorageError(
-                        f"Could not decode the journal owner's response to {operation.method}(): {error}. "
-                        + _RESTART
-                    ) from error
+                    finding = f"sent an invalid response to {method}(): {error}"
+                    raise StorageError(describe(finding, _RESTART)) from error
             case [int(number), 1, failure] if number == self._request_number:
-                raise decode_error(failure)
+                raise decode_error(failure, describe(f"sent an unknown error for {method}()", _RESTART))
             case {"refused": str(reason)}:
                 self.close()
                 if reason.startswith(("unknown operation", "no operation is called")):
-                    raise UnknownOperation(
-                        f"The journal owner runs an older version of django_belay that does not support "
-                        f"{operation.method}(). Restart it with this version."
-                    )
-                raise StorageError(f"The journal owner rejected {operation.method}(): {reason}")
+                    finding = f"runs an older version of django_belay that does not support {method}()"
+                    raise UnknownOperation(describe(finding, "Restart it with this version."))
+                raise StorageError(describe(f"rejected {method}(): {reason}", _RESTART))
         self.close()
-        raise StorageError(
-            f"The journal owner's response does not match the {operation.method}() request. {_RESTART}"
-        )
+        raise StorageError(describe(f"sent a response that does not match the {method}() request", _RESTART))
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
-
-
-def _unavailable_error(operation: Operation, reason: str) -> Unavailable:
-    caveat = "" if operation.is_read_only else " The operation may or may not have been applied."
-    return Unavailable(f"Could not reach the journal owner for {operation.method}(): {reason}.{caveat}")
 
 
 class SessionPool:
@@ -195,6 +196,13 @@ class SessionPool:
         self.timeout_s = timeout_s
         self._write_settings = write_settings
         self._connect = connect
+        #: The journal's name in messages.
+        self.journal = (
+            f"the journal at {connect.journal_dir.directory}"
+            if isinstance(connect, Connector)
+            else "the journal"
+        )
+        self._owner_pid: int | None = None
         self._max_size = max_size
         self._store: str | None = None
         self._is_closed = False
@@ -210,16 +218,20 @@ class SessionPool:
         self._slots = threading.Semaphore(self._max_size)
         self._process_id = os.getpid()  # Set last, because other threads take it to mean the pool is ready.
 
+    def describe(self, finding: str, advice: str) -> str:
+        """Return a message about the journal owner that names its directory and last known process ID."""
+        process = f" (process {self._owner_pid})" if self._owner_pid else ""
+        return f"The owner of {self.journal}{process} {finding}. {advice}"
+
     def call(self, operation: Operation, arguments: list[Any]) -> Any:
         """Send a request on a free session and return its result."""
         if self._process_id != os.getpid():
             self._reset()  # A forked process must not share its parent's connections.
         slots = self._slots
         if not slots.acquire(timeout=self.timeout_s):
-            raise Unavailable(
-                f"{operation.method}() timed out after {self.timeout_s:g} s waiting for a free connection "
-                f"to the journal owner (pool size: {self._max_size}). The request was not sent. Try again later."
-            )
+            finding = f"kept all {self._max_size} connections of this process busy for {self.timeout_s:g} s"
+            advice = f"{UNRESPONSIVE} The {operation.method}() request was not sent."
+            raise Unavailable(self.describe(finding, advice))
         try:
             session = self._acquire()
             try:
@@ -257,8 +269,8 @@ class SessionPool:
             ConnectionLost: The connection dropped during the handshake. The caller should retry.
             StorageError: The directory now contains a different store.
         """
-        remaining_s = max(deadline - time.monotonic(), 0.001)
-        connected = self._connect(remaining_s)
+        connected = self._connect(max(deadline - time.monotonic(), 0.001))
+        self._owner_pid = get_peer_pid(connected)
         try:
             connection = Connection(
                 connected,
@@ -268,20 +280,16 @@ class SessionPool:
                 timeout_s=max(deadline - time.monotonic(), 0.001),
             )
         except TimeoutError as error:
-            raise Unavailable(
-                "The journal owner accepted the connection but did not respond. Check whether it is suspended "
-                "or blocked on the disk."
-            ) from error
+            raise Unavailable(self.describe("did not respond to a new connection", UNRESPONSIVE)) from error
         except ConnectionRejected as error:
-            raise Unavailable(f"The handshake with the journal owner failed: {error}") from error
+            reason, _, advice = str(error).partition(". ")
+            raise Unavailable(self.describe(f"cannot be used: {reason}", advice or _RESTART)) from error
         if self._store is None:
             self._store = connection.store
         if connection.store != self._store:
             connection.close()
-            raise StorageError(
-                f"The store in the journal directory has changed from {self._store} to {connection.store} "
-                "since this process first connected. Restart this process."
-            )
+            finding = f"serves store {connection.store}, but this process first connected to {self._store}"
+            raise StorageError(self.describe(finding, "Restart this process to use the new store."))
         if role == "calls":
             try:
                 self._handle_takeover(connection.epoch)

@@ -11,7 +11,7 @@ from typing import Final
 from django_belay.exceptions import Unavailable
 from django_belay.utils.log import get_logger
 
-from .directory import JournalDirectory
+from .directory import NOT_LISTENING, JournalDirectory
 
 logger = get_logger("django_belay.journal")
 
@@ -24,6 +24,7 @@ START_TIMEOUT_S: Final = 15.0
 # Polling starts with a short interval, because a handover between owners may be in progress.
 _FIRST_WAIT_S: Final = 0.002
 _MAX_WAIT_S: Final = 0.05
+UNRESPONSIVE: Final = "Check whether it is suspended, overloaded or blocked on the disk, then try again."
 
 
 class Connector:
@@ -57,9 +58,7 @@ class Connector:
             result = self._try_connect(max(deadline - time.monotonic(), 0.05))
             if isinstance(result, socket.socket):
                 return result
-            if self._start is None and not self._is_owner_pending(result):
-                raise self._unavailable_error(result)
-            if time.monotonic() >= deadline:
+            if (self._start is None and not self._is_owner_pending(result)) or time.monotonic() >= deadline:
                 raise self._unavailable_error(result)
             self._ensure_owner(result, deadline)
             time.sleep(min(wait_s, max(deadline - time.monotonic(), 0.0)))
@@ -77,7 +76,7 @@ class Connector:
 
     def _is_owner_pending(self, connect_error: OSError) -> bool:
         """Return whether an owner exists but is busy or still opening the store."""
-        return not _is_not_listening(connect_error) or self.journal_dir.read_startup_status() is not None
+        return not isinstance(connect_error, NOT_LISTENING) or bool(self.journal_dir.read_startup_status())
 
     def _ensure_owner(self, connect_error: OSError, deadline: float) -> None:
         """Start an owner unless one is already running or starting.
@@ -106,7 +105,8 @@ class Connector:
                     self._start_and_wait(deadline)
         except OSError as error:
             raise Unavailable(
-                f"Could not start an owner process for the journal at {self.journal_dir.directory}: {error}"
+                f"Could not start an owner process for the journal at {self.journal_dir.directory}: {error}. "
+                "Check that the directory is writable and that this user can start processes."
             ) from error
 
     def _is_starter_stalled(self) -> bool:
@@ -136,16 +136,18 @@ class Connector:
         if status is not None:
             return Unavailable(
                 f"The journal at {directory} is not ready yet: process {status['pid']} is {_format_status(status)}. "
-                "The request was not sent. Try again later."
+                "Try again later."
             )
         if isinstance(connect_error, PermissionError):
             return Unavailable(
-                f"The journal at {directory} is served by another user, but this process runs as user "
-                f"{os.geteuid()}. Run it as the same user as the journal owner."
+                f"Permission to connect to the journal at {directory} was denied, and this process runs as user "
+                f"{os.geteuid()}. Run it as the user that {self.journal_dir.run} belongs to, and check that "
+                "this directory has mode 0700."
             )
-        if not _is_not_listening(connect_error):
+        if not isinstance(connect_error, NOT_LISTENING):
             return Unavailable(
-                f"The owner of the journal at {directory} is not accepting connections: {connect_error}"
+                f"The owner of the journal at {directory} is not accepting connections: {connect_error}. "
+                + UNRESPONSIVE
             )
         if self.journal_dir.is_locked():
             return Unavailable(
@@ -159,19 +161,11 @@ class Connector:
                 "'manage.py belay_worker' or 'manage.py belay_journal serve'."
             )
         log_tail = self.journal_dir.read_log_tail()
-        log_hint = (
-            f" If the problem persists, check {self.journal_dir.log}, which ends with: {log_tail}"
-            if log_tail
-            else ""
-        )
+        log_hint = f", which ends with {log_tail!r}" if log_tail else ""
         return Unavailable(
             f"An owner process was started for the journal at {directory}, but it is not accepting "
-            f"connections yet. The request was not sent. Try again later.{log_hint}"
+            f"connections yet. Try again later. If the problem persists, check {self.journal_dir.log}{log_hint}."
         )
-
-
-def _is_not_listening(error: OSError) -> bool:
-    return isinstance(error, FileNotFoundError | ConnectionRefusedError | NotADirectoryError)
 
 
 def _format_status(status: dict[str, object]) -> str:

@@ -43,6 +43,8 @@ from .peer_credentials import ROOT, get_peer_pid, get_peer_uid, is_trusted
 
 #: A log larger than this is rotated to ``owner.log.1`` when an owner is started.
 LOG_BYTES: Final = 4 * 2**20
+#: The errors of :meth:`JournalDirectory.connect` when no process is listening.
+NOT_LISTENING: Final = (FileNotFoundError, ConnectionRefusedError, NotADirectoryError)
 # sun_path holds 108 bytes on Linux and 104 elsewhere, including the terminating NUL.
 _MAX_ADDRESS_BYTES: Final = 107 if sys.platform.startswith("linux") else 103
 _BACKLOG: Final = 512
@@ -224,14 +226,12 @@ class JournalDirectory:
             )
 
     def _publish(self, temp_path: Path) -> None:
-        directory = disk.open_directory(str(self.directory))
-        try:
-            rename_noreplace(directory.fd, temp_path.name, directory.fd, self.store.name)
-            fsync(directory.fd)
-        except OSError as error:
-            raise disk.io_error(error, str(self.store)) from error
-        finally:
-            directory.close()
+        with contextlib.closing(disk.open_directory(str(self.directory))) as directory:
+            try:
+                rename_noreplace(directory.fd, temp_path.name, directory.fd, self.store.name)
+                fsync(directory.fd)
+            except OSError as error:
+                raise disk.io_error(error, str(self.store)) from error
 
     def _check_ownership(self, path: Path) -> None:
         try:
@@ -330,7 +330,7 @@ class JournalDirectory:
             return  # Root may administer the journal of a service account.
         raise Unavailable(
             f"The process listening on {self.socket} belongs to user {uid}, but this process runs as user "
-            f"{os.geteuid()}. The request was not sent. Either run this process as user {uid}, or revoke "
+            f"{os.geteuid()}. Either run this process as user {uid}, or revoke "
             f"other users' write access to {self.directory} and remove {self.run}."
         )
 
@@ -338,7 +338,7 @@ class JournalDirectory:
         """Return whether a process is listening on the socket."""
         try:
             self.connect(1.0).close()
-        except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
+        except NOT_LISTENING:
             return False
         except OSError:
             return True  # The owner exists but is too busy to accept the connection.

@@ -75,7 +75,14 @@ class Dispatcher:
             response = self._apply(client, request)
             if not request.operation.is_read_only:
                 self._remember(client, request.number, response)
-        return _encode_response(request.number, response)
+        subject = (
+            f"The response to {request.operation.method}() from the journal at {self._store.journal.path}"
+        )
+        try:
+            return encode_frame([request.number, *response], limit=RESPONSE_BYTES, subject=subject)
+        except StorageError as error:
+            failure = encode_error(StorageError(str(error)))  # TooMuch would be reported as unexpected.
+            return encode_frame([request.number, FAILED, failure], limit=RESPONSE_BYTES)
 
     def _remember(self, client: str, number: int, response: list[Any]) -> None:
         """Replace the client's cached response, and evict the responses of idle clients."""
@@ -105,10 +112,3 @@ class Dispatcher:
         finally:
             self._store.call = None
         return [DONE, operation.result_codec.to_json(result)]
-
-
-def _encode_response(number: int, response: list[Any]) -> bytes:
-    try:
-        return encode_frame([number, *response], limit=RESPONSE_BYTES)
-    except StorageError as error:
-        return encode_frame([number, FAILED, encode_error(error)], limit=RESPONSE_BYTES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any, Final
 
 from django_belay import exceptions
@@ -30,7 +31,9 @@ def encode_error(error: Exception) -> list[Any]:
         return [_GROUP, str(error), {"results": _RESULTS.to_json(error.results), "failures": failures}]
     name = type(error).__name__
     if _CLASSES.get(name) is not type(error):
-        return ["StorageError", f"Unexpected error in the journal owner: {name}: {error!s:.2000}", {}]
+        finding = f"Unexpected error in the journal owner (process {os.getpid()}): {name}: {error!s:.2000}"
+        advice = "Set its django_belay.journal logger to DEBUG to see the traceback."
+        return ["StorageError", f"{finding.removesuffix('.')}. {advice}", {}]
     return [name, str(error), {key: _to_json(value) for key, value in vars(error).items()}]
 
 
@@ -41,8 +44,8 @@ def _to_json(value: object) -> Any:
     return value if isinstance(value, _SCALARS) else repr(value)
 
 
-def decode_error(data: Any) -> Exception:
-    """Reconstruct an exception that was encoded by :func:`encode_error`."""
+def decode_error(data: Any, fallback: str) -> Exception:
+    """Reverse :func:`encode_error`. An unknown error becomes ``StorageError(fallback)``."""
     match data:
         case [str(name), str(text), dict(attributes)] if name in _CLASSES:
             return _rebuild(_CLASSES[name], text, attributes)
@@ -50,14 +53,11 @@ def decode_error(data: Any) -> Exception:
             try:
                 return AckGroupError(
                     _RESULTS.from_json(results),
-                    {int(index): decode_error(failure) for index, failure in failures},
+                    {int(index): decode_error(failure, fallback) for index, failure in failures},
                 )
             except (TypeError, ValueError):  # Includes DecodeError.
                 pass
-    return StorageError(
-        "The journal owner returned an error that this version does not recognize. "
-        "Check its log, and upgrade this process to the same version of django_belay."
-    )
+    return StorageError(fallback)
 
 
 def _rebuild(cls: type[BelayError], text: str, attributes: dict[str, Any]) -> BelayError:

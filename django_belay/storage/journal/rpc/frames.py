@@ -18,6 +18,7 @@ MAX_VALUES: Final = 4_000_000
 _LENGTH: Final = struct.Struct(">I")
 _OPTIONS: Final = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
 _VALUE_DELIMITERS: Final = (b",", b"[", b"{")
+_SEND_LESS: Final = "Use smaller batches, or store large data elsewhere and pass a reference to it."
 
 
 class BadFrame(ValueError):
@@ -28,8 +29,8 @@ class TooMuch(StorageError):
     """A message is too large for one frame and was not sent."""
 
 
-def encode_frame(content: object, *, limit: int) -> bytes:
-    """Encode ``content`` as a frame.
+def encode_frame(content: object, *, limit: int, subject: str = "A journal message") -> bytes:
+    """Encode ``content`` as a frame. Error messages call it ``subject``.
 
     Raises:
         StorageError: The content isn't JSON-serializable.
@@ -38,18 +39,11 @@ def encode_frame(content: object, *, limit: int) -> bytes:
     try:
         body = orjson.dumps(content, option=_OPTIONS)
     except TypeError as error:
-        raise StorageError(
-            f"Could not encode the journal request or response, so it was not sent: {error}"
-        ) from None
+        raise StorageError(f"{subject} cannot be encoded as JSON: {error}. Correct the value.") from None
     if len(body) > limit:
-        raise TooMuch(
-            f"The journal request or response is {len(body):,} bytes, but the limit is {limit:,}. "
-            "Use smaller batches."
-        )
+        raise TooMuch(f"{subject} is {len(body):,} bytes, but the limit is {limit:,}. {_SEND_LESS}")
     if _has_too_many_values(body):
-        raise TooMuch(
-            f"The journal request or response has more than {MAX_VALUES:,} values. Use smaller batches."
-        )
+        raise TooMuch(f"{subject} has more than {MAX_VALUES:,} values. {_SEND_LESS}")
     return _LENGTH.pack(len(body)) + body
 
 

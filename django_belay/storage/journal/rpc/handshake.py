@@ -23,8 +23,8 @@ Role = Literal["calls", "hints"]
 _CLIENT_ID: Final = re.compile(r"[0-9a-f]{32}")
 #: File descriptors reserved for segments, the inspection index and compaction.
 _SPARE_FILES: Final = 64
-_WRITE_DURABILITY_EFFECT: Final = "confirms writes before they are synced to disk"
-_PROFILE_EFFECTS: Final = {
+_EFFECTS: Final = {
+    "write": "confirms writes before they are synced to disk",
     "belay": "writes records that other Store-v2 readers reject",
     "strict": "rejects or truncates data that standard Store-v2 records cannot hold",
 }
@@ -121,17 +121,9 @@ def check_write_settings(*, required: WriteSettings, provided: WriteSettings) ->
     """
     mismatches = []
     if required.durability == "sync" != provided.durability:
-        mismatches.append(
-            _describe_mismatch(
-                "durability", required.durability, provided.durability, _WRITE_DURABILITY_EFFECT
-            )
-        )
+        mismatches.append(_describe_mismatch("durability", required.durability, provided.durability))
     if required.profile != provided.profile:
-        mismatches.append(
-            _describe_mismatch(
-                "profile", required.profile, provided.profile, _PROFILE_EFFECTS[provided.profile]
-            )
-        )
+        mismatches.append(_describe_mismatch("profile", required.profile, provided.profile))
     if mismatches:
         raise ConnectionRejected(
             f"{'; '.join(mismatches)}. Use the same settings in all processes that share the journal, then stop "
@@ -139,8 +131,8 @@ def check_write_settings(*, required: WriteSettings, provided: WriteSettings) ->
         )
 
 
-def _describe_mismatch(option: str, required: str, provided: str, effect: str) -> str:
-    return f"the client requires {option} {required!r}, but the owner uses {provided!r}, which {effect}"
+def _describe_mismatch(option: str, required: str, provided: str) -> str:
+    return f"the client requires {option} {required!r}, but the owner uses {provided!r}, which {_EFFECTS[provided]}"
 
 
 def check_file_limit(connection: socket.socket) -> None:
@@ -158,5 +150,6 @@ def check_user(connection: socket.socket) -> None:
     uid = get_peer_uid(connection)
     if not is_trusted(uid):
         raise ConnectionRejected(
-            f"user {uid} is not allowed to use a journal that belongs to user {os.geteuid()}"
+            f"user {uid} is not allowed to use a journal that belongs to user {os.geteuid()}. "
+            "Run all processes that share the journal as that user."
         )

@@ -5,22 +5,22 @@ from __future__ import annotations
 import os
 import threading
 import time
-from typing import Final
+from typing import Final, cast
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.notification import Notification
 from django_belay.exceptions import StorageError
 from django_belay.utils.log import get_logger
 
-from .codec import DecodeError, build_codec
+from .codec import DecodeError
 from .connection import Connection, ConnectionLost, SessionPool
+from .operations import NOTIFICATIONS_CODEC
 
 logger = get_logger("django_belay.notify")
 
 _CONNECT_TIMEOUT_S: Final = 2.0
 # How often wait() checks whether another thread has called close().
 _CLOSE_CHECK_S: Final = 0.5
-_NOTIFICATIONS_CODEC: Final = build_codec(list[Notification], where="notifications")
 
 
 class RemoteListener:
@@ -52,7 +52,8 @@ class RemoteListener:
         while not self._closed.is_set():
             remaining_s = give_up_at - time.monotonic()
             try:
-                return self._receive(self._connection, min(max(remaining_s, 0.0), _CLOSE_CHECK_S))
+                frame = self._connection.receive(timeout_s=min(max(remaining_s, 0.0), _CLOSE_CHECK_S))
+                return cast(list[Notification], NOTIFICATIONS_CODEC.from_json(frame))
             except TimeoutError:
                 if remaining_s <= _CLOSE_CHECK_S:
                     return []
@@ -67,12 +68,6 @@ class RemoteListener:
         self._closed.set()
         with self._wait_lock:
             self._disconnect()
-
-    def _receive(self, connection: Connection, timeout_s: float) -> list[Notification]:
-        notifications: list[Notification] = _NOTIFICATIONS_CODEC.from_json(
-            connection.receive(timeout_s=timeout_s)
-        )
-        return notifications
 
     def _connect(self, give_up_at: float) -> bool:
         pause_s = min(self._retry_at, give_up_at) - time.monotonic()
@@ -95,8 +90,9 @@ class RemoteListener:
         if not self._is_lost:
             self._is_lost = True
             logger.warning(
-                "Cannot receive notifications from the journal owner; relying on polling: %s", error
-            )
+                "Cannot receive notifications from %s; relying on polling until reconnected: %s",
+                self._pool.journal, error,
+            )  # fmt: skip
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import layout
@@ -155,7 +155,6 @@ class Maintenance:
         self._pause_s = policy.min_interval_s
         self._next_at = time.monotonic() + policy.min_interval_s
         self._has_space = True
-        self._stats: dict[str, Any] = {}
 
     def start(self) -> None:
         self._thread.start()
@@ -166,10 +165,6 @@ class Maintenance:
         for thread in (self._thread, self._compaction):
             if thread is not None and thread.ident is not None and thread is not threading.current_thread():
                 thread.join()
-
-    def stats(self) -> dict[str, Any]:
-        """Return statistics about the last compaction, or an empty dictionary if none has run."""
-        return dict(self._stats)
 
     def _run(self) -> None:
         check_at = time.monotonic() + self._policy.check_every_s
@@ -224,7 +219,6 @@ class Maintenance:
             if self._stop.is_set():
                 return
             self._pause_s = min(2 * self._pause_s, _MAX_INTERVAL_S)
-            self._stats = {**self._stats, "failed_at": self._clock().isoformat(), "failure": str(error)}
             logger.warning(
                 "Could not compact the journal at %s (no data was changed; retrying in %.0f s): %s",
                 self._journal.path, self._pause_s, error, exc_info=not isinstance(error, JournalError),
@@ -254,13 +248,6 @@ class Maintenance:
             throttle=make_throttle(self._policy.share),
         )
         elapsed_s = time.monotonic() - started_at
-        self._stats = {
-            "compacted_at": self._clock().isoformat(),
-            "took_s": round(elapsed_s, 3),
-            "kept_records": report.kept_records,
-            "expired_jobs": report.expired_jobs,
-            "base_bytes": report.base_bytes,
-        }
         logger.info(
             "Compacted the journal at %s in %.1f s (records kept: %s, jobs removed: %s, size: %s bytes).",
             self._journal.path, elapsed_s, f"{report.kept_records:,}", f"{report.expired_jobs:,}",

@@ -7,11 +7,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, get_type_hints
 
+from django_belay.contract.notification import Notification
 from django_belay.storage.base import Storage
 from django_belay.storage.base.marks import Mark, get_mark, write
 from django_belay.storage.journal.store.store import JournalOperations
 
 from .codec import Codec, DecodeError, build_codec
+
+NOTIFICATIONS_CODEC: Final = build_codec(list[Notification], where="notifications")
 
 
 @dataclass(frozen=True, slots=True)

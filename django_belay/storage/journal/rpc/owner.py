@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Literal, Protocol, Self, TypeAlias
+from typing import Final, Literal, Protocol, Self
 
 from django_belay.contract.state import State
 from django_belay.exceptions import JournalError, JournalFull, JournalLocked
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.recovery import ReadBudgets
+from django_belay.storage.journal.files.recovery import Progress, ReadBudgets
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.store.capacity import JOB_BYTES
@@ -31,7 +31,6 @@ from .server import Server
 
 logger = get_logger("django_belay.journal")
 
-Progress: TypeAlias = Callable[[int, int, int], None]
 _HOUR: Final = timedelta(hours=1)
 _LOCK_RETRY_S: Final = 0.005
 #: How long shutdown waits for a stalled disk.
@@ -260,7 +259,7 @@ class Owner:
         if thread.is_alive():
             logger.error(
                 "The journal at %s did not finish writing to disk within %g s. It stays locked until its "
-                "writer process completes the remaining writes.",
+                "writer process completes the remaining writes. Check the disk and the system log.",
                 self.journal_dir.directory, SHUTDOWN_TIMEOUT_S,
             )  # fmt: skip
         if failures:
@@ -306,7 +305,9 @@ class Owner:
         try:
             self._server.serve()
         except Exception as error:
-            logger.exception("The journal server stopped unexpectedly.")
+            logger.exception(
+                "The server of the journal at %s stopped unexpectedly.", self.journal_dir.directory
+            )
             self._fail(error)
 
     def _on_batch(self, through: int, error: BaseException | None) -> None:
@@ -318,7 +319,10 @@ class Owner:
         """Verify that this process still owns the store, and restore the socket file if it's missing."""
         recheck(self._journal)
         if not self.journal_dir.is_reachable():
-            logger.warning("Restoring the missing journal socket %s.", self.journal_dir.socket)
+            logger.warning(
+                "Restoring the missing journal socket %s. Stop other programs from deleting files there.",
+                self.journal_dir.socket,
+            )
             self.journal_dir.restore_socket()
 
     def _fail(self, error: BaseException) -> None:
@@ -338,8 +342,9 @@ class Owner:
                 self._shut_down(grace_s=0.0)
             except Exception as error:
                 logger.error(
-                    "Could not close the journal at %s cleanly: %s", self.journal_dir.directory, error
-                )
+                    "Could not close the journal at %s cleanly. Restart this process if it stays locked: %s",
+                    self.journal_dir.directory, error,
+                )  # fmt: skip
 
     def _shut_down(self, *, grace_s: float) -> None:
         if self.stopped.is_set():

@@ -20,7 +20,7 @@ from django_belay.exceptions import StorageError
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
 
-from .codec import DecodeError, build_codec
+from .codec import DecodeError
 from .dispatcher import Dispatcher, Request
 from .frames import RESPONSE_BYTES, BadFrame, encode_frame
 from .handshake import (
@@ -32,6 +32,7 @@ from .handshake import (
     check_write_settings,
     parse_hello,
 )
+from .operations import NOTIFICATIONS_CODEC
 from .peer import MAX_NOTIFICATION_BYTES, Peer
 
 logger = get_logger("django_belay.journal")
@@ -40,7 +41,6 @@ logger = get_logger("django_belay.journal")
 _STALL_CHECK_S: Final = 1.0
 #: How often to prune the stored responses of idle clients.
 _PRUNE_INTERVAL_S: Final = 600.0
-_NOTIFICATIONS_CODEC: Final = build_codec(list[Notification], where="notifications")
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +169,10 @@ class Server:
         try:
             connection, _ = self._listener.accept()
         except OSError as error:  # The client has disconnected, or no file descriptor is available.
-            logger.warning("Could not accept a connection to the journal: %s", error)
+            logger.warning(
+                "Could not accept a connection to the journal at %s: %s. If this repeats, raise the limit on "
+                "open files with 'ulimit -n'.", self._store.journal.path, error,
+            )  # fmt: skip
             return
         peer = Peer(connection)
         self._peers.add(peer)
@@ -194,7 +197,7 @@ class Server:
         except (BadFrame, ConnectionRejected, DecodeError) as error:
             self._reject(peer, str(error))
         except Exception as error:
-            logger.exception("Unexpected error while handling a journal client's request.")
+            logger.exception("Unexpected error in a request to the journal at %s.", self._store.journal.path)
             self._reject(peer, f"internal error ({type(error).__name__})")
 
     def _read(self, peer: Peer) -> None:
@@ -263,7 +266,7 @@ class Server:
         batches = [self._notifications.popleft() for _ in range(len(self._notifications))]
         notifications = dict.fromkeys(notification for batch in batches for notification in batch)
         try:
-            data = encode_frame(_NOTIFICATIONS_CODEC.to_json(list(notifications)), limit=RESPONSE_BYTES)
+            data = encode_frame(NOTIFICATIONS_CODEC.to_json(list(notifications)), limit=RESPONSE_BYTES)
         except StorageError as error:  # Listeners also poll, so notifications may be dropped.
             logger.debug("Dropped notifications that could not be encoded: %s", error)
             return
@@ -278,7 +281,7 @@ class Server:
         """Send the client the reason for its rejection, then disconnect it."""
         if reason != self._last_rejection:  # Don't flood the log when a rejected client keeps retrying.
             self._last_rejection = reason
-            logger.warning("Rejected a connection to the journal: %s", reason)
+            logger.warning("Rejected a connection to the journal at %s: %s", self._store.journal.path, reason)
         if peer.is_closed or peer.is_closing:
             return
         peer.is_closing = True
