@@ -114,7 +114,8 @@ def test_worker_reports_a_damaged_journal_and_exits(start_worker: StartWorker, d
         file.write(b"TA")
     worker = start_worker()
     assert worker.wait() == 1
-    assert "CommandError: ambiguous_short_tail" in worker.log
+    assert "CommandError: The file ends with only the first 2 " in worker.log
+    assert "(ambiguous_short_tail in " in worker.log
     assert "Traceback" not in worker.log
 
 
