@@ -131,14 +131,14 @@ def test_rejected_promotion_keeps_job_result(root: str) -> None:
 def test_interrupted_state_change_poisons_journal(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The in-memory state may be inconsistent, so no records based on it can be written."""
     journal = open_store(root)
-    put = StoreState._put
+    put = StoreState._put_job
 
     def interrupted(*args: Any) -> None:
         put(*args)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(StoreState, "_put", interrupted)
+        patch.setattr(StoreState, "_put_job", interrupted)
         with pytest.raises(KeyboardInterrupt):
             journal.append([insertion(1, 1)])
     with pytest.raises(JournalError) as caught:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, fields
 from math import isfinite
 from typing import Any, ClassVar, Final, Literal, TypeAlias
@@ -126,9 +125,11 @@ def encode_body(content: object) -> bytes:
 def decode_body(body: bytes) -> Any:
     """Decode the JSON body of an extension record."""
     # orjson is faster, but it rounds very large integers. It is exact if encoding restores the same bytes.
-    with suppress(orjson.JSONDecodeError, orjson.JSONEncodeError):
+    try:
         if orjson.dumps(content := orjson.loads(body)) == body:
             return content
+    except (orjson.JSONDecodeError, orjson.JSONEncodeError):
+        pass
     try:
         text = body.decode()
         content = _JSON.decode(text)

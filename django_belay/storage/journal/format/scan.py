@@ -257,6 +257,6 @@ class SegmentScan:
     def _advance(self, position: int) -> None:
         used = position - self._buffer_offset
         if used:
-            self._crc = crc32c(self._buffer[:used], self._crc)
+            self._crc = crc32c(memoryview(self._buffer)[:used], self._crc)
             self._buffer = self._buffer[used:]
             self._buffer_offset = position

@@ -274,10 +274,10 @@ def _match(
     payload: bytes, start: int, job_id: bytes, revision: int, cycle: int, execution: int | None
 ) -> Job | None:
     """Decode and validate a job on the fast path, or return None if the full decoder is needed."""
+    if execution is None and (job := _match_completed(payload, start, job_id, revision, cycle)):
+        return job
     try:
-        fields, definition, diagnostic, state = _match_completed(payload, start) or _match_fields(
-            payload, start
-        )
+        fields, definition, diagnostic, state = _match_fields(payload, start)
     except _NoMatch:
         return None
     attempt, attempted, order, completed, eligible, inserted, next_attempt, terminal = fields
@@ -294,7 +294,7 @@ def _match(
 _Fields: TypeAlias = tuple[tuple[int | None, ...], JobDefinition, int | None, JobState]
 
 
-def _match_completed(payload: bytes, start: int) -> _Fields | None:
+def _match_completed(payload: bytes, start: int, job_id: bytes, revision: int, cycle: int) -> Job | None:
     """Decode the most common snapshot, a job that succeeded on its first attempt, or return None."""
     head = _COMPLETED_HEAD.match(payload, start)
     end = len(payload) - _COMPLETED_TAIL.size
@@ -304,12 +304,14 @@ def _match_completed(payload: bytes, start: int) -> _Fields | None:
     if head is None or tail is None or definition is None:
         return None
     (attempt, attempted, completed), (inserted, terminal) = head, tail
-    return (
-        (attempt, attempted, None, completed, None, inserted, None, terminal),
-        definition,
-        None,
-        "completed",
-    )
+    if not (1 <= cycle <= revision and 1 <= attempt <= definition.max_attempts and is_id(job_id)):
+        return None
+    if terminal != completed or max(attempted, completed, inserted) > MAX_TIME:
+        return None
+    return Job(
+        job_id, revision, cycle, None, "completed", attempt, None, definition, None, None, inserted,
+        attempted, completed, terminal, None,
+    )  # fmt: skip
 
 
 def _match_fields(payload: bytes, start: int) -> _Fields:

@@ -244,9 +244,9 @@ def contains_bytes(value: Value) -> bool:
     if type(value) is bytes:
         return True
     if type(value) is list:
-        return any(contains_bytes(item) for item in value)
+        return any(map(contains_bytes, value))
     if type(value) is dict:
-        return any(contains_bytes(item) for item in value.values())
+        return any(map(contains_bytes, value.values()))
     return False
 
 

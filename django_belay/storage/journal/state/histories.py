@@ -46,12 +46,13 @@ class HistoryTable(MutableMapping[str, dict[str, Any]]):
         return [item for item in self.get_history(f"{job_id}/").items() if item[1] is not None]
 
     def put_rows(self, rows: Mapping[str, Any]) -> None:
+        for prefix, keys in groupby(rows, get_prefix):
+            self._update(prefix, {key: rows[key] for key in keys})
+
+    def _update(self, prefix: str, rows: History) -> None:
         with self._lock:
-            for prefix, keys in groupby(rows, get_prefix):
-                history = self.get_history(prefix) or self._add(prefix, {})
-                for key in keys:
-                    history[key] = rows[key]
-                self._changed.add(prefix)
+            (self.get_history(prefix) or self._add(prefix, {})).update(rows)
+            self._changed.add(prefix)
 
     def _add(self, prefix: str, history: History) -> History:
         if not self._is_open(prefix):
@@ -95,10 +96,10 @@ class HistoryTable(MutableMapping[str, dict[str, Any]]):
         return row
 
     def __setitem__(self, key: str, row: dict[str, Any]) -> None:
-        self.put_rows({key: row})
+        self._update(get_prefix(key), {key: row})
 
     def __delitem__(self, key: str) -> None:
-        self.put_rows({key: None})
+        self._update(get_prefix(key), {key: None})
 
     def __iter__(self) -> Iterator[str]:
         return (key for key in self.scan() if key in self)

@@ -206,7 +206,7 @@ class Table(MutableMapping[K, V]):
         return self.get(key) is not None
 
     def __setitem__(self, key: K, value: V) -> None:
-        columns = self._encode(value)
+        columns: tuple[Any, ...] = self._encode(value)
         row = (self._name, key, *columns, crc32c(columns[-1]))
         with self._projection.lock:
             self._pending[key] = row

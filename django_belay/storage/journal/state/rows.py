@@ -45,7 +45,7 @@ class ExtendedJob:
         return self.row.get("state")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class JobEffect:
     """An operation's change to an extended job. If ``changes`` is ``None``, the job is deleted."""
 
@@ -54,7 +54,7 @@ class JobEffect:
     changes: dict[str, Any] | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class TableEffect:
     """An operation's change to a row in an extension table. If ``row`` is ``None``, the row is deleted."""
 

@@ -194,7 +194,7 @@ class StoreState:
         Args:
             payload: The record's encoded form, which saves encoding it again.
         """
-        if isinstance(item, Frame):
+        if type(item) is Frame:
             self._apply_frame(item)
         elif self.open_frame is not None:
             self._buffered.append((item, payload))
@@ -270,7 +270,7 @@ class StoreState:
         order = event.availability_order
         if order is not None:
             self._check_order(order)
-        self._put("jobs", event.job_id, insert(event))
+        self._put_job(insert(event))
         if order is not None:
             self.next_order += 1
 
@@ -280,9 +280,15 @@ class StoreState:
         order: int | None = getattr(event, "availability_order", None)
         if order is not None:
             self._check_order(order)
-        self._put("jobs", event.job_id, transition(job, event))
+        self._put_job(transition(job, event))
         if order is not None:
             self.next_order += 1
+
+    def _put_job(self, job: Job) -> None:
+        if self._undo_logs:
+            self._put("jobs", job.job_id, job)
+        else:  # A shortcut for recovery, which stores each job several times.
+            self.jobs[job.job_id] = job
 
     def _check_order(self, order: int) -> None:
         if order != self.next_order:
