@@ -66,6 +66,8 @@ SQL = {
     "storage/journal/index/file.py:_set_up": "constant pragmas",
     "storage/journal/index/file.py:create_indexes": "packaged SQL files",
     "storage/journal/index/file.py:recreate_tables": "quoted table names read from the index itself",
+    "storage/journal/state/projection.py:_connect": "a packaged SQL file",
+    "storage/journal/state/projection.py:_execute": "packaged SQL files",
     "storage/postgres/listen.py:_listen": "a channel name of letters, digits and underscores",
     "storage/postgres/pool.py:_execute": "packaged SQL files, with numbered placeholders",
     "storage/postgres/schema.py:_apply": "packaged SQL files",

@@ -34,7 +34,7 @@ def test_acks_are_written_with_the_next_claim(make_child, store, long_deferral):
 def test_ack_is_written_if_no_claim_follows(make_child):
     worker = make_child(lambda: worker.process.producer.set_paused(True), queues=ONE_SLOT)
     drain(worker, 1)
-    eventually(lambda: len(worker.process.leases) == 0)
+    eventually(lambda: not worker.process.leases.all())
 
 
 def test_ack_that_a_receiver_waits_for_is_not_deferred(make_child, long_deferral):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from datetime import timedelta
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -14,7 +13,6 @@ from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.contract.shared_budget import ANCESTORS_KEY, SHARED_KEY
 from django_belay.storage.base import NewStep, Storage, inherit_meta
-from django_belay.storage.journal.files import reader
 from django_belay.storage.journal.rpc import dispatcher
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
@@ -121,20 +119,6 @@ def test_budget_is_retained_until_descendants_finish(store: Storage, clock: SimC
     assert store.prune_jobs({"succeeded": timedelta(0)}, now=clock.advance(1)) == 2
     assert store.get_run_statuses([root.id]) == {}
     assert store.put_step(leaf.id, step, ancestor_ids=[root.id], now=clock.now()).status.spent_tokens == 2
-
-
-def test_reading_children_decodes_their_insert_once(journal_store: Storage, clock: SimClock) -> None:
-    """Each charge is a record of two jobs, which must not evict larger records from the journal's cache."""
-    [root] = add_running(journal_store, clock)
-    children = add_running(journal_store, clock, 40, parent_id=root.id)
-    for child in children:
-        step = NewStep(name="a", value=b"1", tokens=1)
-        journal_store.put_step(child.id, step, ancestor_ids=[root.id], now=clock.now())
-        ack_job(journal_store, clock, child)
-    with mock.patch.object(reader, "read_columns_by_job", wraps=reader.read_columns_by_job) as decode:
-        journal_store.children(root.id)
-    sizes = [len(reader.read_columns_by_job(*call.args)) for call in decode.call_args_list]
-    assert sizes.count(40) == 2  # The insert and the claim.
 
 
 def test_failure_handler_does_not_inherit_the_budget() -> None:

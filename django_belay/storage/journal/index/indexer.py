@@ -164,7 +164,7 @@ class Indexer:
             self._pause(str(error))
         except Exception as error:
             if self._last_error != repr(error):
-                logger.exception("Could not update the inspection index.")
+                logger.exception("Could not update the inspection index %s.", self._path)
             self._close_file()
             self._pause(repr(error))
 
@@ -189,7 +189,11 @@ class Indexer:
         """Wait before retrying, with exponential backoff. Log the reason unless it is unchanged."""
         if self._last_error != reason:
             self._last_error = reason
-            logger.warning("Inspection index updates are paused and will be retried: %s", reason)
+            logger.warning(
+                "Updates of the inspection index %s are paused and will be retried: %s. Jobs are not affected. "
+                "If this persists, check the disk's free space and close other programs that use the file.",
+                self._path, reason,
+            )  # fmt: skip
         self._stop.wait(self._retry_s)
         self._wake.set()
         self._retry_s = min(self._retry_s * 2, self._options.max_retry_s)

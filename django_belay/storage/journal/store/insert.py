@@ -12,6 +12,7 @@ from django_belay.contract.workflow_graph import duplicate_member_error, duplica
 from django_belay.exceptions import Conflict, StorageError
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.base.marks import write
+from django_belay.storage.journal.format.messages import REJECTED
 
 from .capacity import JOB_BYTES
 from .ids import check_job_id, find_marked
@@ -172,7 +173,8 @@ class Inserter:
             return None
         if self.get_state(holder_id) is None:
             raise Conflict(
-                f"The unique key {key!r} belongs to job {holder_id}, which cannot be read. No jobs were inserted."
+                f"The unique key {key!r} belongs to job {holder_id}, which cannot be read. No jobs were inserted. "
+                f"Restart the owner of the journal at {self._txn.memory.journal.path} to rebuild its indexes."
             )
         return holder_id
 
@@ -200,7 +202,7 @@ def _check_texts(job: NewJob) -> None:
         value = getattr(job, name)
         if value is not None and "\0" in value:
             raise StorageError(
-                f"{name} must not contain NUL characters, got {value!r:.60}. No jobs were inserted."
+                f"{name} must not contain NUL characters, got {value!r:.60} (job {job.kind!r:.60}). {REJECTED}"
             )
 
 

@@ -78,7 +78,10 @@ def check_numbers(row: Row) -> None:
     for name, maximum in _MAX_VALUES.items():
         value: int | None = row[name]  # type: ignore[literal-required]
         if value is not None and not -maximum - 1 <= value <= maximum:
-            raise StorageError(f"The value {value} is out of range for {name}. Nothing was written.")
+            raise StorageError(
+                f"The value {value} is out of range for {name} (job {row['kind']!r}). Nothing was written. "
+                f"Use a value from {-maximum - 1:,} to {maximum:,}."
+            )
 
 
 def check_payloads(*values: JSON) -> None:
@@ -91,7 +94,8 @@ def check_payloads(*values: JSON) -> None:
         orjson.dumps([[[values]]])  # Match the nesting depth of a response.
     except orjson.JSONEncodeError as error:
         raise StorageError(
-            f"The payload was not stored because it cannot be encoded as JSON: {error}"
+            f"The payload was not stored because it cannot be encoded as JSON: {error}. Nest it less deeply, "
+            "and store integers of more than 64 bits as strings."
         ) from None
 
 

@@ -68,7 +68,8 @@ class JournalRows:
             row = self._memory.find(job_id)
             if row is None:
                 raise StorageError(
-                    f"Job {job_id} was deleted during the export. The journal is still in use."
+                    f"Job {job_id} was deleted from the journal at {self._store.journal.path} during the export. "
+                    "Stop all processes that use the journal, then export it again."
                 )
             yield job_to_row(row_to_job(row))
 
@@ -97,7 +98,8 @@ class JournalRows:
         job_id = row["id"]
         if not 0 < job_id <= MAX_JOB_ID:
             raise StorageError(
-                f"Cannot import job {job_id}. Journal job IDs must be between 1 and {MAX_JOB_ID}."
+                f"Cannot import job {job_id}. Journal job IDs must be between 1 and {MAX_JOB_ID}. Delete it "
+                "in the source storage and export again."
             )
         stored: Any = {**_to_stored("jobs", row), "order": None}
         try:
