@@ -40,8 +40,10 @@ _END: Final = b"\xff" * 17  # SQLite sorts this after all text and all job IDs.
 
 
 @cache
-def _read_sql(name: str) -> str:
-    return files(__package__).joinpath(f"sql/{name}.sql").read_text(encoding="utf-8")
+def _read_statements() -> dict[str, str]:
+    """Read all the SQL files at once, so that no later operation can fail to open one."""
+    paths = files(__package__).joinpath("sql").iterdir()
+    return {path.name.removesuffix(".sql"): path.read_text(encoding="utf-8") for path in paths}
 
 
 class Projection:
@@ -54,6 +56,8 @@ class Projection:
 
     def __init__(self, directory: str | None = None) -> None:
         self.lock = threading.RLock()
+        self._process_id = os.getpid()
+        self._statements = _read_statements()
         self.on_failure: Callable[[], None] = lambda: None
         #: Rows that are waiting to be inserted together, by statement and table, and then by key.
         self.pending: dict[tuple[str, str], dict[Any, tuple[Any, ...]]] = {}
@@ -77,7 +81,7 @@ class Projection:
                 stack.callback(_remove, path)
             self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
             stack.callback(self._connection.close)
-            self._connection.executescript(_read_sql("schema"))
+            self._connection.executescript(self._statements["schema"])
             # An unlinked file disappears even if the process is killed. Apple's SQLite rejects such files.
             if directory is not None and sys.platform != "darwin":
                 _remove(path)
@@ -86,8 +90,9 @@ class Projection:
             self._close.atexit = False
 
     def close(self) -> None:
-        with self.lock:
-            self._close()
+        if os.getpid() == self._process_id:  # A forked child may have inherited the lock while it was held.
+            with self.lock:
+                self._close()
 
     def query(self, name: str, *parameters: Any) -> list[Any]:
         """Run the statement in ``sql/<name>.sql`` and return its rows."""
@@ -106,7 +111,7 @@ class Projection:
         with self.lock:
             self.check()
             try:
-                return self._connection.execute(_read_sql(name), parameters).fetchall()
+                return self._connection.execute(self._statements[name], parameters).fetchall()
             except sqlite3.Error as error:
                 self.fail(str(error))
 
