@@ -80,9 +80,8 @@ def has_execute_wrappers(connection: Any) -> bool:
 def keep_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
     """Install an execute wrapper permanently, unless it is installed."""
     if wrapper not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(
-            0, wrapper
-        )  # Not last, because execute_wrapper() removes that one.
+        # Insert it first, because execute_wrapper() removes the last one on exit.
+        connection.execute_wrappers.insert(0, wrapper)
 
 
 @contextmanager

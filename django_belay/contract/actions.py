@@ -84,7 +84,7 @@ class Transition(BaseAction):
 
 
 class Subject(NamedTuple):
-    """What a transition knows about a job. The fields about its wait are set only for ``resumes_wait``."""
+    """The job that a transition applies to. The fields about its wait are set only for ``resumes_wait``."""
 
     has_deps: bool = False
     is_waiting: bool = False
@@ -93,7 +93,9 @@ class Subject(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Retry(Transition):
-    """Also clears the cancel flag and allows one more attempt. Skips a job whose unique key is now taken.
+    """Run a job again, clearing its cancel flag and allowing one more attempt.
+
+    A job is skipped if another job now has its unique key.
 
     New limits are set in the same transaction. If the budget is shared, the descendants that it stopped are
     retried too. If there are any, the action succeeds even if the job itself cannot be retried.
@@ -134,7 +136,7 @@ class Retry(Transition):
 
 @dataclass(frozen=True, kw_only=True)
 class Cancel(Transition):
-    """A running job is only flagged, and stops at its next step."""
+    """Cancel a job. A running job is only flagged, and stops at its next step."""
 
     name = "cancel"
     verb = "cancelling"
@@ -208,7 +210,7 @@ class Freeze(Update):
 
 @dataclass(frozen=True, kw_only=True)
 class Unfreeze(Transition):
-    """A job that was awaiting keeps waiting unless its signal has arrived."""
+    """Resume a frozen job. A job that was awaiting keeps waiting unless its signal has arrived."""
 
     name = "unfreeze"
     verb = "unfreezing"
@@ -225,7 +227,7 @@ class Unfreeze(Transition):
 
 @dataclass(frozen=True, kw_only=True)
 class Erase(BaseAction):
-    """It also changes the job's steps, events and signals, so each backend implements its effect."""
+    """Erase a job's data. Each backend implements this, because it also affects steps, events and signals."""
 
     name = "erase_payload"
     verb = "erasing"

@@ -258,10 +258,10 @@ class Journal:
         self._commit.restart(position.next_sequence - 1)
 
     def recheck(self) -> None:
-        """Raise JournalError if the store's directories, lock file or CURRENT file have been replaced,
-        or if the projection has failed.
+        """Raise JournalError if the store's directories, lock file or CURRENT file have been replaced.
 
-        The journal owner calls this periodically and before reporting that it is ready.
+        It is also raised if the projection has failed. The journal owner calls this periodically and before
+        reporting that it is ready.
         """
         with self.lock:
             recheck_generation(self.ownership.root, self.recovered.generation)

@@ -45,7 +45,7 @@ def journal_error(
     finding: str | None = None,
     advice: str | None = None,
 ) -> JournalError:
-    """Build the exception for an error code. ``finding`` and ``advice`` replace the code's usual words.
+    """Build the exception for an error code. ``finding`` and ``advice`` replace the code's default text.
 
     A detail that is a job's key in hexadecimal becomes part of the location.
     """

@@ -1,4 +1,4 @@
-"""The words for each journal error code: what was found, and what to do about it.
+"""The message for each journal error code: what was found, and what to do about it.
 
 A finding is a format string for the error's details, and any further details are listed after it. The key
 ``code:detail`` applies if that is the first detail, and ``code/N`` if there are N details. ``{inner}`` stands
@@ -16,7 +16,7 @@ FINDINGS: Final = {
     "checksum": "it does not match its checksum",
     "corrupt_footer": "the segment's footer is invalid: {inner}",
     "corrupt_segment_header": "the segment's header is invalid: {inner}",
-    "count_sequence_relation": "its record count does not fit its first and last sequence numbers",
+    "count_sequence_relation": "its record count does not match its first and last sequence numbers",
     "earlier_active_segment": "it has no footer",
     "first_sequence": "segment {0} should start at sequence number {1}, but starts at {2}",
     "header_checksum": "a record's header does not match its checksum",
@@ -63,7 +63,7 @@ FINDINGS: Final = {
     "nonfinite_float": "a number is infinite or NaN",
     "record_profile": "a record has a type that is not allowed at its position",
     "retention_timestamp_unavailable": "a finished job has no valid finish time",
-    "state_fields": "a job's fields do not fit its state, {0}",
+    "state_fields": "a job's fields are invalid for its state, {0}",
     "trailing_bytes": "a record has extra bytes after its value",
     "truncated_value": "a record ends in the middle of a value",
     "unknown_tag": "a value has the unknown type tag {0}",

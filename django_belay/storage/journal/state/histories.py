@@ -73,6 +73,7 @@ class HistoryTable(MutableMapping[str, dict[str, Any]]):
                 body = dumps(self.loaded[prefix])
                 if len(body) > _MAX_ENTRY_BYTES:
                     return
+                del self._stored[prefix]  # Unlike replacing it, this counts the old entry's size.
                 self._stored[prefix] = body
                 self._changed.remove(prefix)
             del self.loaded[prefix]

@@ -227,8 +227,10 @@ class Table(MutableMapping[K, V]):
             if self.deleted is not None:
                 self.deleted.append(key)
             self._pending.pop(key, None)
-            self._projection.query_stored("delete", self._name, key)
-            self._projection.count_change()
+            # SQLite overwrites a deleted body, and keeps those pages in memory until the next commit.
+            for (size,) in self._projection.query_stored("body_size", self._name, key):
+                self._projection.query_stored("delete", self._name, key)
+                self._projection.count_change(size)
 
     def clear(self) -> None:
         self._projection.query("clear", self._name)

@@ -26,8 +26,8 @@ class ControlOperations(Operations, ControlStorage):
     """The journal's implementation of :class:`~django_belay.storage.base.control.ControlStorage`."""
 
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
-        # A transaction's result is stored to answer a resent request, possibly by a released owner. That
-        # expects a list from a cancellation and from a grouped retry, and one result from anything else.
+        # Each result is stored in case the request is resent, possibly to an owner of an older version.
+        # Those versions store a list for a cancellation or a retry without a budget, and otherwise one result.
         results: list[Controlled] = []
         if action.is_grouped:
             results += self._apply(action.name, now, partial(_control, action, job_ids))

@@ -169,6 +169,13 @@ class Indexes:
         """Return the IDs of a job's child jobs in ascending order."""
         return sorted([*self.open_children.get(parent_id, ()), *self.finished.list_children(parent_id)])
 
+    def is_child(self, job_id: int, parent_id: int) -> bool:
+        """Return whether a job is a child of ``parent_id``, without listing the other children."""
+        if job_id in self.open:
+            return self.open[job_id]["parent_id"] == parent_id
+        job = self.finished.find(job_id)
+        return job is not None and job.parent_id == parent_id
+
     def find_retained_key(self, key: str) -> int | None:
         """Return the ID of the job that holds a unique key that outlasts its job."""
         return self._retained_keys.get(key) or self.finished.find_key_holder(key)

@@ -90,9 +90,8 @@ class ReadOperations(Operations):
 
     @locked
     def find_spawned(self, txn: Transaction, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
-        children = set(txn.indexes.list_children(parent_id))
-        matches = ((key, txn.indexes.find_retained_key(key)) for key in keys if children)
-        return {key: job_id for key, job_id in matches if job_id is not None and job_id in children}
+        matches = ((key, txn.indexes.find_retained_key(key)) for key in keys)
+        return {key: job_id for key, job_id in matches if job_id and txn.indexes.is_child(job_id, parent_id)}
 
     @locked
     def child_outcomes(self, txn: Transaction, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:

@@ -1,0 +1,1 @@
+SELECT length(body) FROM entries WHERE name = ? AND key = ?
