@@ -8,7 +8,8 @@ import sqlite3
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import FunctionType, ModuleType, SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -22,7 +23,7 @@ from django_belay.storage.journal.state import histories, projection
 from django_belay.storage.journal.store import finished
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import ack_job, add, claim
+from tests.behaviour.operations import ack_job, add, add_running, claim
 
 from .test_compaction import HOUR, RETENTION, run_compaction
 from .test_resent_requests import snapshot
@@ -34,6 +35,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(projection, "_SAVE_BYTES", 1)
     monkeypatch.setattr(projection, "PAGE", 3)
     monkeypatch.setattr(finished, "PAGE", 3)
+    monkeypatch.setattr(histories, "_RECENT_COUNT", 2)
 
 
 def finish_jobs(store: JournalStore, clock: SimClock, numbers: range) -> list[int]:
@@ -68,8 +70,13 @@ def measure(store: JournalStore) -> int:
     return size
 
 
+def get_file(store: JournalStore) -> Path:
+    root = Path(store.journal.path)
+    return root.with_name(f".{root.name}-finished.sqlite3")
+
+
 def file_size(store: JournalStore) -> int:
-    prefix = os.path.join(os.path.dirname(store.journal.path), "finished-")
+    prefix = str(get_file(store))
     links = [path for path in Path("/proc/self/fd").iterdir() if os.path.realpath(path).startswith(prefix)]
     return sum(path.stat().st_size for path in links)
 
@@ -79,7 +86,7 @@ def test_memory_does_not_grow_with_finished_jobs(
 ) -> None:
     store = journal_store
     finish_jobs(store, clock, range(2))
-    limit = measure(store) + 120  # The history that was read last stays in memory.
+    limit = measure(store) + 200  # The histories that were read last stay in memory.
     finish_jobs(store, clock, range(2, 62))
     assert measure(store) < limit
     before = snapshot(store)
@@ -102,9 +109,65 @@ def test_memory_does_not_grow_with_finished_jobs(
 def test_file_has_no_name_and_is_closed_with_the_store(journal_store: JournalStore, clock: SimClock) -> None:
     finish_jobs(journal_store, clock, range(1))
     assert file_size(journal_store) > 0
-    assert not list(Path(journal_store.journal.path).parent.glob("finished-*"))
+    assert not get_file(journal_store).exists()
     journal_store.close()
     assert file_size(journal_store) == 0
+
+
+def test_file_that_a_crash_left_is_replaced(
+    journal_store: JournalStore, own_journal: Callable[[], JournalStore], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only on macOS does the file keep its name while it is open."""
+    path = get_file(journal_store)
+    journal_store.close()
+    path.write_bytes(b"left over")
+    monkeypatch.setattr(projection, "sys", SimpleNamespace(platform="darwin"))
+    store = own_journal()
+    assert path.read_bytes().startswith(b"SQLite")
+    assert path.stat().st_mode & 0o777 == 0o600
+    store.close()
+    assert not path.exists()
+
+
+def test_paging_through_two_finished_streams_decodes_each_once(
+    journal_store: JournalStore, clock: SimClock
+) -> None:
+    job_ids = finish_jobs(journal_store, clock, range(1))[:2]
+    with mock.patch.object(histories, "loads", wraps=histories.loads) as loads:
+        assert [len(journal_store.list_events(job_id)) for job_id in job_ids * 3] == [1] * 6
+    assert loads.call_count == 2
+
+
+@pytest.mark.parametrize("change", ["erase", "compact"])
+def test_removing_a_large_value_is_committed_at_once(
+    journal_store: JournalStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    """The overwritten pages stay in memory until a commit, which also shrinks the file."""
+    monkeypatch.setattr(projection, "_SAVE_BYTES", 2**19)
+    store, large = journal_store, "x" * 2**20
+    jobs = add_running(store, clock, 4, meta={"large": large})
+    for job in jobs:
+        store.put_step(job.id, NewStep(name="s", value=b'"%b"' % large.encode()), now=clock.now())
+        ack_job(store, clock, job)
+    assert file_size(store) > 8 * 2**20
+    if change == "erase":
+        store.control(Erase(), [job.id for job in jobs], now=clock.now())
+    else:
+        store.prune_jobs(RETENTION, now=clock.advance(HOUR))
+        run_compaction(store, clock)
+    assert file_size(store) < 3 * 2**20
+
+
+@pytest.mark.parametrize(
+    "name", ["oldest_jobs", "oldest_signals", "newest_jobs", "keys", "completed_revisions"]
+)
+def test_paged_queries_read_their_order_from_an_index(journal_store: JournalStore, name: str) -> None:
+    state = journal_store.journal.state.projection
+    sql = state._statements[name]
+    count = 2 if "?1" in sql else sql.count("?")
+    plan = str(state._connection.execute(f"EXPLAIN QUERY PLAN {sql}", [1] * count).fetchall())
+    assert "SEARCH" in plan
+    assert "TEMP B-TREE" not in plan
 
 
 def test_finished_jobs_stay_in_memory_while_the_disk_is_nearly_full(

@@ -112,8 +112,9 @@ def recover(
 
 
 def create_state(root: Directory) -> StoreState:
-    """Return an empty state whose projection is next to the store."""
-    return StoreState(Projection(os.path.dirname(root.path)))
+    """Return an empty state whose projection is next to the store, which must be locked."""
+    parent, name = os.path.split(root.path)
+    return StoreState(Projection(os.path.join(parent, f".{name}-finished.sqlite3")))
 
 
 def revalidate(ownership: Ownership, recovered: RecoveredStore, budgets: ReadBudgets | None = None) -> None:

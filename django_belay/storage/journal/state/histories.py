@@ -14,12 +14,15 @@ from .tables import dumps, loads, make_byte_table
 History: TypeAlias = dict[str, Any]
 
 _MAX_ENTRY_BYTES: Final = 2**29  # SQLite rejects values of a billion bytes.
+# Limits for the finished histories that stay loaded, so that clients can page through several at once.
+_RECENT_COUNT: Final = 8
+_RECENT_BYTES: Final = 8 * 2**20
 
 
 class HistoryTable(MutableMapping[str, dict[str, Any]]):
     """Rows whose keys have the form ``<job ID>/<number>``. The table can be read from any thread.
 
-    Memory holds the histories of unfinished jobs, and the last other history that was used.
+    Memory holds the histories of unfinished jobs, and the last few others that were used.
 
     Args:
         open_ids: The IDs of the unfinished jobs.
@@ -31,14 +34,14 @@ class HistoryTable(MutableMapping[str, dict[str, Any]]):
         self._open_ids = open_ids
         self.loaded: dict[str, History] = {}
         self._changed: set[str] = set()
-        self._last_prefix = ""
+        self._recent_sizes: dict[str, int] = {}
 
     def get_history(self, prefix: str) -> History:
         """Return the rows whose keys start with ``prefix``. The caller must not modify them."""
         with self._lock:
             history = self.loaded.get(prefix)
             if history is None and (body := self._stored.get(prefix)) is not None:
-                history = self._add(prefix, loads(body))
+                history = self._add(prefix, loads(body), len(body))
             return history or {}
 
     def find_rows(self, job_id: int) -> list[tuple[str, dict[str, Any]]]:
@@ -51,13 +54,21 @@ class HistoryTable(MutableMapping[str, dict[str, Any]]):
 
     def _update(self, prefix: str, rows: History) -> None:
         with self._lock:
-            (self.get_history(prefix) or self._add(prefix, {})).update(rows)
+            (self.get_history(prefix) or self._add(prefix, {}, 0)).update(rows)
             self._changed.add(prefix)
 
-    def _add(self, prefix: str, history: History) -> History:
+    def _add(self, prefix: str, history: History, size: int) -> History:
         if not self._is_open(prefix):
-            self.unload(self._last_prefix)
-            self._last_prefix = prefix
+            sizes = self._recent_sizes
+            for other in list(sizes):
+                if (
+                    other in self._changed
+                    or len(sizes) >= _RECENT_COUNT
+                    or sum(sizes.values()) > _RECENT_BYTES
+                ):
+                    del sizes[other]
+                    self.unload(other)
+            sizes[prefix] = size
         self.loaded[prefix] = history
         return history
 
@@ -73,7 +84,7 @@ class HistoryTable(MutableMapping[str, dict[str, Any]]):
                 body = dumps(self.loaded[prefix])
                 if len(body) > _MAX_ENTRY_BYTES:
                     return
-                del self._stored[prefix]  # Unlike replacing it, this counts the old entry's size.
+                self._stored.count_old_body(prefix)
                 self._stored[prefix] = body
                 self._changed.remove(prefix)
             del self.loaded[prefix]

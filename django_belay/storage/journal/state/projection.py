@@ -50,11 +50,11 @@ class Projection:
     """A thread-safe connection to the file. After one failure, every call raises ``JournalError``.
 
     Args:
-        directory: Where to create the file. If that fails, the temporary directory is used. With ``None``, or
+        path: The file to create or replace. If that fails, the temporary directory is used. With ``None``, or
             if that fails too, all entries stay in memory.
     """
 
-    def __init__(self, directory: str | None = None) -> None:
+    def __init__(self, path: str | None = None) -> None:
         self.lock = threading.RLock()
         self._process_id = os.getpid()
         self._statements = _read_statements()
@@ -63,29 +63,31 @@ class Projection:
         self.pending: dict[tuple[str, str], dict[Any, tuple[Any, ...]]] = {}
         self._unsaved_bytes = self._saved_size = 0
         self.failure: str | None = None
-        if directory is not None:
+        if path is not None:
             with suppress(OSError, sqlite3.Error):
-                self._connect(directory)
+                _remove(path)
+                self._connect(os.open(path, os.O_CREAT | os.O_EXCL, 0o600), path)
                 return
             with suppress(OSError, sqlite3.Error):
-                self._connect(tempfile.gettempdir())
+                self._connect(*tempfile.mkstemp(prefix="belay-finished-", suffix=".sqlite3"))
                 return
-        self._connect(None)
+        self._connect()
 
-    def _connect(self, directory: str | None) -> None:
+    def _connect(self, fd: int = -1, path: str | None = None) -> None:
+        """Set up a database in a file that has just been created, or in memory."""
         with ExitStack() as stack:
-            path = ":memory:"
-            if directory is not None:
-                fd, path = tempfile.mkstemp(prefix="finished-", suffix=".sqlite3", dir=directory)
+            if path is not None:
                 os.close(fd)
                 stack.callback(_remove, path)
-            self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+            self._connection = sqlite3.connect(
+                path or ":memory:", isolation_level=None, check_same_thread=False
+            )
             stack.callback(self._connection.close)
             self._connection.executescript(self._statements["schema"])
             # An unlinked file disappears even if the process is killed. Apple's SQLite rejects such files.
-            if directory is not None and sys.platform != "darwin":
+            if path is not None and sys.platform != "darwin":
                 _remove(path)
-            self._directory = directory
+            self._directory = path and os.path.dirname(path)
             self._close = weakref.finalize(self, stack.pop_all().close)
             self._close.atexit = False
 
@@ -227,9 +229,16 @@ class Table(MutableMapping[K, V]):
             if self.deleted is not None:
                 self.deleted.append(key)
             self._pending.pop(key, None)
-            # SQLite overwrites a deleted body, and keeps those pages in memory until the next commit.
+            self.count_old_body(key)
+            self._projection.query_stored("delete", self._name, key)
+
+    def count_old_body(self, key: K) -> None:
+        """Count an entry that is about to be deleted or replaced, if there is one.
+
+        SQLite overwrites the old body, and keeps those pages in memory until the next commit.
+        """
+        if self.highest is not None and key <= self.highest:
             for (size,) in self._projection.query_stored("body_size", self._name, key):
-                self._projection.query_stored("delete", self._name, key)
                 self._projection.count_change(size)
 
     def clear(self) -> None:

@@ -47,6 +47,8 @@ class JobTable(Table[bytes, J]):
 
     def __setitem__(self, key: bytes, job: J) -> None:
         if job.state in _FINISHED:
+            if key not in self.open:
+                self.count_old_body(key)
             Table.__setitem__(self, key, job)
             self._last_finished = job
             if self.open.pop(key, None) is not None:

@@ -135,8 +135,8 @@ class Memory:
         """Return the sequence number of a job's last event, or 0 if it has none."""
         last = self._last_events.get(job_id)
         if last is None:
-            events = self.state.events.find_rows(job_id) if self.has(job_id) else []
-            last = max((row["seq"] for _, row in events), default=0)
+            events = self.state.events.get_history(f"{job_id}/") if self.has(job_id) else {}
+            last = max(map(itemgetter("seq"), filter(None, events.values())), default=0)
             if job_id in self.indexes.open:
                 self._last_events[job_id] = last
         return last
