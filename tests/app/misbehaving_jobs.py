@@ -14,7 +14,7 @@ from unittest import mock
 from django.db import connection, transaction
 
 from django_belay import job
-from django_belay.engine.loop import Loop
+from django_belay.contract.backoff import ExponentialBackoff
 from tests.app.worker_jobs import await_file, note
 
 
@@ -50,7 +50,7 @@ def queries_database(ctx, name: str) -> int:
 @job(queue="work", max_attempts=1)
 def breaks_worker_loops(ctx) -> None:
     """Break a method that every ``Loop`` calls outside its exception handler."""
-    mock.patch.object(Loop, "_log_recovery", None).start()
+    mock.patch.object(ExponentialBackoff, "reset", None).start()
 
 
 @job(queue="work", max_attempts=1)
