@@ -339,6 +339,22 @@ def test_full_disk_pauses_only_indexing(
         assert index_rows(path) == store_rows(journal_store)
 
 
+def test_large_steps_are_not_buffered_while_indexing_is_paused(
+    journal_store: JournalStore, clock: SimClock, path: Path, full_disk: SimpleNamespace
+) -> None:
+    with indexed(journal_store, path, max_values=100) as indexer:
+        job_ids = add(journal_store, clock, 10)
+        wait_until_indexed(journal_store, path)
+        full_disk.is_full = True
+        for job_id in job_ids:
+            journal_store.put_step(job_id, NewStep(name="s", value=b"1" * 100_000), now=clock.now())
+        with journal_store.journal.lock:
+            assert sum(row is not REREAD for row in indexer._pending.tables["steps"].values()) <= 2
+        full_disk.is_full = False
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
+
+
 def test_transaction_is_retried_after_running_out_of_space(
     journal_store: JournalStore, clock: SimClock, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -88,6 +88,8 @@ class Journal:
         self.compaction_lock = threading.Lock()
         #: Whether a compaction has switched generations but not yet cleaned up.
         self.has_old_generation = False
+        #: The size in bytes of the records that were submitted last.
+        self.last_size = 0
         self.closed = False
         self._frame_thread = threading.get_ident() if recovered.state.open_frame is not None else None
         self._process_id = forked.process_id()
@@ -149,6 +151,7 @@ class Journal:
                     self.delta.extend(encoded)
                 sequence = self.tail.planned.next_sequence - 1
                 self._commit.add(runs, sequence)
+                self.last_size = size
             except BaseException as error:
                 self.tail.planned = planned
                 self._space.cancel_reservation(size)

@@ -135,7 +135,7 @@ FINDINGS: Final = {
     "missing_metadata": "the store has no {0} file",
     "authority_metadata_missing": "the file is missing, or is a link or directory",
     "noncontiguous_ids": "segment {0} is missing, but segment {1} exists",
-    "tail_missing": "segment {0}, the first one after the base, is missing",
+    "tail_missing": "the store must have at least {0} segments, but one or more are missing",
     "unexpected_epoch_topology": "the directory must contain only the file MANIFEST and the directory segments",
     "v2_root_has_v1_segments": "the store contains the segments directory of a Store v1 store",
     "zero_byte_segment": "the segment file is empty",
@@ -252,7 +252,8 @@ ADVICE_BY_KIND: Final = {
     "io": _CHECK_DISK,
     "ownership_busy": "Stop all workers and any `belay_journal serve`. Django starts one on demand, which runs "
     "while a web process or shell is connected to it.",
-    "ownership_unavailable": "The path must be a directory containing STORE-V2 and the file .tay-owner.lock.",
+    "ownership_unavailable": "The path must be a directory containing STORE-V2 and the file .tay-owner.lock. "
+    "If only the lock file is missing and no process uses the store, create it as an empty file.",
     "physical_corruption": "The store is damaged. Run `belay_journal salvage --replace`, which recovers from a "
     "power failure and changes nothing if the damage has another cause.",
     "resource_limit": "The data may be valid. Try again with a higher limit.",
@@ -277,6 +278,8 @@ ADVICE: Final = {
     "filesystem_not_durable": "Choose a directory on a disk, or use `--durability write` in development.",
     "filesystem_not_validated": "Use a permanent directory on ext4, XFS or Btrfs. Otherwise, set the option "
     "validated_filesystem (`--validated-filesystem`) if you trust it, or durability to write in development.",
+    "noncontiguous_ids": "Restore the missing file or a backup. If the file is newer than the last compaction, "
+    "`belay_journal salvage` can keep the records before it.",
     "overlapping_paths": "Choose a path that is outside every store.",
     "projection_failed": "The store is intact. Check the disk and its free space, then restart the process.",
     "recovery_deadline": f"The store may be intact, so increase open_timeout in {_OPTIONS}.",
@@ -288,7 +291,7 @@ ADVICE: Final = {
     "zero_byte_segment": NO_SALVAGE,
     **dict.fromkeys(("base_digest", "base_inventory", "base_size", "tail_missing"), NO_SALVAGE),
     **dict.fromkeys(
-        ("id_or_store_mismatch", "noncontiguous_ids", "sealed_history_error", "tail_frontier"),
+        ("id_or_store_mismatch", "sealed_history_error", "tail_frontier"),
         _RESTORE_OR_SALVAGE,
     ),
     **dict.fromkeys(("hard_link", "unsafe_file"), "Replace it with a regular file that has no other links."),

@@ -12,8 +12,10 @@ from django_belay.storage.journal.store.store import JournalStore
 from .file import Changes, IndexFile
 from .rows import TABLES
 
-#: The number of rows read per acquisition of the journal lock. It is small because rows may come from disk.
+#: The number of jobs read per acquisition of the journal lock. It is small because rows may come from disk.
 CHUNK: Final = 64
+#: The same for other tables. It is smaller, because a step's value can take megabytes.
+TABLE_CHUNK: Final = 8
 
 
 def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:
@@ -35,7 +37,7 @@ def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Call
         between_chunks()
     for table in TABLES:
         keys = memory.state.keys_at({}, table)
-        while chunk := list(islice(keys, CHUNK)):
+        while chunk := list(islice(keys, TABLE_CHUNK)):
             with store.journal.lock:
                 stored_rows = memory.table(table)
                 rows: dict[str, Any] = {

@@ -20,7 +20,7 @@ from django_belay.storage.journal.store.row import Row
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
 
-from .build import CHUNK, populate_index
+from .build import CHUNK, TABLE_CHUNK, populate_index
 from .file import CHECKPOINT_BYTES, Changes, IndexFile, Watermark, is_connection_usable, is_transient, remove
 from .pending import MAX_VALUES, REREAD, PendingChanges
 from .statements import FORMAT
@@ -125,7 +125,7 @@ class Indexer:
         rows: Mapping[int, Row | None],
         tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
     ) -> None:
-        self._pending.add_changes(sequence, rows, tables)
+        self._pending.add_changes(sequence, rows, tables, self._store.journal.last_size if sequence else 0)
         if not self._wake.is_set():
             self._wake.set()
 
@@ -285,11 +285,12 @@ class Indexer:
                     }
             yield Changes(chunk, {})
         for table, rows in batch.tables.items():
-            if REREAD in rows.values():
-                with self._store.journal.lock:
-                    stored_rows = self._store.memory.table(table)
-                    rows = {key: stored_rows.get(key) if row is REREAD else row for key, row in rows.items()}
-            yield Changes({}, {table: rows})
+            keys = iter(sorted(rows))  # This order reads each job's history only once.
+            while changed := {key: rows[key] for key in islice(keys, TABLE_CHUNK)}:
+                if reread := [key for key, row in changed.items() if row is REREAD]:
+                    with self._store.journal.lock:
+                        changed |= {key: self._store.memory.table(table).get(key) for key in reread}
+                yield Changes({}, {table: changed})
 
     def _commit_watermark(self, file: IndexFile, mark: Watermark) -> None:
         """Write the watermark once the journal is durable, so readers never see data a crash could undo."""

@@ -12,6 +12,8 @@ from .rows import TABLES, TableRow
 
 #: The maximum number of buffered rows. Beyond this, only keys are kept and the rows are read again later.
 MAX_VALUES: Final = 8192
+#: This many bytes of records count as another row, so that large rows cannot fill the memory.
+VALUE_BYTES: Final = 2048
 
 
 class _Reread:
@@ -37,12 +39,13 @@ class PendingChanges:
         sequence: int,
         rows: Mapping[int, Row | None],
         tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
+        size: int = 0,
     ) -> None:
-        """Buffer the rows changed by a journal operation."""
+        """Buffer the rows changed by a journal operation, whose records have ``size`` bytes."""
         if self.since is None:
             self.since = time.monotonic()
         self.jobs.update(rows)
-        self._value_count += len(rows)
+        self._value_count += len(rows) + size // VALUE_BYTES
         for table, changed in tables.items():
             if table in TABLES:
                 self.tables[table].update(changed)
