@@ -20,31 +20,19 @@ from django_belay.storage.journal.format.event_v1 import (
     Started,
 )
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.snapshot import Job
+from django_belay.storage.journal.format.snapshot import Job, JobState
 
 from .retry import due_window
 
 
 def insert(event: Inserted) -> Job:
     """Return the new job created by an insert event."""
-    due = event.eligible_at <= event.at
+    state: JobState = "available" if event.eligible_at <= event.at else "scheduled"
+    # Keyword arguments would make recovery measurably slower.
     return Job(
-        job_id=event.job_id,
-        revision=1,
-        cycle=1,
-        execution=None,
-        state="available" if due else "scheduled",
-        attempt=0,
-        next_attempt=1,
-        definition=event.definition,
-        diagnostic=None,
-        eligible_at=event.eligible_at,
-        inserted_at=event.at,
-        attempted_at=None,
-        completed_at=None,
-        terminal_at=None,
-        availability_order=event.availability_order,
-    )
+        event.job_id, 1, 1, None, state, 0, 1, event.definition, None, event.eligible_at, event.at, None, None,
+        None, event.availability_order,
+    )  # fmt: skip
 
 
 def check_revision(job: Job, event: JobEvent) -> None:
