@@ -379,8 +379,8 @@ class StoreState:
 
     def entry_at(self, log: UndoLog, name: str, key: Any) -> Any:
         """Return an entry's value from when the snapshot was started, or ``None``. This is thread-safe."""
-        # Read the table before the log, because writers update the log before the table.
-        current = self.table(name).get(key)
+        # Read the log again after the table, because writers update the log before the table.
+        current = None if (name, key) in log else self.table(name).get(key)
         return log.get((name, key), current)
 
     def renumber(self, orders: dict[bytes, int]) -> None:
