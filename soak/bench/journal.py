@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import os
 import queue
 import resource
@@ -15,7 +14,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.compaction import compact, make_throttle
@@ -31,7 +29,6 @@ from django_belay.storage.journal.format.record import pack_record
 from django_belay.storage.journal.state.store_state import StoreState
 
 BATCH = 64
-MILLION = 1_000_000
 DEFINITION = define_job(
     worker_key="shop.send_receipt", args={"order_id": 42, "note": "thanks"}, max_attempts=5
 )
@@ -282,48 +279,13 @@ def rss_bytes() -> int:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def bench_million(parent: str) -> None:
-    """Time opening a store of a million finished jobs, before and after compaction."""
-    journal = new_store(parent, "million", durability="write", writer="inline")
-    for start in range(0, MILLION, 21):
-        last = min(start + 21, MILLION)
-        journal.append([event for n in range(start, last) for event in job_events(n, n + 1, 1000)])
-    path = journal.path
-    journal.close()
-    for record_type in ("mutations", "snapshots"):
-        gc.collect()
-        before, cpu, start_s = rss_bytes(), time.process_time(), time.perf_counter()
-        journal = open_journal(
-            path,
-            JournalOptions(validated_filesystem=True, durability="write", writer="inline"),
-            progress=show_progress,
-        )
-        elapsed, cpu = time.perf_counter() - start_s, time.process_time() - cpu
-        bytes_per_job = (rss_bytes() - before) / len(journal.state.jobs)
-        print(
-            f"\nopened {journal.recovered.records:,} {record_type}: {elapsed:.1f} s (target 60), "
-            f"{cpu:.1f} s of CPU, {bytes_per_job:.0f} bytes per job"
-        )
-        if record_type == "mutations":
-            start_s = time.perf_counter()
-            growth = peak_growth(partial(compact, journal, now_ms=2000, retention=INFINITY))
-            print(
-                f"  compacted in {time.perf_counter() - start_s:.1f} s with {growth / MILLION:.0f} bytes per kept job"
-            )
-        journal.close()
-
-
-def show_progress(records: int, done: int, total: int) -> None:
-    print(f"\r  {records:,} records, {done * 100 // total} %", end="", flush=True)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "benchmarks",
         nargs="*",
         default=["append", "sync", "recovery"],
-        help="any of append, sync, recovery, compaction and million (default: the first three)",
+        help="any of append, sync, recovery and compaction (default: the first three)",
     )
     parser.add_argument("--dir", default=None, help="a directory on the disk to measure")
     parser.add_argument("--jobs", type=int, default=20_000)
@@ -337,8 +299,6 @@ def main() -> None:
             bench_sync(parent)
         if "compaction" in options.benchmarks:
             bench_compaction(parent, options.jobs)
-        if "million" in options.benchmarks:
-            bench_million(parent)
         if "recovery" in options.benchmarks:
             bench_recovery(parent, options.jobs)
     finally:
