@@ -56,6 +56,7 @@ class Awaiting:
         scope: The scope stored in the job's row.
         read_scopes: All scopes in which a signal can wake the job.
         newer_than: If set, only a signal sent after this time wakes the job.
+        others: Further signals, any of which also wakes the job. Their deadlines are ignored.
     """
 
     scope: str
@@ -63,6 +64,7 @@ class Awaiting:
     read_scopes: tuple[str, ...]
     deadline: datetime | None = None
     newer_than: datetime | None = None
+    others: tuple[Awaiting, ...] = ()
 
 
 Outcome: TypeAlias = Succeeded | Retried | Failed | Cancelled | Snoozed | Awaiting

@@ -19,6 +19,8 @@ from functools import cache, lru_cache, partial
 from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
 
+from django_belay.contract.outcome import Awaiting
+
 Convert: TypeAlias = Callable[[Any], Any]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -220,7 +222,7 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
     """Return a codec that encodes a dataclass as the list of its fields."""
     name = cls.__name__
     hints = get_type_hints(cls)
-    names = tuple(field.name for field in fields(cls))
+    names = tuple(field.name for field in fields(cls) if (cls, field.name) != (Awaiting, "others"))
     codecs = [build_codec(hints[field], where=f"{name}.{field}", trusted=trusted) for field in names]
     encoders = [(index, codec.encode) for index, codec in enumerate(codecs) if codec.encode is not None]
     decoders = [
