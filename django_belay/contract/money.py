@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 
@@ -12,12 +13,12 @@ Dollars = Decimal | int | str
 MAX_BIGINT = 2**63 - 1
 
 
-def to_micros(usd: Dollars) -> int:
+def to_micros(usd: Dollars, *, round_up: bool = False) -> int:
     """Convert dollars to integer micro-dollars.
 
     Raises:
-        ValueError: The amount is not a number, is negative, has more than six decimal places or overflows
-            ``bigint``. Floats are rejected because they cannot represent amounts such as 0.1 exactly.
+        ValueError: The amount is not a number, is negative, overflows ``bigint`` or, without ``round_up``, has
+            more than six decimal places. Floats are rejected because they cannot represent 0.1 exactly.
     """
     if isinstance(usd, float | bool):
         raise ValueError(
@@ -27,11 +28,13 @@ def to_micros(usd: Dollars) -> int:
         micros = Decimal(usd) * MICROS_PER_DOLLAR
     except (InvalidOperation, TypeError) as error:
         raise ValueError(f"usd must be a number, got {usd!r}.") from error
-    if not micros.is_finite() or micros != micros.to_integral_value():
-        raise ValueError(f"usd must be a finite number with at most six decimal places, got {usd!r}.")
+    if not micros.is_finite():
+        raise ValueError(f"usd must be a finite number, got {usd!r}.")
+    if not round_up and micros != micros.to_integral_value():
+        raise ValueError(f"usd must have at most six decimal places, got {usd!r}.")
     if not 0 <= micros <= MAX_BIGINT:
         raise ValueError(f"usd must be between 0 and {MAX_BIGINT // MICROS_PER_DOLLAR}, got {usd!r}.")
-    return int(micros)
+    return math.ceil(micros)
 
 
 def to_dollars(micros: int) -> Decimal:
@@ -50,24 +53,25 @@ class Cost:
     """The cost of a step, which counts toward the job's budget.
 
     Attributes:
-        usd: The cost in US dollars, as a ``Decimal``, an ``int`` or a string such as ``"0.02"``.
+        usd: The cost in US dollars, as a ``Decimal``, an ``int`` or a string such as ``"0.02"``. The
+            charge is rounded up to a millionth of a dollar.
         tokens: The number of tokens used.
 
     Raises:
-        ValueError: An amount is negative, too large or a float, or ``usd`` has more than six decimal places.
+        ValueError: An amount is negative, too large or a float.
     """
 
     usd: Dollars = 0
     tokens: int = 0
 
     def __post_init__(self) -> None:
-        to_micros(self.usd)
+        to_micros(self.usd, round_up=True)
         _check_tokens(self.tokens)
 
     @property
     def usd_micros(self) -> int:
         """The cost in micro-dollars (millionths of a dollar)."""
-        return to_micros(self.usd) if self.usd else 0
+        return to_micros(self.usd, round_up=True) if self.usd else 0
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
