@@ -12,6 +12,7 @@ from django_belay._api.timezones import to_aware
 from django_belay.contract.actions import Action, Cancel, Retry
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.messages import Inbox, has_continued
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.shared_budget import shares_budget
 from django_belay.contract.validation import check_number
@@ -29,6 +30,16 @@ T = TypeVar("T")
 def get_row(job_id: int) -> Job:
     """Return a job's current row, or raise ``JobNotFound``."""
     return storage_for_client().storage.get_job(check_id(job_id))
+
+
+def follow(job: Job) -> Job:
+    """Return a job's latest continuation, or the job itself if it has not continued."""
+    if not has_continued(job):
+        return job
+    latest = storage_for_client().storage.find_last_job(Inbox.of(job))
+    if latest is None or has_continued(latest):  # The last job was pruned or erased.
+        raise JobNotFound(job.id)
+    return latest
 
 
 def get_steps(job_id: int) -> list[Step]:
@@ -53,6 +64,10 @@ def apply(action: Action, job_id: int, *, join: bool = False) -> Controlled | De
         result = run(action, [job_id])[0]
         if result.state is None:
             raise JobNotFound(job_id)
+        while isinstance(action, Cancel) and result.state == "succeeded":
+            if (latest := follow(get_row(result.job_id))).id == result.job_id:
+                break
+            result = run(action, [latest.id])[0]
         return result
 
     return after_commit(work, description=f"{action.verb} job {job_id}", join=join)

@@ -8,7 +8,7 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 
-from django_belay._api.control import check_id
+from django_belay._api.control import check_id, follow
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import job_error
@@ -32,7 +32,7 @@ _DRAIN_HINT = "Call django_belay.testing.drain() first to run the job."
 
 
 def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
-    """Wait for a job to finish and return its result.
+    """Wait for a job to finish and return its result, or that of its last continuation.
 
     Args:
         job_id: The job's ID.
@@ -109,9 +109,10 @@ async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
 
 @releasing_connections()
 def _poll(job_id: int, seen: Job | None) -> Job:
-    """Read a job that is being awaited. ``seen`` is the row that the previous poll returned."""
+    """Read an awaited job or its continuation. ``seen`` is the row that the previous poll returned."""
     try:
-        return storage_for_client().storage.pinned_to([seen] if seen else []).get_job(job_id)
+        storage = storage_for_client().storage.pinned_to([seen] if seen else [])
+        return follow(storage.get_job(seen.id if seen else job_id))
     except JobNotFound:
         _reject_uncommitted_job(job_id)
         raise

@@ -39,6 +39,7 @@ from django_belay.storage.base.jobs import (
 )
 from django_belay.storage.base.maintenance import MaintenanceStorage
 from django_belay.storage.base.marks import local, read
+from django_belay.storage.base.messages import MessageStorage
 from django_belay.storage.base.runtime import CronRow, ForeignCronRow, NodeRow, QueueRow, RuntimeStorage
 from django_belay.storage.base.signals import SignalStorage
 from django_belay.storage.base.steps import (
@@ -115,6 +116,7 @@ class Storage(
     ControlStorage,
     StepStorage,
     SignalStorage,
+    MessageStorage,
     MaintenanceStorage,
     RuntimeStorage,
     Protocol,

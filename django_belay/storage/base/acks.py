@@ -32,6 +32,10 @@ class Ack:
             and isinstance(self.outcome, (Succeeded, Failed, Cancelled))
         )
 
+    def get_follow_ups(self, state: State) -> tuple[NewJob, ...]:
+        """Return the jobs to insert, given the job's new state. A cancelled job does not continue."""
+        return () if isinstance(self.outcome, Succeeded) and state == "cancelled" else self.enqueue
+
 
 @dataclass(slots=True, unsafe_hash=True)
 class Applied:

@@ -68,7 +68,8 @@ class AckMixin(StoreMixin):
         def operation(transaction: Transaction) -> list[AckResult]:
             intents = [_build_intent(ack, now) for ack in acks]
             applied = apply_transition(transaction, intents, wait_ms=wait_ms, poke=self.poke, now=now)
-            follow_ups = [job for ack in acks if ack.lease.job_id in applied.changes for job in ack.enqueue]
+            written = [(ack, change) for ack in acks if (change := applied.changes.get(ack.lease.job_id))]
+            follow_ups = [job for ack, change in written for job in ack.get_follow_ups(change.state)]
             insert_follow_ups(transaction, follow_ups, poke=self.poke, now=now)
             changes = ((ack.lease.job_id, applied.get_change(ack.lease.job_id)) for ack in acks)
             return [Applied(job_id, change.state) if change else Stale(job_id) for job_id, change in changes]

@@ -17,6 +17,7 @@ from django_belay.storage.postgres.control import ControlMixin
 from django_belay.storage.postgres.insert import InsertMixin
 from django_belay.storage.postgres.leases import LeaseMixin
 from django_belay.storage.postgres.listen import PostgresListener
+from django_belay.storage.postgres.messages import MessageMixin
 from django_belay.storage.postgres.read import ReadMixin
 from django_belay.storage.postgres.reconcile import ReconcileMixin
 from django_belay.storage.postgres.retention import RetentionMixin
@@ -37,6 +38,7 @@ class PostgresStore(
     ControlMixin,
     InsertMixin,
     LeaseMixin,
+    MessageMixin,
     ReadMixin,
     ReconcileMixin,
     RetentionMixin,

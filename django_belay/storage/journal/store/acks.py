@@ -94,7 +94,7 @@ class AckOperations(Operations):
         if row["workflow_id"] is not None or row["parent_id"] is not None:
             transitions.propagate(txn)
         if ack.enqueue:
-            Inserter(txn).insert(ack.enqueue)
+            Inserter(txn).insert(ack.get_follow_ups(changes.state))
         return Applied(job_id, txn.rows[job_id]["state"])
 
 

@@ -8,12 +8,14 @@ from itertools import islice
 from typing import Any
 
 from django_belay.contract.job import JSON, Lease, Signal
+from django_belay.contract.messages import INBOX_SCOPE
 from django_belay.contract.names import CHILDREN_SIGNAL, parse_job_scope, parse_workflow_scope
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import NewStep
 
 from . import transitions
+from .inboxes import is_awaited
 from .operations import atomic, locked
 from .steps import StepOperations, add_steps
 from .timestamps import floor_ms, to_datetime
@@ -59,7 +61,7 @@ class SignalOperations(StepOperations):
 
     @atomic("clear_signal")
     def clear_signal(self, txn: Transaction, scope: str, name: str) -> bool:
-        return _clear(txn, scope, name)
+        return delete_signal(txn, scope, name)
 
     @atomic("clear_signal")
     def clear_signal_in_run(
@@ -79,7 +81,7 @@ class SignalOperations(StepOperations):
         if step is not None and self.find_step(lease.job_id, step) is not None:
             return None
         is_newer = sent_at is not None and self.find_signal([scope], name, newer_than=sent_at) is not None
-        existed = not is_newer and _clear(txn, scope, name)
+        existed = not is_newer and delete_signal(txn, scope, name)
         if step is not None:
             add_steps(txn, lease.job_id, [NewStep(name=step, value=b"true" if existed else b"false")])
         return existed
@@ -124,7 +126,7 @@ class SignalOperations(StepOperations):
         Signals to unfinished jobs and workflows are kept, because they may not have been read yet.
         """
         old = self.memory.state.signals.oldest_first(until_ms=floor_ms(older_than))
-        keys = list(islice((key for key in old if not _is_scope_active(txn, key.partition("\0")[0])), limit))
+        keys = list(islice((key for key in old if not _is_needed(txn, key)), limit))
         for key in keys:
             txn.drop("signals", key)
         return len(keys)
@@ -137,7 +139,7 @@ def _check_target(txn: Transaction, scope: str, *, to_job: bool) -> None:
         raise JobNotFound(job_id or 0)
 
 
-def _clear(txn: Transaction, scope: str, name: str) -> bool:
+def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
     """Delete a signal and return whether it existed."""
     key = transitions.signal_key(scope, name)
     if txn.table_row("signals", key) is None:
@@ -146,8 +148,11 @@ def _clear(txn: Transaction, scope: str, name: str) -> bool:
     return True
 
 
-def _is_scope_active(txn: Transaction, scope: str) -> bool:
-    """Return whether the scope belongs to an unfinished job or workflow."""
+def _is_needed(txn: Transaction, key: str) -> bool:
+    """Return whether a signal or message is for an unfinished job or workflow."""
+    scope = key.partition("\0")[0]
+    if scope == INBOX_SCOPE:
+        return is_awaited(txn, txn.memory.state.signals[key]["payload"])
     return parse_job_scope(scope) in txn.indexes.open or parse_workflow_scope(scope) in txn.indexes.workflows
 
 

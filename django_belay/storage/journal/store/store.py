@@ -27,10 +27,10 @@ from .claims import ClaimOperations
 from .control import ControlOperations
 from .insert import InsertOperations
 from .memory import Memory, Observer, Profile
+from .messages import MessageOperations
 from .notify import LocalListener, Notifier
 from .retention import prune_jobs, prune_on_startup
 from .runtime import RuntimeOperations
-from .signals import SignalOperations
 from .stats import collect_stats
 from .timestamps import floor_ms
 from .transaction import Transaction
@@ -41,7 +41,7 @@ CAPABILITIES: Final = Capabilities(
 
 
 class JournalOperations(
-    AckOperations, ClaimOperations, ControlOperations, InsertOperations, RuntimeOperations, SignalOperations
+    AckOperations, ClaimOperations, ControlOperations, InsertOperations, RuntimeOperations, MessageOperations
 ):
     """All of the journal's storage operations. The owner runs them, and its clients send them over RPC."""
 

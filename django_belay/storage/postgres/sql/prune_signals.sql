@@ -1,5 +1,5 @@
 -- prune_signals · contract §8.7, §11 · belay_x_signals_age_idx, belay_jobs primary key and workflow index
--- Keep signals addressed to unfinished jobs and workflows, which may not have read them yet. Scalar
+-- Keep signals and messages for unfinished jobs and workflows, which may not have read them yet. Scalar
 -- subqueries are used because a join might scan all jobs for a few signals.
 WITH old AS (
   SELECT s.scope, s.name FROM belay_signals AS s
@@ -10,6 +10,10 @@ WITH old AS (
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.workflow_id = CASE WHEN s.scope LIKE 'wf:%%' THEN substr(s.scope, 4) END
              AND j.state NOT IN ('succeeded', 'failed', 'cancelled') LIMIT 1) IS NULL
+     AND CASE WHEN s.scope = '$inbox' THEN (
+           SELECT 1 FROM belay_jobs AS j
+            WHERE j.id = {last_job} AND j.state NOT IN ('succeeded', 'failed', 'cancelled') AND {may_receive})
+         END IS NULL
    ORDER BY s.inserted_at
    LIMIT %(limit)s::int
      FOR UPDATE SKIP LOCKED

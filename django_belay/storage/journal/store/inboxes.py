@@ -1,0 +1,49 @@
+"""Find the stored messages of an address and the jobs that receive them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from django_belay.contract.job import JSON, Job
+from django_belay.contract.messages import INBOX_SCOPE, RECEIPT_SCOPE, Inbox
+
+from .row import Row, row_to_job
+from .transaction import Transaction
+from .transitions import signal_key, write_signal
+
+
+def list_records(
+    txn: Transaction, scope: str, prefix: str = "", *, after: str = ""
+) -> Iterator[tuple[str, dict[str, JSON]]]:
+    """Yield the name and a copy of the payload of each message or receipt with this prefix, in order."""
+    for key in txn.memory.state.signals.scan(
+        signal_key(scope, prefix + after), signal_key(scope, f"{prefix}z")
+    ):
+        if (row := txn.table_row("signals", key)) is not None:
+            yield row["name"], dict(row["payload"])
+
+
+def find_last_job(txn: Transaction, inbox: Inbox) -> Job | None:
+    holder = txn.indexes.open_keys.get(inbox.address)
+    ids = chain([holder] if holder else [], txn.indexes.finished.list_former_holders(inbox.address))
+    jobs = (row_to_job(txn.get(job_id)) for job_id in ids)
+    return next((job for job in jobs if inbox.first_id in (None, Inbox.of(job).first_id)), None)
+
+
+def is_awaited(txn: Transaction, record: JSON) -> bool:
+    """Return whether an unfinished job can still receive a message."""
+    inbox = Inbox(record["address"], record["to"])
+    row = txn.indexes.open.get(txn.indexes.open_keys.get(inbox.address) or inbox.job_id or 0)
+    return row is not None and Inbox.of(row_to_job(row)).may_receive(record)
+
+
+def erase_messages(txn: Transaction, row: Row) -> None:
+    """Delete a finished job's replies, and its unread messages unless another job can still receive them."""
+    inbox = Inbox.of(row_to_job(row))
+    for name, record in list_records(txn, INBOX_SCOPE, inbox.prefix):
+        if inbox.may_receive(record) and not is_awaited(txn, record):
+            txn.drop("signals", signal_key(INBOX_SCOPE, name))
+    for name, record in list_records(txn, RECEIPT_SCOPE, inbox.prefix):
+        if record.get("job") == row["id"]:
+            write_signal(txn, RECEIPT_SCOPE, name, {})

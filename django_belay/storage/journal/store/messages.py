@@ -1,0 +1,97 @@
+"""Queue messages for jobs. A message and its wake-up signal are written together, so none is ever lost."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+
+from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
+from django_belay.contract.messages import INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox, message_record
+from django_belay.storage.base import Inserted, NewStep
+
+from .acks import is_lease_held
+from .inboxes import find_last_job, list_records
+from .insert import Inserter
+from .operations import atomic, locked
+from .signals import SignalOperations, delete_signal
+from .steps import add_steps
+from .transaction import Transaction
+from .transitions import deliver, signal_key, write_signal
+
+
+class MessageOperations(SignalOperations):
+    @atomic("put_message")
+    def put_message(
+        self,
+        txn: Transaction,
+        inbox: Inbox,
+        message_id: str,
+        payload: JSON,
+        *,
+        is_keyed: bool = False,
+        start: NewJob | None = None,
+        wake: bool = True,
+        now: datetime,
+    ) -> list[Inserted] | None:
+        if is_keyed:
+            if self.find_signal([RECEIPT_SCOPE], inbox.prefix + message_id) is not None:
+                return None
+            write_signal(txn, RECEIPT_SCOPE, inbox.prefix + message_id, {})
+        inserted = Inserter(txn).insert([start] if start else [])
+        self.capacity.check_inserts(txn)
+        record = message_record(
+            inbox, message_id, payload, start if start and inserted[0].duplicate else None
+        )
+        first = signal_key(INBOX_SCOPE, inbox.prefix)
+        newest = txn.memory.state.projection.query("last_signal", first, f"{first}z")
+        number = int(newest[0][0].split(":")[1]) + 1 if newest else 1
+        write_signal(txn, INBOX_SCOPE, f"{inbox.prefix}{number:019}:{message_id}", record)
+        deliver(txn, inbox.scope, MESSAGE_SIGNAL, None)
+        return inserted
+
+    @atomic("clear_signal")
+    def find_message(self, txn: Transaction, inbox: Inbox) -> Signal | None:
+        for name, record in list_records(txn, INBOX_SCOPE, inbox.prefix):
+            if inbox.may_receive(record):
+                return self.find_signal([INBOX_SCOPE], name)
+        delete_signal(txn, inbox.scope, MESSAGE_SIGNAL)
+        return None
+
+    @atomic("take_message")
+    def take_message(
+        self, txn: Transaction, lease: Lease, name: str, step: NewStep, *, now: datetime
+    ) -> bool:
+        row = txn.indexes.open.get(lease.job_id)
+        if row is None or not is_lease_held(row, lease) or self.find_step(lease.job_id, step.name):
+            return False
+        if is_taken := delete_signal(txn, INBOX_SCOPE, name):
+            add_steps(txn, lease.job_id, [step])
+        return is_taken
+
+    @locked
+    def find_last_job(self, txn: Transaction, inbox: Inbox) -> Job | None:
+        return find_last_job(txn, inbox)
+
+    @atomic("resettle")
+    def resettle_messages(self, txn: Transaction, *, address: str | None = None, now: datetime) -> int:
+        started = 0
+        for inbox in _list_inboxes(txn) if address is None else [Inbox(address)]:
+            job = None if inbox.address in txn.indexes.open_keys else find_last_job(txn, inbox)
+            if job is None or job.state != "succeeded":
+                continue
+            for name, record in list_records(txn, INBOX_SCOPE, inbox.prefix):
+                if start := record.pop("start", None):
+                    Inserter(txn).insert([NewJob(**start)])
+                    write_signal(txn, INBOX_SCOPE, name, record)
+                    started += 1
+                    break
+        return started
+
+
+def _list_inboxes(txn: Transaction) -> Iterator[Inbox]:
+    """Yield each address that has messages, reading only its first."""
+    after = ""
+    while first := next(list_records(txn, INBOX_SCOPE, after=after), None):
+        inbox = Inbox(first[1]["address"])
+        yield inbox
+        after = f"{inbox.prefix}z"

@@ -1,0 +1,84 @@
+"""Queue messages for jobs. Senders share no row or lock, so open transactions block nobody."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+
+from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
+from django_belay.contract.messages import MESSAGE_SIGNAL, Inbox, message_record
+from django_belay.exceptions import Contended
+from django_belay.storage.base import Inserted, NewStep
+from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
+from django_belay.storage.postgres.locks import lock
+from django_belay.storage.postgres.rows import from_row, json_text
+from django_belay.storage.postgres.session import Run, Transaction, atomically
+from django_belay.storage.postgres.signals import SignalMixin
+
+# How long to wait for an open transaction that is inserting a job with the same unique key.
+RESTART_WAIT_MS = 50
+
+
+class MessageMixin(SignalMixin):
+    def put_message(
+        self,
+        inbox: Inbox,
+        message_id: str,
+        payload: JSON,
+        *,
+        is_keyed: bool = False,
+        start: NewJob | None = None,
+        wake: bool = True,
+        now: datetime,
+    ) -> list[Inserted] | None:
+        record = json_text(message_record(inbox, message_id, payload, start))
+        params = {"prefix": inbox.prefix, "id": message_id, "record": record, "is_keyed": is_keyed}
+
+        def put(run: Run) -> list[Inserted] | None:
+            if not (rows := run("put_message", {**params, "now": now})):
+                return None
+            return [] if start is None else [self._start(run, rows[0][0], start, now)]
+
+        inserted = (
+            atomically(self.session, lambda opened: put(opened.run)) if start else put(self.session.run)
+        )
+        if wake:
+            self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
+        return inserted
+
+    def find_message(self, inbox: Inbox) -> Signal | None:
+        params = {"prefix": inbox.prefix, "scope": inbox.scope, "first_id": inbox.first_id}
+        rows = self.session.run("find_message", params)
+        return from_row(Signal, rows[0]) if rows else None
+
+    def take_message(self, lease: Lease, name: str, step: NewStep, *, now: datetime) -> bool:
+        params = {"job_id": lease.job_id, "leased_by": lease.leased_by, "name": name, "now": now}
+        return bool(self.session.run("take_message", {**params, "step": step.name, "value": step.value}))
+
+    def find_last_job(self, inbox: Inbox) -> Job | None:
+        rows = self.session.run("find_last_job", {"address": inbox.address, "first_id": inbox.first_id})
+        return from_row(Job, rows[0]) if rows else None
+
+    def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
+        def attend(inbox: Inbox, name: str, start: JSON, transaction: Transaction) -> None:
+            lock(transaction, scopes=[inbox.scope], wait_ms=RESTART_WAIT_MS)
+            if start is not None and transaction.run("lock_message", {"name": name}):
+                self._start(transaction.run, name, NewJob(**start), now)
+
+        prefix = None if address is None else Inbox(address).prefix
+        rows = self.session.run("find_unattended_messages", {"prefix": prefix})
+        for found, name, start in rows:
+            inbox = Inbox(found)
+            with suppress(Contended):  # The next sweep tries again.
+                atomically(self.session, partial(attend, inbox, name, start), retry_lock_timeout=False)
+                self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
+        return len(rows)
+
+    def _start(self, run: Run, name: str, job: NewJob, now: datetime) -> Inserted:
+        [inserted] = insert_rows(
+            run, [job], pokes=get_queues_to_poke([job], poke=self.poke, now=now), now=now
+        )
+        if not inserted.duplicate:
+            run("mark_message_started", {"name": name})
+        return inserted
