@@ -18,6 +18,8 @@ from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
+from django_belay.engine.run import active_run
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 from django_belay.registry import registry
 
@@ -29,6 +31,8 @@ LISTEN_AFTER_S = 0.1
 #: then, another task of the test may run the job.
 ASYNC_TEST_POLLS = 20
 _DRAIN_HINT = "Call django_belay.testing.drain() first to run the job."
+# The kinds of the jobs for which this process has logged a blocking wait.
+_warned_kinds: set[str] = set()
 
 
 def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
@@ -160,6 +164,20 @@ def _timeout_error(job_id: int, timeout: float | None) -> ResultTimeout:
     return ResultTimeout(f"Job {job_id} did not finish within {timeout:g} s. {hint}", job_id=job_id)
 
 
+def _warn_if_in_job() -> None:
+    run = active_run()
+    if run is None or run.definition.is_celery_task or run.job.kind in _warned_kinds:
+        return
+    _warned_kinds.add(run.job.kind)
+    worker_log.warning(
+        "Job %s (%s) holds a worker slot while it waits for another job, which can block its whole queue. "
+        "Use ctx.call() or ctx.map_children(), which free the slot.",
+        run.job.id,
+        run.job.kind,
+        extra=job_log_fields(run.job),
+    )
+
+
 def check_seconds(name: str, value: float | None, *, minimum: float = 0.0) -> float | None:
     """Validate an optional number of seconds and return it as a float."""
     if value is None:
@@ -175,6 +193,8 @@ def poll_delays(timeout: float | None, *, first_s: float, last_s: float) -> Iter
     The final delay is 0, so that the caller polls once more at the deadline.
     """
     limit = check_seconds("timeout", timeout)
+    if limit != 0:
+        _warn_if_in_job()
     deadline = None if limit is None else time.monotonic() + limit
     delay = first_s
     while True:
