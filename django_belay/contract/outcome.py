@@ -10,6 +10,8 @@ from django_belay.contract.job import JSON
 from django_belay.contract.state import State
 
 CANCEL_REQUESTED: Final = "cancel_requested"
+#: The value of both await columns while a job waits for the first of several signals. See ``wait_record``.
+ANY_SIGNAL: Final = "$any"
 
 
 @dataclass(slots=True, frozen=True)
@@ -66,6 +68,15 @@ class Awaiting:
     newer_than: datetime | None = None
     others: tuple[Awaiting, ...] = ()
 
+    def list_signals(self) -> list[tuple[str, str, datetime | None]]:
+        """Return the scope, name and ``newer_than`` of every signal that can wake the job."""
+        signals = (
+            (scope, wait.name, wait.newer_than)
+            for wait in (self, *self.others)
+            for scope in (wait.scope, *wait.read_scopes)
+        )
+        return list(dict.fromkeys(signals))
+
 
 Outcome: TypeAlias = Succeeded | Retried | Failed | Cancelled | Snoozed | Awaiting
 
@@ -75,7 +86,8 @@ class Changes:
     """The column changes for a job's state transition, apart from clearing its lease.
 
     ``finished_at`` is always written, even if it is ``None``, and so is ``ready_at`` unless ``keep_ready_at``
-    is set. ``error``, if any, is appended to ``errors``. ``result`` is written only on success.
+    is set. ``error``, if any, is appended to ``errors``. ``result`` is written only on success. ``wait`` is a
+    wait for several signals, which does not fit in the row and is stored with it.
 
     Treat instances as read-only. The class is not frozen because that would slow down every ack.
     """
@@ -90,6 +102,7 @@ class Changes:
     await_scope: str | None = None
     await_name: str | None = None
     keep_await: bool = True
+    wait: Awaiting | None = None
 
 
 def apply_outcome(
@@ -121,14 +134,15 @@ def apply_outcome(
             return Changes(state="ready", ready_at=until, attempt_delta=-1)
         case Awaiting() if signal_present:
             return Changes(state="ready", ready_at=now, attempt_delta=-1, keep_await=False)
-        case Awaiting(scope=scope, name=name, deadline=deadline):
+        case Awaiting(scope=scope, name=name, deadline=deadline, others=others):
             return Changes(
                 state="awaiting",
                 ready_at=deadline,
                 attempt_delta=-1,
-                await_scope=scope,
-                await_name=name,
+                await_scope=ANY_SIGNAL if others else scope,
+                await_name=ANY_SIGNAL if others else name,
                 keep_await=False,
+                wait=outcome if others else None,
             )
         case _:
             assert_never(outcome)

@@ -1,14 +1,28 @@
-"""Read and write the details of a signal wait, stored in the job's row and in a reserved step."""
+"""Read and write the details of a signal wait, stored in the job's row and in a reserved step.
+
+The row has room for one signal. A job that waits for the first of several parks on ``ANY_SIGNAL``, which nobody
+sends, and the same transaction stores reserved signals that describe the wait:
+
+- ``WAIT_LIST``, in the job's scope, lists the awaited signals. It is meaningful only while the job is parked.
+- A *subscription* for each signal outside the scopes of the job and its workflow lets a sender find the job.
+  Delivery deletes it, unless the job is frozen.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
+from typing import Final
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.names import await_until_step, job_scope, read_scopes
 from django_belay.contract.outcome import Awaiting, iso
+
+WAIT_LIST: Final = "$waits"
+#: The prefix of the scopes that contain subscriptions.
+SUBSCRIPTIONS: Final = "$waiters:"
 
 
 def recorded_wait(
@@ -26,6 +40,40 @@ def recorded_wait(
         read_scopes=read_scopes(job_id, workflow_id, scope),
         newer_than=newer_than,
     )
+
+
+def subscription_scope(scope: str, name: str) -> str:
+    """Return the scope of the subscriptions to a signal. Each is named after the ID of its job."""
+    return f"{SUBSCRIPTIONS}{scope}:{name}"
+
+
+def describe_wait(job_id: int, workflow_id: str | None, wait: Awaiting) -> Iterator[tuple[str, str, JSON]]:
+    """Yield the scope, name and payload of each reserved signal that stores a wait for several signals."""
+    yield job_scope(job_id), WAIT_LIST, encode_wait_list(wait)
+    own = read_scopes(job_id, workflow_id)
+    scopes = {subscription_scope(scope, name) for scope, name, _ in wait.list_signals() if scope not in own}
+    yield from ((scope, str(job_id), {}) for scope in sorted(scopes))
+
+
+def encode_wait_list(wait: Awaiting) -> dict[str, JSON]:
+    """Return the payload of ``WAIT_LIST``, which maps each name to a list of ``[scope, newer_than]``."""
+    payload: dict[str, JSON] = {}
+    for scope, name, newer_than in wait.list_signals():
+        payload.setdefault(name, []).append([scope, newer_than and iso(newer_than)])
+    return payload
+
+
+def decode_wait_list(payload: JSON) -> Awaiting | None:
+    """Rebuild a wait from the payload of ``WAIT_LIST``, or return ``None`` if there is none.
+
+    Another SDK may prune the list. Such a job must be woken, so that it stores the list again.
+    """
+    waits = tuple(
+        Awaiting(scope=scope, name=name, read_scopes=(), newer_than=parse_utc_timestamp(newer_than))
+        for name, entries in (payload or {}).items()
+        for scope, newer_than in entries
+    )
+    return replace(waits[0], others=waits) if waits else None
 
 
 def wait_record(

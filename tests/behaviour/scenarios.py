@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -13,6 +13,7 @@ from django_belay.contract.admission import Limits
 from django_belay.contract.names import job_scope, workflow_scope
 from django_belay.contract.outcome import Failed, Outcome, Succeeded
 from django_belay.storage.base import ClaimRound, Demand, Storage
+from django_belay.storage.postgres.transitions import MAX_SCOPE_LOCKS
 from django_belay.testing.clock import SimClock
 from tests.behaviour.interleaving import Operation
 from tests.behaviour.operations import LEASE_TTL, ack_job, add, add_running, claim, make_awaiting
@@ -83,6 +84,26 @@ def signal_to_other_scope(store: Storage, clock: SimClock) -> Scenario:
             "the sender": [lambda store: store.put_signal(job_scope(job.id), "go", 1, now=clock.now())],
         },
     )
+
+
+def signal_to_one_of_several(store: Storage, clock: SimClock, count: int = 2) -> Scenario:
+    """A job parks on several custom scopes while a signal is sent to the last one."""
+    queue = f"queue {next(_numbers)}"
+    [job] = add_running(store, clock, queue=queue)
+    others = tuple(make_awaiting(job, scope=f"{queue}:{number}") for number in range(count))
+    wait = replace(make_awaiting(job, "other"), others=others)
+    return Scenario(
+        jobs=[job.id],
+        scripts={
+            "the job": [lambda store: ack_job(store, clock, job, wait)],
+            "the sender": [lambda store: store.put_signal(others[-1].scope, "go", 1, now=clock.now())],
+        },
+    )
+
+
+def signal_to_one_of_many(store: Storage, clock: SimClock) -> Scenario:
+    """The same as ``signal_to_one_of_several``, but with too many scopes to lock each of them."""
+    return signal_to_one_of_several(store, clock, MAX_SCOPE_LOCKS + 1)
 
 
 def transactional_signal(store: Storage, clock: SimClock) -> Scenario:
@@ -201,5 +222,5 @@ def last_slot(store: Storage, clock: SimClock) -> Scenario:
 
 SCENARIOS: Final[tuple[MakeScenario, ...]] = (
     late_ack, late_child_ack, signal_to_other_scope, transactional_signal, signal_to_frozen_job,
-    last_deps, last_child, cancel_while_parking, last_slot,
+    last_deps, last_child, cancel_while_parking, last_slot, signal_to_one_of_several, signal_to_one_of_many,
 )  # fmt: skip

@@ -8,8 +8,7 @@ from datetime import datetime
 from functools import partial
 
 from django_belay.contract.actions import Action, Cancel, Erase, Retry, Subject, Transition, Update
-from django_belay.contract.outcome import Awaiting, Changes
-from django_belay.contract.wait_record import recorded_wait
+from django_belay.contract.outcome import Changes
 from django_belay.exceptions import Conflict
 from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
@@ -18,7 +17,7 @@ from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.pins import PinMixin
 from django_belay.storage.postgres.session import Rows, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
-from django_belay.storage.postgres.waits import read_wait_thresholds
+from django_belay.storage.postgres.waits import read_waits
 
 # Jobs per transaction. Each job may lock a workflow and a signal scope.
 CHUNK_SIZE = 250
@@ -134,20 +133,13 @@ def _intent(transaction: Transaction, action: Transition, job: JobRow, now: date
             return None
         has_deps = row.has_deps and row.workflow_id is not None
         is_waiting = action.resumes_wait and row.await_name is not None
-        return action.get_changes(Subject(has_deps, is_waiting, is_waiting and signal_present), now)
+        should_wake = is_waiting and (signal_present or park is None)
+        return action.get_changes(Subject(has_deps, is_waiting, should_wake), now)
 
+    park = read_waits(transaction.run, [job]).get(job.id) if action.resumes_wait else None
     if action.resumes_wait:
-        park = _read_wait(transaction, job)
         return Intent(job_id=job.id, workflow_id=None, parent_id=None, decide=decide, park=park)
     return Intent(job_id=job.id, workflow_id=job.workflow_id, parent_id=job.parent_id, decide=decide)
-
-
-def _read_wait(transaction: Transaction, row: JobRow) -> Awaiting | None:
-    name = row.await_name
-    if name is None:
-        return None
-    newer_than = read_wait_thresholds(transaction.run, {row.id: name}).get(row.id)
-    return recorded_wait(row.id, row.workflow_id, scope=row.await_scope, name=name, newer_than=newer_than)
 
 
 def _find_blocked(transaction: Transaction, rows: Iterable[JobRow]) -> Iterator[tuple[int, Controlled]]:

@@ -18,7 +18,9 @@ ADVISORY_WAIT_FACTOR = 2
 # or a job holds the GIL. This must far exceed the time that a transition spends between two statements.
 MAX_IDLE_MS = 60_000
 
-_WORKFLOW, _SCOPE = 1, 2
+_WORKFLOW, _SCOPE, _ALL_SCOPES = 1, 2, 3
+# This SDK shares this lock whenever it sends a signal. See ``sql/lock_scope.sql``.
+_ALL_SCOPES_LOCK = "belay_x_all_scopes"
 
 
 def timeout_params(wait_ms: int | None) -> dict[str, str | None]:
@@ -34,11 +36,14 @@ def lock(
     *,
     workflows: Iterable[str] = (),
     scopes: Iterable[str] = (),
+    all_scopes: bool = False,
     wait_ms: int | None = None,
 ) -> None:
     """Lock workflows and then signal scopes, each in hash order, until the transaction ends (§7, §8.1).
 
     If a transaction calls this twice, pass all workflows in the first call and all scopes in the second.
+    ``all_scopes`` excludes this SDK's senders from every scope. That suffices for a job that waits for several
+    signals, because no other sender wakes it.
 
     Raises:
         Contended: A lock was held for longer than ``wait_ms * ADVISORY_WAIT_FACTOR``. With ``None``, only the
@@ -46,6 +51,8 @@ def lock(
     """
     keys = {(_WORKFLOW, names.workflow_lock(workflow)) for workflow in workflows}
     keys |= {(_SCOPE, names.scope_lock(scope)) for scope in scopes}
+    if all_scopes:
+        keys.add((_ALL_SCOPES, _ALL_SCOPES_LOCK))
     if keys:
         transaction.run(
             "lock_advisory",

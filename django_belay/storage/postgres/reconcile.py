@@ -6,13 +6,11 @@ The work is done in bounded batches. A job or workflow that fails is logged and 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from datetime import datetime
 from typing import TypeVar
 
 from django_belay.contract import names, transition
-from django_belay.contract.outcome import Changes
-from django_belay.contract.wait_record import recorded_wait
+from django_belay.contract.outcome import Awaiting, Changes
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
 from django_belay.storage.postgres.grouping import chunks, create_wait_budget, is_outage, send_grouped
@@ -20,25 +18,17 @@ from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.storage.postgres.settlement import find_unsettled
 from django_belay.storage.postgres.transitions import Intent, apply_transition
-from django_belay.storage.postgres.waits import read_wait_thresholds
+from django_belay.storage.postgres.waits import read_waits
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.sweeper")
 
 T = TypeVar("T")
 
-# Jobs woken per transaction. Each job locks up to three signal scopes.
+# Jobs woken per transaction. Most jobs lock up to three signal scopes.
 WAKE_BATCH_SIZE = 100
 # Workflows read per statement. A workflow may have tens of thousands of members.
 WORKFLOW_BATCH_SIZE = 20
-
-
-@dataclass(slots=True, frozen=True)
-class _WaitingJob:
-    id: int
-    workflow_id: str | None
-    await_scope: str | None
-    await_name: str
 
 
 class ReconcileMixin(StoreMixin):
@@ -72,13 +62,13 @@ class ReconcileMixin(StoreMixin):
         next_wait_ms = create_wait_budget(self.session)
         while woken < limit:
             rows = self.session.run("find_signalled", {"after": after, "after_id": after_id, "limit": limit})
-            jobs = [_WaitingJob(*row) for row in rows]
+            jobs = [JobRow(*row) for row in rows]
             if not jobs:
                 break
-            newer = read_wait_thresholds(self.session.run, {job.id: job.await_name for job in jobs})
-            intents = {job.id: _wake_intent(job, newer.get(job.id), now) for job in jobs}
+            waits = read_waits(self.session.run, jobs)
+            intents = {job.id: _wake_intent(job, waits[job.id], now) for job in jobs}
             woken += self._repair(list(intents), wake, next_wait_ms, action="deliver a pending signal to job")
-            after, after_id = jobs[-1].await_name, jobs[-1].id
+            after, after_id = str(jobs[-1].await_name), jobs[-1].id
         return woken
 
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
@@ -137,14 +127,11 @@ class ReconcileMixin(StoreMixin):
         return ids
 
 
-def _wake_intent(job: _WaitingJob, newer_than: datetime | None, now: datetime) -> Intent:
+def _wake_intent(job: JobRow, park: Awaiting | None, now: datetime) -> Intent:
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
         still_waits = row.state == "awaiting" and row.await_name == job.await_name
-        return transition.wake(now) if still_waits and signal_present else None
+        return transition.wake(now) if still_waits and (signal_present or park is None) else None
 
-    park = recorded_wait(
-        job.id, job.workflow_id, scope=job.await_scope, name=job.await_name, newer_than=newer_than
-    )
     return Intent(job_id=job.id, workflow_id=None, parent_id=None, decide=decide, park=park)
 
 

@@ -22,6 +22,10 @@ from django_belay.storage.postgres.changes import JobRow, apply, lock_rows, read
 from django_belay.storage.postgres.grouping import GroupContended
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.session import Transaction
+from django_belay.storage.postgres.waits import store_waits
+
+# The server's lock table is shared, so a transaction locks at most about this many scopes for parking jobs.
+MAX_SCOPE_LOCKS = 750
 
 Decide = Callable[[JobRow, bool], Changes | None]
 
@@ -79,7 +83,7 @@ def apply_transition(
     parent_scopes = [names.job_scope(parent) for parent in parents]
     parks = {intent.job_id: intent.park for intent in intents if intent.park is not None}
     with _group_contention(not parks and len({intent.parent_id for intent in intents} | parents) == 1):
-        lock(transaction, scopes=[*parent_scopes, *_read_scopes(parks.values())], wait_ms=wait_ms)
+        _lock_scopes(transaction, parent_scopes, parks, wait_ms=wait_ms)
     present = find_present_signals(transaction, parks)
     rows = lock_rows(
         transaction,
@@ -91,25 +95,31 @@ def apply_transition(
     changes = _decide(intents, rows, present)
     result = TransitionResult(rows, changes, settlement.confirm_settlement(plan, rows, changes, now=now))
     apply(transaction, {**result.changes, **result.settled})
+    store_waits(transaction.run, rows, changes, now)
     _signal_and_notify(transaction, result, poke=poke, now=now)
     return result
 
 
 def find_present_signals(transaction: Transaction, parks: Mapping[int, Awaiting]) -> frozenset[int]:
     """Return the IDs of the jobs whose awaited signal exists. The caller must hold the scope locks."""
-    lookups = [(job_id, scope, park) for job_id, park in parks.items() for scope in _scopes(park)]
+    lookups = [(job_id, *signal) for job_id, park in parks.items() for signal in park.list_signals()]
     if not lookups:
         return frozenset()
-    rows = transaction.run(
-        "find_present_signals",
-        {
-            "job_ids": [job_id for job_id, _, _ in lookups],
-            "scopes": [scope for _, scope, _ in lookups],
-            "names": [park.name for _, _, park in lookups],
-            "newer_thans": [park.newer_than for _, _, park in lookups],
-        },
-    )
-    return frozenset(job_id for (job_id,) in rows)
+    columns = map(list, zip(*lookups, strict=True))
+    params = dict(zip(("job_ids", "scopes", "names", "newer_thans"), columns, strict=True))
+    return frozenset(job_id for (job_id,) in transaction.run("find_present_signals", params))
+
+
+def _lock_scopes(
+    transaction: Transaction, scopes: Iterable[str], parks: Mapping[int, Awaiting], *, wait_ms: int | None
+) -> None:
+    """Lock the given scopes, and those in which a signal would wake one of the parking jobs."""
+    read = _read_scopes(parks.values())
+    if is_too_many := len(read) > MAX_SCOPE_LOCKS:
+        # A job's own scope is still needed, because a finishing child job takes only that lock.
+        read = _read_scopes(park for park in parks.values() if not park.others)
+        read.update(map(names.job_scope, parks))
+    lock(transaction, scopes=[*scopes, *read], all_scopes=is_too_many, wait_ms=wait_ms)
 
 
 def _lock_and_plan(
@@ -189,9 +199,5 @@ def is_due(row: JobRow, change: Changes, now: datetime) -> bool:
     return ready_at is None or ready_at <= now
 
 
-def _scopes(park: Awaiting) -> set[str]:
-    return {park.scope, *park.read_scopes}
-
-
 def _read_scopes(parks: Iterable[Awaiting]) -> set[str]:
-    return {scope for park in parks for scope in _scopes(park)}
+    return {scope for park in parks for scope, _, _ in park.list_signals()}

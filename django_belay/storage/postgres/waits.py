@@ -1,25 +1,50 @@
-"""Read the details of a job's wait from its step history."""
+"""Store and read the details of a job's wait that do not fit in its row."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 
-from django_belay.contract.wait_record import latest_newer_than
+from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
+from django_belay.contract.wait_record import (
+    decode_wait_list,
+    describe_wait,
+    latest_newer_than,
+    recorded_wait,
+)
+from django_belay.storage.postgres.changes import JobRow
+from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Run
 
 
-def read_wait_thresholds(run: Run, waits: Mapping[int, str]) -> dict[int, datetime]:
-    """Return the timestamp that a signal must exceed, for each job that waits for a newer payload.
+def store_waits(run: Run, rows: Mapping[int, JobRow], changes: Mapping[int, Changes], now: datetime) -> None:
+    """Store the waits of the jobs that the changes park on several signals."""
+    signals = [
+        (scope, name, json_text(payload))
+        for job_id, change in changes.items()
+        if change.wait is not None
+        for scope, name, payload in describe_wait(job_id, rows[job_id].workflow_id, change.wait)
+    ]
+    if signals:
+        scopes, names, payloads = map(list, zip(*signals, strict=True))
+        run("store_waits", {"scopes": scopes, "names": names, "payloads": payloads, "now": now})
 
-    Args:
-        waits: The awaited signal name, by job ID.
-    """
-    if not waits:
-        return {}
+
+def read_waits(run: Run, jobs: Sequence[JobRow]) -> dict[int, Awaiting | None]:
+    """Rebuild the waits of the jobs whose await columns are set. A wait is ``None`` if its list is missing."""
+    waits: dict[int, Awaiting | None] = {}
+    if ids := [job.id for job in jobs if job.await_name == ANY_SIGNAL]:
+        waits = {pk: decode_wait_list(payload) for pk, payload in run("find_wait_lists", {"ids": ids})}
+    single = [job for job in jobs if job.await_name not in (None, ANY_SIGNAL)]
     steps: defaultdict[int, list[tuple[str, bytes | None]]] = defaultdict(list)
-    for job_id, name, value in run("find_wait_records", {"ids": list(waits)}):
-        steps[job_id].append((name, value))
-    thresholds = {job_id: latest_newer_than(waits[job_id], job_steps) for job_id, job_steps in steps.items()}
-    return {job_id: timestamp for job_id, timestamp in thresholds.items() if timestamp is not None}
+    if single:
+        for job_id, name, value in run("find_wait_records", {"ids": [job.id for job in single]}):
+            steps[job_id].append((name, value))
+    for job in single:
+        name = str(job.await_name)
+        newer_than = latest_newer_than(name, steps[job.id])
+        waits[job.id] = recorded_wait(
+            job.id, job.workflow_id, scope=job.await_scope, name=name, newer_than=newer_than
+        )
+    return waits

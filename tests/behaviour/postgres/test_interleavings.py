@@ -88,6 +88,8 @@ def test_every_interleaving_is_serializable(runner: ScenarioRunner, make: MakeSc
     [
         scenarios.signal_to_other_scope,
         scenarios.signal_to_frozen_job,
+        scenarios.signal_to_one_of_several,
+        scenarios.signal_to_one_of_many,
         scenarios.last_deps,
         scenarios.last_child,
         scenarios.last_slot,

@@ -11,15 +11,16 @@ these same codecs and validation would dominate the cost of decoding a claim.
 from __future__ import annotations
 
 import base64
+import json
 import types
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache, partial
 from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
 
-from django_belay.contract.outcome import Awaiting
+from django_belay.contract.outcome import ANY_SIGNAL, Awaiting
 
 Convert: TypeAlias = Callable[[Any], Any]
 
@@ -34,6 +35,8 @@ _PLAIN: Final[dict[Any, tuple[type, ...]]] = {
 }
 _LISTS: Final = frozenset({list, Sequence, Collection})
 _MAPS: Final = frozenset({dict, Mapping})
+#: An older journal owner resumes a job that waits for several signals after this long.
+_POLL_INTERVAL: Final = timedelta(seconds=5)
 
 
 class DecodeError(ValueError):
@@ -261,7 +264,36 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
             data[index] = convert(data[index])
         return make(data)
 
-    return Codec(encode, decode_trusted if trusted else decode)
+    codec = Codec(encode, decode_trusted if trusted else decode)
+    return _awaiting_codec(codec) if cls is Awaiting else codec
+
+
+def _awaiting_codec(single: Codec) -> Codec:
+    """Return a codec that packs a wait for several signals into the fields that released versions know.
+
+    To an older owner, it is a short wait for a signal that nobody sends, so the job polls.
+    """
+    several = _list_codec(single, list)
+
+    def encode(wait: Awaiting) -> Any:
+        if wait.others:
+            packed = json.dumps(several.to_json([wait, *wait.others]))
+            poll_at = datetime.now(UTC) + _POLL_INTERVAL
+            deadline = min(wait.deadline or poll_at, poll_at)
+            wait = Awaiting(scope=ANY_SIGNAL, name=ANY_SIGNAL, read_scopes=(packed,), deadline=deadline)
+        return single.to_json(wait)
+
+    def decode(data: Any) -> Any:
+        wait = single.from_json(data)
+        if wait.name != ANY_SIGNAL:
+            return wait
+        try:
+            first, *others = several.from_json(json.loads("".join(wait.read_scopes)))
+        except (ValueError, RecursionError):
+            raise DecodeError("Awaiting: expected a list of waits") from None
+        return replace(first, others=tuple(others))
+
+    return Codec(encode, decode)
 
 
 def _union_codec(members: tuple[Any, ...], build: Callable[[Any], Codec], where: str, trusted: bool) -> Codec:

@@ -105,11 +105,11 @@ def _update(txn: Transaction, row: Row, columns: Columns) -> None:
 
 
 def _transition(txn: Transaction, row: Row, action: Transition) -> None:
-    wait = transitions.get_wait(txn, row) if action.resumes_wait else None
+    is_waiting = action.resumes_wait and row["await_name"] is not None
     job = Subject(
         has_deps=bool(row["wf_deps"]) and row["workflow_id"] is not None,
-        is_waiting=wait is not None,
-        signal_present=wait is not None and transitions.has_signal(txn, wait),
+        is_waiting=is_waiting,
+        signal_present=is_waiting and transitions.is_wait_over(txn, row),
     )
     transitions.change(txn, row, action.get_changes(job, txn.now))
     if isinstance(action, Retry):

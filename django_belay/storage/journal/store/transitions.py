@@ -11,13 +11,12 @@ from collections.abc import Iterable, Sequence, Set
 from dataclasses import replace
 from datetime import datetime
 
-from django_belay.contract import names, transition
+from django_belay.contract import names, transition, wait_record
 from django_belay.contract.error_entry import append_error_entry, storable_entry
 from django_belay.contract.job import JSON
-from django_belay.contract.outcome import Awaiting, Changes
+from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal
-from django_belay.contract.wait_record import latest_newer_than, recorded_wait
 
 from .indexes import Workflow, list_awaited_signals
 from .row import Row, pack, unpack
@@ -41,12 +40,23 @@ def change(txn: Transaction, row: Row, changes: Changes) -> None:
     updated["finished_at"] = None if changes.finished_at is None else floor_ms(changes.finished_at)
     if not changes.keep_await:
         updated["await_scope"], updated["await_name"] = changes.await_scope, changes.await_name
+    if changes.wait is not None:
+        _store_wait(txn, row, changes.wait)
     if changes.state == "ready" and (updated["ready_at"] is None or updated["ready_at"] <= txn.now_ms):
         txn.queues_due.add(updated["queue"])
     if is_terminal(changes.state):
         txn.finished.append(row["id"])
     elif changes.state == "held":
         txn.reheld.append(row["id"])
+
+
+def _store_wait(txn: Transaction, row: Row, wait: Awaiting) -> None:
+    # If an older owner takes over, it cannot read the list. This signal makes its reconciler wake the job.
+    fallback: tuple[str, str, JSON] = (names.job_scope(row["id"]), ANY_SIGNAL, {})
+    for scope, name, payload in (*wait_record.describe_wait(row["id"], row["workflow_id"], wait), fallback):
+        stored = txn.table_row("signals", signal_key(scope, name))
+        if stored is None or stored["payload"] != payload:
+            write_signal(txn, scope, name, payload)
 
 
 def propagate(txn: Transaction) -> None:
@@ -80,32 +90,68 @@ def wake(txn: Transaction, scope: str, name: str) -> list[int]:
     """Wake the jobs that await a signal, and return their IDs in ascending order."""
     waiting: Set[int] = txn.indexes.waiting.get((scope, name), frozenset())
     parked_now = {job_id for job_id, row in txn.rows.items() if row["state"] == "awaiting"}
+    listing = txn.indexes.waiting.get((scope, ANY_SIGNAL), ())
+    subscribers = _take_subscribers(txn, scope, name)
     woken = []
-    for job_id in sorted({*waiting, *parked_now}):
+    for job_id in sorted({*waiting, *parked_now, *listing, *subscribers}):
         row = txn.find(job_id)
-        if row is not None and row["state"] == "awaiting" and (scope, name) in list_awaited_signals(row):
+        if row is None or row["state"] != "awaiting":
+            continue
+        if row["await_name"] == ANY_SIGNAL:
+            is_awaited = any(scope == entry[0] for entry in _get_wait_list(txn, job_id).get(name, ()))
+        else:
+            is_awaited = (scope, name) in list_awaited_signals(row)
+        if is_awaited:
             change(txn, row, transition.wake(txn.now))
             woken.append(job_id)
     return woken
 
 
+def _take_subscribers(txn: Transaction, scope: str, name: str) -> list[int]:
+    """Return the jobs that subscribe to a signal, and delete the subscriptions of those that aren't frozen."""
+    job_ids = []
+    if (ANY_SIGNAL, ANY_SIGNAL) in txn.indexes.waiting:
+        for key in txn.memory.state.signals.list_keys(wait_record.subscription_scope(scope, name)):
+            job_id = names.parse_job_scope("job:" + key.partition("\0")[2])
+            if job_id is not None and txn.get_state(job_id) != "paused":
+                txn.drop("signals", key)
+                job_ids.append(job_id)
+    return job_ids
+
+
+def _get_wait_list(txn: Transaction, job_id: int) -> JSON:
+    row = txn.table_row("signals", signal_key(names.job_scope(job_id), wait_record.WAIT_LIST))
+    return {} if row is None else row["payload"]
+
+
 def has_signal(txn: Transaction, park: Awaiting) -> bool:
     """Return whether a stored signal already satisfies this wait (§7)."""
-    newer_than = None if park.newer_than is None else floor_ms(park.newer_than)
-    for scope in {park.scope, *park.read_scopes}:
-        row = txn.table_row("signals", signal_key(scope, park.name))
-        if row is not None and (newer_than is None or row["inserted_at"] > newer_than):
+    for scope, name, newer_than in park.list_signals():
+        row = txn.table_row("signals", signal_key(scope, name))
+        if row is not None and (newer_than is None or row["inserted_at"] > floor_ms(newer_than)):
             return True
     return False
 
 
+def is_wait_over(txn: Transaction, row: Row) -> bool:
+    """Return whether a job whose await columns are set should be woken (§8.4)."""
+    wait = get_wait(txn, row)
+    return wait is None or has_signal(txn, wait)
+
+
+def awaits_children(txn: Transaction, row: Row) -> bool:
+    """Return whether a job's wait includes its child jobs."""
+    awaited = _get_wait_list(txn, row["id"]) if row["await_name"] == ANY_SIGNAL else [row["await_name"]]
+    return names.CHILDREN_SIGNAL in awaited
+
+
 def get_wait(txn: Transaction, row: Row) -> Awaiting | None:
-    """Reconstruct a job's signal wait from its row and step history, or return ``None`` if it has none."""
-    name = row["await_name"]
-    if name is None:
-        return None
+    """Reconstruct a job's signal wait, or return ``None`` if its list of signals is missing."""
+    name = str(row["await_name"])
+    if name == ANY_SIGNAL:
+        return wait_record.decode_wait_list(_get_wait_list(txn, row["id"]))
     newer_than = get_newer_than(txn, row["id"], name)
-    return recorded_wait(
+    return wait_record.recorded_wait(
         row["id"], row["workflow_id"], scope=row["await_scope"], name=name, newer_than=newer_than
     )
 
@@ -114,7 +160,8 @@ def get_newer_than(txn: Transaction, job_id: int, name: str) -> datetime | None:
     """Return the timestamp that a signal must be newer than to satisfy the job's current wait."""
     keys = txn.memory.get_step_keys(job_id)
     rows = ((step, txn.table_row("steps", key)) for step, key in keys.items() if step.startswith("$await:"))
-    return latest_newer_than(name, ((step, unpack(row["value"])) for step, row in rows if row is not None))
+    values = ((step, unpack(row["value"])) for step, row in rows if row is not None)
+    return wait_record.latest_newer_than(name, values)
 
 
 def _settle_changed(txn: Transaction) -> None:

@@ -1,12 +1,16 @@
--- The jobs waiting for a signal: those parked on its scope, the job of a job:<id> scope, and the members of a
--- wf:<id> scope.
+-- The jobs waiting for a signal: those parked on its scope, the job of a job:<id> scope, the members of a
+-- wf:<id> scope, and the subscribers.
 ARRAY(
        SELECT w.id FROM belay_jobs AS w
         WHERE w.state = 'awaiting' AND w.await_name || '' = %(name)s::text AND w.await_scope = %(scope)s::text
        UNION
        SELECT w.id FROM belay_jobs AS w
-        WHERE w.state = 'awaiting' AND w.await_name = %(name)s::text AND w.id = %(job_id)s::bigint
+        WHERE w.state = 'awaiting' AND w.id = %(job_id)s::bigint
+          AND (w.await_name = %(name)s::text OR w.await_name || '' = '$any' AND {wait_list} ? %(name)s::text)
        UNION
        SELECT w.id FROM belay_jobs AS w
-        WHERE w.state = 'awaiting' AND w.await_name = %(name)s::text
-          AND w.workflow_id = %(workflow_id)s::text)
+        WHERE w.state = 'awaiting' AND w.workflow_id = %(workflow_id)s::text
+          AND (w.await_name = %(name)s::text OR w.await_name || '' = '$any' AND {wait_list} ? %(name)s::text)
+       UNION
+       SELECT (SELECT w.id FROM belay_jobs AS w WHERE w.id = {subscriber} AND w.await_name || '' = '$any')
+         FROM belay_signals AS s WHERE s.scope = '$waiters:' || %(scope)s::text || ':' || %(name)s::text)

@@ -22,7 +22,8 @@ WITH sent AS (
         WHERE w.state = 'awaiting'
        UNION
        SELECT w.id FROM sent JOIN belay_jobs AS w ON w.id = sent.job_id
-        WHERE w.state = 'awaiting' AND w.await_name = sent.name
+        WHERE w.state = 'awaiting'
+          AND (w.await_name = sent.name OR w.await_name || '' = '$any' AND {wait_list} ? sent.name)
        UNION
        SELECT w.id FROM sent JOIN belay_jobs AS w ON w.workflow_id = sent.workflow_id
         WHERE w.state = 'awaiting' AND w.await_name = sent.name))

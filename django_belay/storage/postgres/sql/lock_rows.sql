@@ -14,10 +14,10 @@ SELECT j.id, j.state, j.attempt, j.max_attempts, j.leased_by, j.lease_until, j.r
          UNION
          SELECT p.id FROM belay_jobs AS p
           WHERE p.id = ANY(%(parents)s::bigint[])
-            AND p.state = 'awaiting' AND p.await_name = '$children'
+            AND p.state = 'awaiting' AND p.await_name || '' IN ('$children', '$any')
          UNION
          SELECT w.id FROM belay_jobs AS w
           WHERE w.state = 'awaiting' AND w.await_name || '' = '$children'
             AND w.await_scope = ANY(%(scopes)s::text[])))
-   AND (j.id = ANY(%(ids)s::bigint[]) OR (j.state = 'awaiting' AND j.await_name = '$children'))
+   AND (j.id = ANY(%(ids)s::bigint[]) OR (j.state = 'awaiting' AND j.await_name IN ('$children', '$any')))
  ORDER BY j.id FOR NO KEY UPDATE

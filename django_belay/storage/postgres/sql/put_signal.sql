@@ -19,6 +19,9 @@ WITH there AS MATERIALIZED (
      AND j.state || '' = 'awaiting'
      AND j.id = ANY({waiters})
    ORDER BY j.id FOR NO KEY UPDATE
+), unsubscribed AS (
+{unsubscribe}
+     AND EXISTS (SELECT FROM there WHERE there.is_there)
 ), woken AS (
 {wake}
 )

@@ -9,5 +9,9 @@ WITH waiting AS (
                   WHERE s.scope = %(scope)s::text AND s.name = %(name)s::text)
      AND j.id = ANY({waiters})
    ORDER BY j.id FOR NO KEY UPDATE
+), unsubscribed AS (
+{unsubscribe}
+     AND EXISTS (SELECT 1 FROM belay_signals AS sent
+                  WHERE sent.scope = %(scope)s::text AND sent.name = %(name)s::text)
 )
 {wake}
