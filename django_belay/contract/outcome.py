@@ -21,6 +21,11 @@ class Succeeded:
     result: bytes | None = None
 
 
+@dataclass(slots=True, frozen=True)
+class Continued(Succeeded):
+    """The job succeeded, and the job that its ack enqueues takes over its unique key."""
+
+
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Retried:
     """The attempt failed, and the job will run again at ``ready_at``."""
@@ -78,7 +83,7 @@ class Awaiting:
         return list(dict.fromkeys(signals))
 
 
-Outcome: TypeAlias = Succeeded | Retried | Failed | Cancelled | Snoozed | Awaiting
+Outcome: TypeAlias = Succeeded | Continued | Retried | Failed | Cancelled | Snoozed | Awaiting
 
 
 @dataclass(slots=True, kw_only=True)
@@ -116,7 +121,7 @@ def apply_outcome(
         signal_present: Whether the awaited signal already exists, checked under the scope locks. If so, the
             job becomes ``ready`` instead of ``awaiting``.
     """
-    if cancel_requested and isinstance(outcome, Retried | Snoozed | Awaiting):
+    if cancel_requested and isinstance(outcome, Continued | Retried | Snoozed | Awaiting):
         error = outcome.error if isinstance(outcome, Retried) else None
         return _cancelled(CANCEL_REQUESTED, now=now, error=error)
     match outcome:

@@ -259,6 +259,12 @@ class RemoteStore(_Forwarder):
     def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
         return super().cancel_many(job_ids, reason=_sanitize_reason(reason), now=now)
 
+    def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
+        try:
+            return super().resettle_messages(address=address, now=now)
+        except UnknownOperation:
+            return 0
+
     def clear_signal_in_run(
         self,
         lease: Lease,

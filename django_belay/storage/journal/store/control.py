@@ -16,6 +16,7 @@ from django_belay.contract.state import INCOMPLETE
 from django_belay.storage.base.control import Controlled, ControlStorage
 
 from . import transitions
+from .inboxes import erase_messages
 from .operations import Operations
 from .row import Row, check_numbers, row_to_job
 from .steps import to_run_status
@@ -150,6 +151,7 @@ def _set_budget(txn: Transaction, action: Retry, result: Controlled) -> Controll
 
 def _erase(txn: Transaction, row: Row) -> None:
     """Erase a finished job's application data, keeping its structure, counters and timestamps."""
+    erase_messages(txn, row)
     job_id, updated = row["id"], txn.edit(row)
     updated["input"] = dict(ERASED)
     updated["meta"] = dict(ERASED)

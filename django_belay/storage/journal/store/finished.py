@@ -79,6 +79,13 @@ class FinishedJobs:
         """Return the ID of the newest job that keeps this unique key after finishing."""
         return max(self._list_ids("key_holders", unique_key), default=None)
 
+    def list_former_holders(self, unique_key: str) -> Iterator[int]:
+        """Yield the IDs of the jobs that released this unique key by finishing, newest first."""
+        end = b"\xff" * 17
+        while rows := self._query("former_holders", unique_key, end, PAGE):
+            yield from (self._ids.get_id(key) for (key,) in rows)
+            (end,) = rows[-1]
+
     def find_slot_holder(self, cron_name: str, slot: int) -> int | None:
         return max(self._list_ids("slot_holders", cron_name, slot), default=None)
 

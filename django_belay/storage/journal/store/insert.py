@@ -163,7 +163,10 @@ class Inserter:
         key, indexes = job.unique_key, self._txn.indexes
         holder_id: int | None = None
         if key is not None and job.unique_mode == "incomplete":
-            holder_id = self._open_keys.get(key) or indexes.open_keys.get(key)
+            holder_id = indexes.open_keys.get(key)
+            if holder_id in self._txn.finished:  # The indexes are updated only when the transaction commits.
+                holder_id = None
+            holder_id = self._open_keys.get(key) or holder_id
         elif key is not None and job.unique_mode in WINDOWED:
             holder_id = self._retained_keys.get(key) or indexes.find_retained_key(key)
         if holder_id is None and job.cron_name is not None and job.cron_slot is not None:

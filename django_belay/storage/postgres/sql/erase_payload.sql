@@ -1,7 +1,10 @@
 -- erase_payload · belay_jobs, belay_steps, belay_events, belay_signals primary keys
 -- Erase all application data of a finished job, keeping its structure and counters.
 WITH job AS (
-  SELECT j.id, j.state FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint FOR UPDATE
+  SELECT j.id, j.state, j.meta,
+         left(encode(sha256(convert_to(COALESCE(CASE WHEN j.unique_mode = 'incomplete' THEN j.unique_key END,
+                                                '$job:' || j.id), 'UTF8')), 'hex'), 32) || ':' AS inbox
+    FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint FOR UPDATE
 ), erased AS (
   UPDATE belay_jobs AS j
      SET input = '{"$erased": true}',
@@ -24,5 +27,15 @@ WITH job AS (
     FROM erased WHERE e.job_id = erased.id
 ), signals AS (
   DELETE FROM belay_signals AS s USING erased WHERE s.scope = 'job:' || erased.id
+), messages AS (
+  DELETE FROM belay_signals AS s USING job AS j, erased
+   WHERE s.scope = '$inbox' AND s.name > j.inbox AND s.name < j.inbox || 'z' AND {may_receive}
+     AND (SELECT 1 FROM belay_jobs AS j
+           WHERE j.id = {last_job} AND j.state NOT IN ('succeeded', 'failed', 'cancelled')
+             AND {may_receive}) IS NULL
+), replies AS (
+  UPDATE belay_signals AS s SET payload = '{}' FROM job, erased
+   WHERE s.scope = '$receipt' AND s.name > job.inbox AND s.name < job.inbox || 'z'
+     AND s.payload -> 'job' = to_jsonb(job.id)
 )
 SELECT job.state, erased.state, erased.queue FROM job LEFT JOIN erased ON true
