@@ -89,6 +89,7 @@ class Sweeper:
         changed = self._try("reclaim expired leases", lambda: self._reclaim(now))
         changed += self._try("reconcile parent jobs", lambda: storage.resettle_parents(now=now))
         changed += self._try("reconcile signal waits", lambda: storage.resettle_signals(now=now))
+        changed += self._try("reconcile messages", lambda: storage.resettle_messages(now=now))
         changed += self._try("reconcile workflows", lambda: storage.resettle_workflows(now=now))
         return changed
 
