@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
+from django_belay.contract.cleanup import CLEANUP
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, UnknownKind
@@ -145,7 +146,9 @@ class Registry:
             self.on_register(definition)
 
     def find(self, kind: str) -> JobDefinition | None:
-        """Return the definition for a kind or alias, or ``None``."""
+        """Return the definition for a kind or alias, or ``None``. A cleanup job has its original's."""
+        if kind not in self._by_kind:
+            kind = kind.removeprefix(CLEANUP)
         if kind not in self._by_kind:
             self.load()
         return self._by_kind.get(kind)

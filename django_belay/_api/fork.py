@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from django_belay import conf
 from django_belay._api import control, enqueue
 from django_belay.contract import envelope
+from django_belay.contract.cleanup import CLEANUP
 from django_belay.contract.erasure import check_input_not_erased, check_result_not_erased
 from django_belay.contract.fork import ORIGIN_KEY, cut_history
 from django_belay.contract.job import Job, NewJob, Step
@@ -38,6 +39,8 @@ def prepare_fork(job_id: int, from_step: str | None, budget: Budget | None) -> t
     # Read the row last, so that it shows whether the steps had been erased or pruned.
     steps, job = control.get_steps(job_id), control.get_row(job_id)
     check_input_not_erased(job_id, job.input)
+    if job.kind.startswith(CLEANUP):
+        raise InvalidInput(f"Cannot fork job {job_id} because it is a cleanup job. Retry it instead.")
     if not isinstance(job.input, dict):
         raise InvalidInput(f"Cannot fork job {job_id} because its input is not a JSON object.")
     if foreign := find_foreign_step(steps):

@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from django_belay.contract import cleanup
 from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, without_until
@@ -54,6 +55,11 @@ def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str 
     """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
     if name is None:
         recorded = {step.name for step in steps}
+        if cleanup.STARTED in recorded:
+            raise InvalidInput(
+                f"Job {job.id} ran its cleanup after it was cancelled, so it may have undone earlier steps. "
+                "Fork from the first step that was undone."
+            )
         if failed := next((call for call in failed_steps(job) if FAILED + call in recorded), None):
             raise InvalidInput(
                 f"Job {job.id} continued after step {failed!r} failed, so it may have undone earlier steps. "
@@ -80,7 +86,7 @@ def _is_kept(step: Step, recorded: Collection[str]) -> bool:
         return header is not None and header.arguments is not None
     if step.name.startswith("$await:"):  # A wait without an outcome starts again, with a new deadline.
         return _call_name(step.name) in recorded
-    return not step.name.startswith((ATTEMPT_STEP, CHILD, COST, RETRY))
+    return not step.name.startswith((ATTEMPT_STEP, CHILD, cleanup.CLEANUP, COST, RETRY))
 
 
 def _approvals(steps: Sequence[Step]) -> list[str]:

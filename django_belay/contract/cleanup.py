@@ -1,0 +1,69 @@
+"""The records and the job that let a cancelled job's cleanup code run. Only this SDK writes and reads them.
+
+The contract cancels a job that is not running at once (§8.6), so a separate *cleanup job* replays it. A job can
+be retried and cancelled again, so each cancellation is numbered by its entry in the job's ``errors``. Keep this
+module in sync with ``_cancellation.sql``, ``_needs_cleanup.sql`` and ``find_prunable.sql``.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from django_belay.contract.job import JSON, Job, NewJob
+
+#: The prefix of a cleanup job's kind and unique key, and of the steps below.
+CLEANUP: Final = "$cleanup:"
+#: The step that marks a job as having cleanup code.
+NEEDED: Final = CLEANUP + "needed"
+#: The step that precedes the first durable call of the cleanup. Its value is the cancellation's number.
+STARTED: Final = CLEANUP + "started"
+
+
+class Cancellation(NamedTuple):
+    job_id: int
+    number: int
+
+    @classmethod
+    def latest(cls, job_id: int, errors: JSON) -> Cancellation:
+        """Return the cancellation that added the last of a job's errors."""
+        match errors:
+            case [_, {"omitted": int(omitted)}, *_]:
+                return cls(job_id, len(errors) + omitted - 1)
+        return cls(job_id, len(errors) if isinstance(errors, list) else 0)
+
+    @classmethod
+    def handled_by(cls, kind: str, unique_key: str | None) -> Cancellation | None:
+        """Return the cancellation that a job cleans up after, or ``None`` if it is not a cleanup job."""
+        if not kind.startswith(CLEANUP):
+            return None
+        job_id, _, number = (unique_key or "").removeprefix(CLEANUP).partition(":")
+        return cls(int(job_id), int(number))
+
+    @property
+    def key(self) -> str:
+        """The unique key of the cleanup job."""
+        return f"{CLEANUP}{self.job_id}:{self.number}"
+
+    @property
+    def handled_step(self) -> str:
+        """The step that shows that the cleanup has finished or has its own job."""
+        return f"{CLEANUP}handled:{self.number}"
+
+
+def build_cleanup_job(job: Job) -> NewJob:
+    """Return the cleanup job for a cancelled job. Workers of older versions do not know its kind."""
+    usd, tokens = job.budget_usd_micros, job.budget_tokens
+    return NewJob(
+        kind=CLEANUP + job.kind,
+        queue=job.queue,
+        input=job.input if isinstance(job.input, dict) else {},
+        meta=job.meta if isinstance(job.meta, dict) else {},
+        priority=job.priority,
+        max_attempts=job.max_attempts,
+        partition_key=job.partition_key,
+        unique_key=Cancellation.latest(job.id, job.errors).key,
+        unique_mode="always",
+        # An exceeded budget leaves a negative amount, so that no step starts.
+        budget_usd_micros=None if usd is None else usd - job.spent_usd_micros,
+        budget_tokens=None if tokens is None else tokens - job.spent_tokens,
+    )
