@@ -6,7 +6,7 @@ derive from ``Interrupt``, which ``except Exception`` does not catch.
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 
@@ -211,6 +211,23 @@ class ResultTimeout(JobError, TimeoutError):
 
 class SignalTimeout(BelayError, TimeoutError):
     """The signal that a job was waiting for did not arrive before the deadline."""
+
+
+class StepTimeout(BelayError, TimeoutError):
+    """An attempt of a step took longer than the step's ``timeout``."""
+
+
+class RetryAfter(BelayError):
+    """Raise this in a job or step to fail the attempt and retry after ``delay`` instead of the backoff.
+
+    Attributes:
+        delay: Seconds, a ``timedelta``, a ``datetime`` or the text of a ``Retry-After`` header. If it is
+            ``None`` or cannot be read, the backoff applies.
+    """
+
+    def __init__(self, delay: float | timedelta | datetime | str | None, message: str = "") -> None:
+        self.delay = delay
+        super().__init__(message or ("Retry later." if delay is None else f"Retry after {delay!s:.60}."))
 
 
 class ApprovalNotPending(BelayError, LookupError):

@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
 
 from django_belay.contract.backoff import retry_delay
 from django_belay.contract.envelope import EnvelopeError
@@ -27,6 +29,7 @@ from django_belay.exceptions import (
     LeaseLost,
     Park,
     PayloadErased,
+    RetryAfter,
     Shutdown,
     Snooze,
     SpawnChanged,
@@ -100,7 +103,7 @@ def classify_exception(
         return Failed(error=entry) if retry_at is None else Retried(ready_at=retry_at, error=entry)
     if is_final(error, job, options):
         return Failed(error=entry)
-    delay = backoff_delay(options.backoff or default_backoff, job)
+    delay = delay_after(error, options.backoff or default_backoff, job, now=now)
     return Retried(ready_at=now + delay, error=entry)
 
 
@@ -150,7 +153,26 @@ def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
         return True
     if options.retry_on is None or isinstance(error, options.retry_on):
         return False
-    return not all(isinstance(exc, options.retry_on) for exc in errors)
+    return not all(isinstance(exc, (RetryAfter, *options.retry_on)) for exc in errors)
+
+
+def delay_after(error: BaseException, backoff: Backoff | None, job: Job, *, now: datetime) -> timedelta:
+    """Return the longest delay that ``error`` requests with ``RetryAfter``, or else the backoff."""
+    delays = []
+    for exc in _flatten(error):
+        if isinstance(exc, RetryAfter) and exc.delay is not None:
+            with suppress(TypeError, ValueError, OverflowError):
+                delays.append(_read_delay(exc.delay, now))
+    return max(delays) if delays else backoff_delay(backoff, job)
+
+
+def _read_delay(value: float | timedelta | datetime | str, now: datetime) -> timedelta:
+    if isinstance(value, str):
+        with suppress(ValueError):
+            return _as_delay(float(value))
+        value = parsedate_to_datetime(value)
+        value = value.replace(tzinfo=value.tzinfo or UTC)  # An HTTP date without a zone is in UTC.
+    return _as_delay(value.astimezone(UTC) - now if isinstance(value, datetime) else value)
 
 
 def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:
