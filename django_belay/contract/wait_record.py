@@ -17,12 +17,18 @@ from typing import Final
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
+from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import await_until_step, job_scope, read_scopes
-from django_belay.contract.outcome import Awaiting, iso
+from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, iso
 
 WAIT_LIST: Final = "$waits"
 #: The prefix of the scopes that contain subscriptions.
 SUBSCRIPTIONS: Final = "$waiters:"
+#: The signal, in the job's scope, that records that an operator rescheduled an awaiting job. Its payload has the
+#: new ``ready_at``, and the ``next_seq`` of the job's steps, which tells the current waits from later ones.
+FORCED_TIMEOUT: Final = "$timeout"
+#: The signals that are not listed to users.
+HIDDEN_SIGNALS: Final = (ANY_SIGNAL, WAIT_LIST, FORCED_TIMEOUT, MESSAGE_SIGNAL)
 
 
 def recorded_wait(

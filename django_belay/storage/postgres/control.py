@@ -8,7 +8,7 @@ from datetime import datetime
 from functools import partial
 
 from django_belay.contract.actions import Action, Cancel, Erase, Retry, Subject, Transition, Update
-from django_belay.contract.outcome import Changes
+from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict
 from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
@@ -40,6 +40,7 @@ class ControlMixin(PinMixin, ControlStorage):
     def _update(self, action: Update, job_id: int, now: datetime) -> Controlled:
         columns = action.get_columns()
         params = {**columns._asdict(), **self._pin(job_id).params, "states": list(action.states)}
+        params |= {"ready_at_iso": columns.ready_at and iso(columns.ready_at), "now": now}
         rows = self.session.run("update_job", params)
         result = _to_result(job_id, rows)
         if result.done and columns.should_notify(rows[0][1], now):

@@ -11,8 +11,10 @@ from typing import Any
 from django_belay.contract import names
 from django_belay.contract.actions import Action, Cancel, Columns, Erase, Retry, Subject, Transition, Update
 from django_belay.contract.erasure import ERASED, ERASED_TEXT
+from django_belay.contract.outcome import iso
 from django_belay.contract.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.contract.state import INCOMPLETE
+from django_belay.contract.wait_record import FORCED_TIMEOUT
 from django_belay.storage.base.control import Controlled, ControlStorage
 
 from . import transitions
@@ -96,6 +98,10 @@ def _update(txn: Transaction, row: Row, columns: Columns) -> None:
         updated["state"] = columns.state
     if columns.ready_at is not None:
         updated["ready_at"] = txn.to_due_ms(columns.ready_at)
+        if row["state"] == "awaiting":
+            next_seq = len(txn.memory.get_step_keys(row["id"])) + 1
+            payload = {"ready_at": iso(columns.ready_at), "next_seq": next_seq}
+            transitions.write_signal(txn, names.job_scope(row["id"]), FORCED_TIMEOUT, payload)
     if columns.queue is not None:
         updated["queue"] = columns.queue
     if columns.priority is not None:
