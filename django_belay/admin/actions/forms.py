@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
@@ -26,8 +27,10 @@ from django_belay.contract.actions import Move
 from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
+from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.parsing import clean, parse_integer, parse_json, parse_name
 from django_belay.contract.validation import MAX_INT4, MAX_TEXT
+from django_belay.contract.wait_record import WAIT_LIST
 from django_belay.exceptions import EnqueueError
 from django_belay.models import Job, Signal
 
@@ -154,15 +157,13 @@ class SignalForm(_SignalNameForm, PayloadForm):
         return set(unanswered_requests().filter(job_id__in=self._waiting_ids).values_list("call", flat=True))
 
     def names(self) -> Mapping[str, int]:
-        counts = (
-            Job.objects.filter(pk__in=self._waiting_ids)
-            .exclude(await_name__in=self._approvals)
-            .order_by()
-            .values_list("await_name")
-            .annotate(jobs=Count("pk"))
-            .order_by("-jobs", "await_name")
-        )
-        return {name: jobs for name, jobs in counts if name and not is_reserved(name)}
+        waits = dict(Job.objects.filter(pk__in=self._waiting_ids).values_list("pk", "await_name"))
+        counts = Counter(filter(None, waits.values()))
+        scopes = [job_scope(pk) for pk, name in waits.items() if name == ANY_SIGNAL]
+        lists = Signal.objects.filter(scope__in=scopes, name=WAIT_LIST).values_list("payload", flat=True)
+        counts.update(name for payload in lists.iterator(chunk_size=100) for name in payload)
+        ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
+        return {name: jobs for name, jobs in ranked if name not in self._approvals and not is_reserved(name)}
 
     def clean(self) -> None:
         """Reject answers to approvals, because only the inbox validates them and records who gave them."""

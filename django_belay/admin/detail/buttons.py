@@ -16,6 +16,7 @@ from django_belay.admin.error_display import get_errors
 from django_belay.admin.urls import page_url
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import RunStatus
+from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.contract.settlement import DOOMED
 from django_belay.contract.shared_budget import get_ancestors, shares_budget
@@ -76,6 +77,8 @@ class JobButtons:
         if job.state in Retry.states:
             return () if self._other_pages() else ("retry",)
         if job.state == "awaiting":
+            if job.await_name == MESSAGE_SIGNAL:
+                return ("cancel",)
             return ("cancel_tree",) if job.await_name == CHILDREN_SIGNAL else ("signal", "cancel")
         if job.state == "ready" and job.ready_at is not None and job.ready_at > self.now:
             return ("run_now", "cancel")

@@ -21,9 +21,11 @@ from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
 from django_belay.contract.approval_record import REQUEST
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.names import read_scopes
+from django_belay.contract.names import job_scope, read_scopes
+from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE
 from django_belay.contract.step_history import HIDDEN, plain_value
+from django_belay.contract.wait_record import HIDDEN_SIGNALS, WAIT_LIST
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
 
@@ -99,6 +101,7 @@ class HistoryPage:
         back: The number of later pages.
         total: The number of steps on all pages.
         events: The latest events in this page's time range. ``older_events`` is true if there are more.
+        awaited: The names of the signals that the job's await columns stand for.
     """
 
     steps: Sequence[dict[str, Any]] = ()
@@ -108,6 +111,7 @@ class HistoryPage:
     events: Sequence[dict[str, Any]] = ()
     older_events: bool = False
     signals: Sequence[dict[str, Any]] = ()
+    awaited: Sequence[str] = ()
     actions: Sequence[LogEntry] = ()
     children: ChildSummary = field(default_factory=ChildSummary)
 
@@ -152,6 +156,7 @@ def read_history_page(job: Job, *, back: int, with_payloads: bool) -> HistoryPag
         events=events[:EVENTS_PER_PAGE][::-1],
         older_events=len(events) > EVENTS_PER_PAGE,
         signals=_signals(job, with_payloads),
+        awaited=_awaited(job),
         actions=_actions(job),
         children=_children(job.pk),
     )
@@ -213,10 +218,19 @@ def _between(events: Any, page: HistoryPage) -> Any:
 def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
     """Return the most recent signals in the scopes that the job can read."""
     scopes = read_scopes(job.pk, job.workflow_id, job.await_scope)
-    rows = _with_payload(Signal.objects.filter(scope__in=scopes), with_payloads)
+    rows = _with_payload(
+        Signal.objects.filter(scope__in=scopes).exclude(name__in=HIDDEN_SIGNALS), with_payloads
+    )
     return list(
         rows.order_by("-inserted_at").values("scope", "name", "inserted_at", "size", "content")[:MAX_SIGNALS]
     )
+
+
+def _awaited(job: Job) -> Sequence[str]:
+    if job.await_name != ANY_SIGNAL:
+        return [job.await_name] if job.await_name else []
+    lists = Signal.objects.filter(scope=job_scope(job.pk), name=WAIT_LIST)
+    return sorted(lists.values_list("payload", flat=True).first() or ())
 
 
 def _with_payload(rows: Any, allowed: bool) -> Any:

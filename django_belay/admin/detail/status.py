@@ -28,7 +28,9 @@ from django_belay.admin.formatting import (
 from django_belay.admin.payload import format_name, is_celery_task, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract import fork
+from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
+from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE, STATES
 from django_belay.contract.step_history import RETRY
 from django_belay.models import Job
@@ -136,6 +138,11 @@ class StatusSummary:
                 text, pending=format_number(children.pending), total=format_number(children.total)
             )
             return
+        if job.await_name in (ANY_SIGNAL, MESSAGE_SIGNAL):
+            yield format_html(_("Waiting for {things}."), things=self._describe_awaited())
+            if until is not None and not is_infinite(until):
+                yield format_html(_("Next deadline: {when}."), when=format_timestamp(until, self.now))
+            return
         name = format_name(job.await_name or "?")
         is_approval = job.await_name in self.history.approvals
         if until is None or is_infinite(until):
@@ -160,6 +167,21 @@ class StatusSummary:
         if job.await_scope and job.await_scope != job_scope(job.pk):
             yield format_html(_("Signal scope: {scope}."), scope=format_name(job.await_scope))
 
+    def _describe_awaited(self) -> SafeString:
+        """List the signals, approvals, messages and child jobs, any of which resumes the job."""
+        names, approvals = self.history.awaited or ["?"], self.history.approvals
+        reserved = {MESSAGE_SIGNAL: _("a message"), CHILDREN_SIGNAL: _("its child jobs")}
+        things = [
+            reserved.get(name)
+            or format_html(
+                _("approval {name}") if name in approvals else _("signal {name}"), name=format_name(name)
+            )
+            for name in names[:MAX_LISTED]
+        ]
+        if len(names) > MAX_LISTED:
+            things.append("…")
+        return format_html_join(f" {_('or')} ", "{}", ((thing,) for thing in things))
+
     def _held(self) -> Iterator[str]:
         dependencies = self.dependencies
         if dependencies.missing:
@@ -178,8 +200,8 @@ class StatusSummary:
     def _paused(self) -> Iterator[str]:
         yield _("Frozen by an operator. Unfreeze the job to resume it.")
         if self.job.await_name:
-            text = _("Once unfrozen, it will wait for signal {name}.")
-            yield format_html(text, name=format_name(self.job.await_name))
+            text = _("Once unfrozen, it will wait for {things}.")
+            yield format_html(text, things=self._describe_awaited())
 
     def _running(self) -> Iterator[str]:
         job = self.job
