@@ -151,6 +151,10 @@ class JobStorage(Protocol):
         """Return whether any of the queues has a job scheduled for a future retry."""
 
     @read()
+    def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
+        """Return the jobs cancelled at or after ``since`` that need a cleanup job, oldest first."""
+
+    @read()
     def workflow_jobs(self, workflow_id: str) -> list[Job]:
         """Return a workflow's members, ordered by ID."""
 

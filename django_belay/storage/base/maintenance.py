@@ -18,8 +18,8 @@ class MaintenanceStorage(Protocol):
         """Delete one batch of finished jobs past their retention period and return the number deleted.
 
         Their steps and events are deleted too. Keep children of unfinished parents, members of unfinished
-        workflows, succeeded jobs needed to retry their parent or workflow, and jobs whose uniqueness window
-        is still open.
+        workflows, succeeded jobs needed to retry their parent or workflow, cancelled jobs that need or have a
+        cleanup job, and jobs whose uniqueness window is still open.
         """
 
     @write(repeatable=True)

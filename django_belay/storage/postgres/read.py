@@ -55,6 +55,10 @@ class ReadMixin(PinMixin):
         rows = self.session.run("child_outcomes", {**self._pin(parent_id).params, "ids": list(ids)})
         return [from_row(ChildOutcome, row) for row in rows]
 
+    def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
+        rows = self.session.run("find_needing_cleanup", {"since": since, "limit": limit})
+        return [job_from_row(row) for row in rows]
+
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
         [(exists,)] = self.session.run("has_retry_ahead", {"queues": list(queues), "now": now})
         return bool(exists)

@@ -265,6 +265,12 @@ class RemoteStore(_Forwarder):
         except UnknownOperation:
             return 0
 
+    def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
+        try:
+            return super().find_needing_cleanup(since=since, limit=limit)
+        except UnknownOperation:
+            return []  # The cleanup waits for an owner that runs a newer version.
+
     def clear_signal_in_run(
         self,
         lease: Lease,

@@ -48,9 +48,9 @@ class FinishedJobs:
         jobs = map(self._to_job, self._query("find_job", prefix, prefix + b"\xff" * 9))
         return next((job for job in jobs if job.id == job_id), None)
 
-    def oldest_first(self, state: State, *, until_ms: int) -> Iterator[FinishedJob]:
-        """Yield the jobs that reached a state no later than ``until_ms``, in the order that they finished."""
-        after = (-(2**63), 0)
+    def oldest_first(self, state: State, *, since_ms: int = -(2**63), until_ms: int) -> Iterator[FinishedJob]:
+        """Yield the jobs that reached a state between two times, in the order that they finished."""
+        after = (since_ms, -1)
         while jobs := [*map(self._to_job, self._query("oldest_jobs", state, until_ms, *after, PAGE))]:
             yield from jobs
             after = (jobs[-1].finished_at, jobs[-1].position)

@@ -16,6 +16,7 @@ from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, Queu
 from django_belay.storage.base.marks import read
 
 from .operations import Operations, locked
+from .retention import find_cancellation
 from .row import Row, row_to_job, unpack
 from .timestamps import ceil_ms, floor_ms, to_datetime
 from .transaction import Transaction
@@ -97,6 +98,17 @@ class ReadOperations(Operations):
     def child_outcomes(self, txn: Transaction, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
         rows = map(txn.find, dict.fromkeys(ids))
         return [_to_child_outcome(row) for row in rows if row is not None and row["parent_id"] == parent_id]
+
+    def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
+        jobs = self.memory.finished.oldest_first("cancelled", since_ms=floor_ms(since), until_ms=2**63 - 1)
+        matches: list[Job] = []
+        while len(matches) < limit:
+            with self.journal.lock:  # Other requests can run between jobs.
+                if (job := next(jobs, None)) is None:
+                    break
+                if find_cancellation(self.memory, job)[1]:
+                    matches.append(row_to_job(self.memory.read(job.id, job.key)))
+        return matches
 
     @locked
     def has_retry_ahead(self, txn: Transaction, queues: Sequence[str], *, now: datetime) -> bool:

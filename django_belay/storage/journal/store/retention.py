@@ -9,6 +9,7 @@ import sys
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 
+from django_belay.contract.cleanup import NEEDED, Cancellation
 from django_belay.contract.shared_budget import get_child_meta
 from django_belay.contract.state import TERMINAL, State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
@@ -33,8 +34,8 @@ def prune_jobs(
     """Prune up to ``limit`` finished jobs that are past their retention period, and return the count.
 
     A job is kept if its parent or workflow is unfinished, if it succeeded and a retry of its parent or of
-    another workflow member would need it, if it shares a budget with an unfinished descendant, or if its
-    uniqueness window hasn't ended.
+    another workflow member would need it, if it shares a budget with an unfinished descendant, if it needs
+    or has a cleanup job, or if its uniqueness window hasn't ended.
 
     Args:
         workflow_times: A cache of workflow insertion times. Only :func:`prune_on_startup` passes it.
@@ -113,8 +114,19 @@ def _is_workflow_id_reused(
     return workflow_times[workflow_id] >= until
 
 
+def find_cancellation(memory: Memory, job: FinishedJob) -> tuple[Cancellation | None, bool]:
+    """Return the cancellation of a job that has cleanup code, if any, and whether it needs a cleanup job."""
+    if job.state != "cancelled" or NEEDED not in (steps := memory.get_step_keys(job.id)):
+        return None, False
+    cancellation = Cancellation.latest(job.id, memory.read(job.id, job.key)["errors"])
+    return cancellation, cancellation.handled_step not in steps
+
+
 def _is_needed(memory: Memory, job: FinishedJob, now: datetime, *, is_id_reused: bool) -> bool:
     indexes, has_succeeded = memory.indexes, job.state == "succeeded"
+    cancellation, needs_cleanup = find_cancellation(memory, job)
+    if needs_cleanup or (cancellation and indexes.find_retained_key(cancellation.key)):
+        return True
     if job.parent_id is not None:
         if job.parent_id in indexes.open:
             return True

@@ -3,11 +3,15 @@
 -- unprepared
 -- Return a page of finished jobs past their retention period, oldest first, and whether each is still needed.
 -- A job is needed while its parent or workflow is unfinished. A succeeded job is also needed while its parent
--- or another member of its workflow can be retried. The last column marks parents under a shared budget.
+-- or another member of its workflow can be retried, and a cancelled job while a cleanup job may replay it.
+-- The last column marks parents under a shared budget.
 WITH page AS MATERIALIZED (
   SELECT j.id, j.finished_at, j.inserted_at, j.unique_key, j.unique_mode, j.parent_id, j.workflow_id,
          CASE WHEN j.meta ?| '{$budget_shared,$budget_ancestors}'
-              THEN (SELECT true FROM belay_jobs AS c WHERE c.parent_id = j.id LIMIT 1) END AS shares_budget
+              THEN (SELECT true FROM belay_jobs AS c WHERE c.parent_id = j.id LIMIT 1) END AS shares_budget,
+         CASE WHEN j.state = 'cancelled' AND j.started_at IS NOT NULL THEN {needs_cleanup} OR (
+           SELECT true FROM belay_jobs AS c WHERE c.unique_key = '$cleanup:' || j.id || ':' || {cancellation} LIMIT 1
+         ) END AS has_cleanup
     FROM belay_jobs AS j
    WHERE j.state = %(state)s::text
      AND j.finished_at IS NOT NULL
@@ -27,7 +31,8 @@ WITH page AS MATERIALIZED (
 )
 SELECT page.id, page.finished_at, page.inserted_at,
        CASE WHEN page.unique_mode = 'window' THEN page.unique_key END,
-       EXISTS (SELECT 1 FROM needy AS n WHERE n.workflow_id = page.workflow_id)
+       page.has_cleanup IS TRUE
+         OR EXISTS (SELECT 1 FROM needy AS n WHERE n.workflow_id = page.workflow_id)
          OR EXISTS (SELECT 1 FROM belay_jobs AS p
                      WHERE p.id = page.parent_id
                        AND (p.state IN ('ready', 'running', 'awaiting', 'held', 'paused')
