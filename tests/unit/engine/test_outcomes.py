@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import math
 from datetime import timedelta
+from email.utils import format_datetime
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from django_belay.exceptions import (
     ConfigurationError,
     Fail,
     LeaseLost,
+    RetryAfter,
     Shutdown,
     Snooze,
     StepTooLarge,
@@ -48,6 +50,41 @@ def test_give_up_on_and_retry_on() -> None:
     assert isinstance(classify(KeyError("x"), give_up_on=(LookupError,)), Failed)
     assert isinstance(classify(KeyError("x"), retry_on=(OSError,)), Failed)
     assert isinstance(classify(OSError("x"), retry_on=(OSError,)), Retried)
+
+
+LATER = NOW + timedelta(seconds=90)
+
+
+@pytest.mark.parametrize(
+    ("delay", "seconds"),
+    [
+        (90, 90),
+        (0, 0),
+        (" 1.5 ", 1.5),
+        (timedelta(seconds=90), 90),
+        (LATER, 90),
+        (LATER.astimezone().replace(tzinfo=None), 90),
+        (format_datetime(LATER, usegmt=True), 90),
+        (LATER.ctime(), 90),
+        ("Sun, 06 Nov 1994 08:49:37 GMT", 0),
+        ("9" * 400, 366 * 86400),
+        *((unreadable, 7) for unreadable in (None, "", "soon", "nan", "Sun, 99 Nov 1994 08:49:37 GMT", [1])),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_retry_after_replaces_the_backoff(delay: Any, seconds: float) -> None:
+    assert classify(RetryAfter(delay), backoff=[7.0]).ready_at == NOW + timedelta(seconds=seconds)
+
+
+def test_retry_after_overrides_retry_on_but_not_the_limits() -> None:
+    assert isinstance(classify(RetryAfter(1), retry_on=(OSError,)), Retried)
+    assert isinstance(classify(RetryAfter(1), give_up_on=(RetryAfter,)), Failed)
+    assert classify(RetryAfter(1, "Busy."), attempt=3).error["error"] == "Busy."
+
+
+def test_longest_retry_after_in_a_group_applies() -> None:
+    group = ExceptionGroup("tasks", [RetryAfter(5), ValueError(), RetryAfter("90"), RetryAfter(None)])
+    assert classify(group).ready_at == LATER
 
 
 def test_interrupts_map_to_outcomes() -> None:
