@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Protocol, TypeAlias
 
-from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import Cancelled, Failed, Outcome, Succeeded
+from django_belay.contract.job import Lease, NewJob, RunStatus
+from django_belay.contract.outcome import Cancelled, Continued, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
 from django_belay.storage.base.marks import write
 
@@ -32,9 +32,17 @@ class Ack:
             and isinstance(self.outcome, (Succeeded, Failed, Cancelled))
         )
 
-    def get_follow_ups(self, state: State) -> tuple[NewJob, ...]:
-        """Return the jobs to insert, given the job's new state. A cancelled job does not continue."""
-        return () if isinstance(self.outcome, Succeeded) and state == "cancelled" else self.enqueue
+    def get_follow_ups(self, read_status: Callable[[], RunStatus]) -> tuple[NewJob, ...]:
+        """Return the jobs to insert once the outcome is written. A continuation gets the unspent budget."""
+        if not isinstance(self.outcome, Continued):
+            return self.enqueue
+        status = read_status()
+        if status.state != "succeeded":
+            return ()
+        usd, tokens = status.budget_usd_micros, status.budget_tokens
+        usd = usd and max(usd - status.spent_usd_micros, 0)
+        tokens = tokens and max(tokens - status.spent_tokens, 0)
+        return tuple(replace(job, budget_usd_micros=usd, budget_tokens=tokens) for job in self.enqueue)
 
 
 @dataclass(slots=True, unsafe_hash=True)

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from django_belay.contract.fence import is_held
-from django_belay.contract.job import Lease
+from django_belay.contract.job import Lease, NewJob, RunStatus
 from django_belay.contract.outcome import (
     Awaiting,
     Changes,
@@ -19,6 +19,7 @@ from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, St
 from django_belay.storage.postgres.changes import JobRow, serialize_error
 from django_belay.storage.postgres.grouping import create_wait_budget, send_grouped
 from django_belay.storage.postgres.insert import insert_follow_ups
+from django_belay.storage.postgres.rows import from_row
 from django_belay.storage.postgres.session import (
     Session,
     StoreMixin,
@@ -68,13 +69,18 @@ class AckMixin(StoreMixin):
         def operation(transaction: Transaction) -> list[AckResult]:
             intents = [_build_intent(ack, now) for ack in acks]
             applied = apply_transition(transaction, intents, wait_ms=wait_ms, poke=self.poke, now=now)
-            written = [(ack, change) for ack in acks if (change := applied.changes.get(ack.lease.job_id))]
-            follow_ups = [job for ack, change in written for job in ack.get_follow_ups(change.state)]
+            written = (ack for ack in acks if ack.lease.job_id in applied.changes)
+            follow_ups = [job for ack in written for job in _get_follow_ups(transaction, ack)]
             insert_follow_ups(transaction, follow_ups, poke=self.poke, now=now)
             changes = ((ack.lease.job_id, applied.get_change(ack.lease.job_id)) for ack in acks)
             return [Applied(job_id, change.state) if change else Stale(job_id) for job_id, change in changes]
 
         return atomically(self.session, operation, retry_lock_timeout=False)
+
+
+def _get_follow_ups(transaction: Transaction, ack: Ack) -> Sequence[NewJob]:
+    params = {"job_id": ack.lease.job_id}
+    return ack.get_follow_ups(lambda: from_row(RunStatus, transaction.run("get_run_status", params)[0]))
 
 
 def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:

@@ -18,6 +18,7 @@ from . import transitions
 from .insert import Inserter
 from .operations import Operations
 from .row import Row
+from .steps import to_run_status
 from .transaction import Transaction
 
 
@@ -94,7 +95,7 @@ class AckOperations(Operations):
         if row["workflow_id"] is not None or row["parent_id"] is not None:
             transitions.propagate(txn)
         if ack.enqueue:
-            Inserter(txn).insert(ack.get_follow_ups(changes.state))
+            Inserter(txn).insert(ack.get_follow_ups(lambda: to_run_status(txn.rows[job_id])))
         return Applied(job_id, txn.rows[job_id]["state"])
 
 
