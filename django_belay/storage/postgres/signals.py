@@ -14,7 +14,6 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
-from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
 from django_belay.storage.postgres.rows import from_row, json_text
 from django_belay.storage.postgres.session import Run, Session, Transaction, atomically
@@ -73,7 +72,7 @@ class SignalMixin(PinMixin):
 
     def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
         def operation(transaction: Transaction) -> list[int]:
-            lock(transaction, scopes=[scope])
+            transaction.run("lock_scope", {"lock": names.scope_lock(scope)})
             woken = transaction.run("wake_awaiting", _wake_params(scope, name, now))
             return _notify_woken(transaction.run, woken, poke=self.poke, now=now)
 

@@ -10,7 +10,9 @@ from typing import Any
 from django_belay.contract.job import JSON, Lease, Signal
 from django_belay.contract.messages import INBOX_SCOPE
 from django_belay.contract.names import CHILDREN_SIGNAL, parse_job_scope, parse_workflow_scope
+from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.transition import wake
+from django_belay.contract.wait_record import SUBSCRIPTIONS
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import NewStep
 
@@ -96,8 +98,7 @@ class SignalOperations(StepOperations):
         waiting = sorted({job_id for job_ids in txn.indexes.waiting.values() for job_id in job_ids})
         for job_id in waiting:
             row = txn.indexes.open[job_id]
-            wait = transitions.get_wait(txn, row)
-            if wait is not None and transitions.has_signal(txn, wait):
+            if transitions.is_wait_over(txn, row):
                 transitions.change(txn, row, wake(txn.now))
                 woken += 1
                 if woken == limit:
@@ -108,11 +109,12 @@ class SignalOperations(StepOperations):
     def resettle_parents(self, txn: Transaction, *, now: datetime, limit: int = 500) -> int:
         woken = 0
         indexes = txn.indexes
-        waiting = {n for (_, name), ids in indexes.waiting.items() if name == CHILDREN_SIGNAL for n in ids}
+        names = (CHILDREN_SIGNAL, ANY_SIGNAL)
+        waiting = {n for (_, name), ids in indexes.waiting.items() if name in names for n in ids}
         for parent_id in sorted(waiting - indexes.open_children.keys()):
-            if not indexes.list_children(parent_id):
-                continue
             row = indexes.open[parent_id]
+            if not transitions.awaits_children(txn, row) or not indexes.list_children(parent_id):
+                continue
             transitions.change(txn, row, wake(txn.now))
             woken += 1
             if woken == limit:
@@ -149,8 +151,10 @@ def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
 
 
 def _is_needed(txn: Transaction, key: str) -> bool:
-    """Return whether a signal or message is for an unfinished job or workflow."""
-    scope = key.partition("\0")[0]
+    """Return whether a signal, message or subscription is for an unfinished job or workflow."""
+    scope, _, name = key.partition("\0")
+    if scope.startswith(SUBSCRIPTIONS):
+        scope = f"job:{name}"
     if scope == INBOX_SCOPE:
         return is_awaited(txn, txn.memory.state.signals[key]["payload"])
     return parse_job_scope(scope) in txn.indexes.open or parse_workflow_scope(scope) in txn.indexes.workflows

@@ -1,11 +1,12 @@
 -- prune_signals · contract §8.7, §11 · belay_x_signals_age_idx, belay_jobs primary key and workflow index
--- Keep signals and messages for unfinished jobs and workflows, which may not have read them yet. Scalar
--- subqueries are used because a join might scan all jobs for a few signals.
+-- Keep the signals, messages and subscriptions of unfinished jobs and workflows, which may still need them.
+-- Scalar subqueries are used because a join might scan all jobs for a few signals.
 WITH old AS (
   SELECT s.scope, s.name FROM belay_signals AS s
    WHERE s.inserted_at <= %(older_than)s::timestamptz
      AND (SELECT 1 FROM belay_jobs AS j
-           WHERE j.id = CASE WHEN s.scope ~ '^job:[1-9][0-9]{0,17}$' THEN substr(s.scope, 5)::bigint END
+           WHERE j.id = CASE WHEN s.scope ~ '^job:[1-9][0-9]{0,17}$' THEN substr(s.scope, 5)::bigint
+                             WHEN s.scope LIKE '$waiters:%%' THEN {subscriber} END
              AND j.state NOT IN ('succeeded', 'failed', 'cancelled')) IS NULL
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.workflow_id = CASE WHEN s.scope LIKE 'wf:%%' THEN substr(s.scope, 4) END
