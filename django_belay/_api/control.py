@@ -16,6 +16,7 @@ from django_belay.contract.messages import Inbox, has_continued
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.shared_budget import shares_budget
 from django_belay.contract.validation import check_number
+from django_belay.contract.wait_record import HIDDEN_SIGNALS
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge
@@ -145,7 +146,8 @@ def clear_signal(target: int | str, name: str) -> bool | Deferred[bool]:
 
 def signals(target: int | str) -> list[Signal]:
     """Return the signals that were sent to a job ID or scope, ordered by name."""
-    return storage_for_client().storage.list_signals(_resolve_scope(target))
+    stored = storage_for_client().storage.list_signals(_resolve_scope(target))
+    return [signal for signal in stored if signal.name not in HIDDEN_SIGNALS]
 
 
 def _resolve_scope(target: int | str) -> str:

@@ -186,7 +186,7 @@ class Tools:
         return self._report(job_ids, results, message)
 
     def signal_job(self, job_id: JobId, name: str, payload: Any) -> str:
-        """Send a signal with a JSON payload to a job. An awaiting job's await_name is the name it waits for."""
+        """Send a signal with a JSON payload to a job. It waits for its await_name, or its awaited_signals."""
         if is_raw_answer(name, payload) or any(request.id == name for request in approvals.pending(job_id)):
             raise ToolError("This is an approval request. A person must answer it in the admin.")
         woken = client.signal(job_id, name, payload)

@@ -16,9 +16,11 @@ from typing import Any, Final, TypeVar
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
+from django_belay._api.waits import list_awaited_names
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import Job
+from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.printable import printable as one_line
 from django_belay.exceptions import BelayError
 from django_belay.management.arguments import ParsingCommand
@@ -104,9 +106,11 @@ def add_dry_run(parser: CommandParser) -> None:
 
 
 def job_as_json(job: Job) -> dict[str, Any]:
-    """Return all fields of a job, with the result decoded."""
+    """Return all fields of a job, with the result decoded and a wait for several signals listed."""
     fields = {field.name: getattr(job, field.name) for field in dataclasses.fields(job)}
     fields["result"] = envelope.decode_or_opaque(job.result)
+    if job.await_name == ANY_SIGNAL:
+        fields["awaited_signals"] = list_awaited_names(job)
     return fields
 
 
