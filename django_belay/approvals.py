@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.forms import BaseForm, FileField
@@ -22,8 +23,8 @@ from django_belay.contract.step_history import Header, read_value, unwrap
 from django_belay.contract.validation import check_text
 from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.db import storage_for_client
-from django_belay.engine.context.async_context import call_sync
-from django_belay.engine.context.outage import retry_during_outage
+from django_belay.engine.context.attempt import Attempt
+from django_belay.engine.context.signal_waits import SignalWait, WaitOutcome
 from django_belay.engine.context.waits import as_timeout
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
@@ -33,7 +34,7 @@ from django_belay.exceptions import (
     InvalidInput,
     SignalTimeout,
 )
-from django_belay.steps import current_async_context, current_context, current_step, step
+from django_belay.steps import current_step, require_attempt, step
 from django_belay.storage.base import JobFilter, NewStep
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ __all__ = [
 
 # A signal payload that makes the job look for recorded answers.
 _WAKE_UP = "answered"
+_TIMED_OUT = object()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,7 +127,11 @@ def request(
 
     @step(name=name)
     def ask(prompt: str) -> Any:
-        return _wait(prompt, as_timeout(timeout), form)
+        request = _Request(prompt, timeout, form)
+        request.start()
+        while request.answer is None:
+            request.accept(request.attempt.wait(request.create_wait))
+        return request.answer
 
     return _to_decision(ask(str(prompt)))
 
@@ -141,9 +147,12 @@ def arequest(
 
     @step(name=name)
     async def ask(prompt: str) -> Any:
-        return await current_async_context()._call_in_order(
-            lambda: _wait(prompt, as_timeout(timeout), form), call_sync if form else None
-        )
+        request = _Request(prompt, timeout, form)
+        await request.attempt.call_durable(request.start)
+        while request.answer is None:
+            payload = await request.attempt.wait_async(request.create_wait)
+            await request.attempt.call_durable(partial(request.accept, payload), in_job_thread=bool(form))
+        return request.answer
 
     async def decide() -> Decision:
         return _to_decision(await call)
@@ -152,43 +161,69 @@ def arequest(
     return decide()
 
 
-def _wait(prompt: str, timeout: timedelta | None, form: type[BaseForm] | None) -> JSON:
-    """Record the request, and return its answer or park the job."""
-    if form is not None:
-        _check_form(form)
-    context, call = current_context(), current_step().name
-    run, steps, services, frame = context._run, context._steps, context._services, context._calls.frame
+class _Request:
+    """The records of one request, which is made inside its own step."""
 
-    def record(prefix: str, value: JSON) -> JSON:
-        with run.engine():
-            context._calls.record_started(frame)
-            return unwrap(steps.record(prefix + call, Header(parents=frame.parents).wrap(value)))
+    def __init__(self, prompt: str, timeout: float | timedelta | None, form: type[BaseForm] | None) -> None:
+        self._prompt, self._timeout, self._form = prompt, as_timeout(timeout), form
+        if form is not None:
+            _check_form(form)
+        self.attempt, self._call = require_attempt(), current_step().name
+        self._frame = self.attempt.calls.frame
+        self._deadline: datetime | None = None
+        self.answer: JSON = None
 
-    def find_answer() -> JSON:
-        with run.engine():  # The answer can be newer than the history that this run loaded.
-            found = retry_during_outage(
-                run,
-                lambda: services.storage.find_step(run.job.id, ANSWER + call),
-                timeout_s=services.options.ack_retry_s,
-            )
-        return found and read_value(found)
+    def start(self) -> None:
+        until = None if self._timeout is None else iso(self.attempt.services.clock.now() + self._timeout)
+        form = self._form and form_data.form_name(self._form)
+        recorded = self._record(REQUEST, {"prompt": self._prompt, "until": until, "form": form})
+        self._deadline = parse_utc_timestamp(recorded["until"])
 
-    until = None if timeout is None else iso(services.clock.now() + timeout)
-    recorded = record(REQUEST, {"prompt": prompt, "until": until, "form": form and form_data.form_name(form)})
-    deadline, answer = parse_utc_timestamp(recorded["until"]), find_answer()
-    while answer is None:
-        remaining = None if deadline is None else max(deadline - services.clock.now(), timedelta(0))
-        try:
-            payload = context.wait_signal(call, timeout=remaining, newer=True)
-        except SignalTimeout:
+    def create_wait(self) -> _AnswerWait:
+        now = self.attempt.services.clock.now()
+        remaining = None if self._deadline is None else max(self._deadline - now, timedelta(0))
+        return _AnswerWait(self.attempt, self._call, remaining, newer=True)
+
+    def accept(self, payload: JSON) -> None:
+        """Set ``answer`` after a wait, unless the signal that ended it is not a valid answer."""
+        steps = self.attempt.steps
+        with self.attempt.run.engine():
+            answer = (found := _find_answer(self.attempt, self._call)) and read_value(found)
+        if answer is None and payload is _TIMED_OUT:
             answer = {**_new_answer(False, "", "", {}), "timed_out": True}
-        else:
-            answer = find_answer()
-            # An earlier run has rejected the signal if it started another wait.
-            if answer is None and payload != _WAKE_UP and not any(steps.history.unused(call)):
-                answer = _read_signal(run.job, payload, form)
-    steps.skip(call)
-    return record(ANSWER, answer)
+        # An earlier run has rejected the signal if it started another wait.
+        if answer is None and payload != _WAKE_UP and not any(steps.history.unused(self._call)):
+            answer = _read_signal(self.attempt.run.job, payload, self._form)
+        if answer is not None:
+            steps.skip(self._call)
+            self.answer = self._record(ANSWER, answer)
+
+    def _record(self, prefix: str, value: JSON) -> JSON:
+        with self.attempt.run.engine():
+            self.attempt.calls.record_started(self._frame)
+            header = Header(parents=self._frame.parents)
+            return unwrap(self.attempt.steps.record(prefix + self._call, header.wrap(value)))
+
+
+class _AnswerWait(SignalWait):
+    """A wait that also ends if the request has an answer whose signal was lost."""
+
+    def find(self) -> WaitOutcome | None:
+        if answer := _find_answer(self._attempt, self.signal.name):
+            return WaitOutcome(payload=_WAKE_UP, inserted_at=answer.inserted_at)
+        return super().find()
+
+    def result(self) -> JSON:
+        try:
+            return super().result()
+        except SignalTimeout:
+            return _TIMED_OUT
+
+
+def _find_answer(attempt: Attempt, call: str) -> Step | None:
+    """Read an answer from the storage, because it can be newer than the history that this run loaded."""
+    storage, job_id = attempt.services.storage, attempt.run.job.id
+    return attempt.steps.retry(lambda: storage.find_step(job_id, ANSWER + call))
 
 
 def _check_form(form: object) -> None:

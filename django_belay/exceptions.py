@@ -315,7 +315,10 @@ class Interrupt(BaseException):
 
 
 class Park(Interrupt):
-    """Suspends the job until a signal newer than ``newer_than`` arrives or ``deadline`` passes."""
+    """Suspends the job until a signal newer than ``newer_than`` arrives or ``deadline`` passes.
+
+    Each of ``others`` describes another signal that also wakes the job.
+    """
 
     def __init__(
         self,
@@ -325,12 +328,14 @@ class Park(Interrupt):
         read_scopes: tuple[str, ...],
         deadline: datetime | None = None,
         newer_than: datetime | None = None,
+        others: tuple[Any, ...] = (),
     ) -> None:
         self.scope = scope
         self.name = name
         self.read_scopes = read_scopes
         self.deadline = deadline
         self.newer_than = newer_than
+        self.others = others
         super().__init__(f"{name} in {scope}")
 
 

@@ -13,12 +13,12 @@ from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django_belay._options import merge_options
 from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.money import Cost
-from django_belay.engine.context.async_context import AsyncJobContext
-from django_belay.engine.context.current import CurrentJob, current_job
+from django_belay.engine.context.async_context import AsyncJobContext, get_async_context
+from django_belay.engine.context.attempt import Attempt, current_attempt
 from django_belay.engine.context.fingerprints import fingerprint_argument
 from django_belay.engine.context.frames import Frame, RunningStep, StepInfo, current_frame
 from django_belay.engine.context.steps import CostOption, check_step_name
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.sync_context import JobContext, get_context
 from django_belay.engine.execution.step_call import StepCall, StepDefinition
 from django_belay.engine.options import Backoff
 from django_belay.exceptions import ConfigurationError
@@ -118,7 +118,7 @@ def _decorate(
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         body = functools.partial(function, *args, **kwargs)
-        if (job := current_job.get()) is None:
+        if (attempt := current_attempt.get()) is None:
             random_key = f"belay-{uuid.uuid4().hex}"
             frame = Frame(step=RunningStep(name, 1, lambda: random_key))
             return _await_in(frame, body) if is_async else frame.call(body)
@@ -130,7 +130,7 @@ def _decorate(
         except TypeError:  # Another decorator may supply or consume arguments.
             arguments = {"*": args, **kwargs}
         call = StepCall(
-            job,
+            attempt,
             definition,
             {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
         )
@@ -154,18 +154,19 @@ def current_step() -> StepInfo:
 
 def current_context() -> JobContext:
     """Return the running job's context for synchronous code. Raise ``ConfigurationError`` outside a job."""
-    return _require_job().context
+    return get_context(require_attempt())
 
 
 def current_async_context() -> AsyncJobContext:
     """Return the running job's context for async code. Raise ``ConfigurationError`` outside a job."""
-    return _require_job().async_context
+    return get_async_context(require_attempt())
 
 
-def _require_job() -> CurrentJob:
-    if (job := current_job.get()) is None:
+def require_attempt() -> Attempt:
+    """Return the engine's state of the running job. Internal."""
+    if (attempt := current_attempt.get()) is None:
         raise ConfigurationError("This call needs a running job. In tests, enqueue one and call drain().")
-    return job
+    return attempt
 
 
 def patched(name: str) -> bool:
@@ -175,11 +176,11 @@ def patched(name: str) -> bool:
     jobs and outside a job. It is recorded once per job, or once per call of the enclosing step.
     """
     check_step_name(name)
-    job = current_job.get()
-    return job is None or job.context._calls.patched(name)
+    attempt = current_attempt.get()
+    return attempt is None or attempt.calls.patched(name)
 
 
 async def apatched(name: str) -> bool:
     """Async variant of ``patched()``."""
-    job = current_job.get()
-    return job is None or await job.async_context._call_in_order(lambda: patched(name))
+    attempt = current_attempt.get()
+    return attempt is None or await attempt.call_durable(lambda: patched(name))

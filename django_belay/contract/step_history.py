@@ -29,10 +29,16 @@ COST: Final = "$cost:"
 PATCH: Final = "$patch:"
 #: A fork's copy of the outcome of one of the original job's children.
 CHILD: Final = "$child:"
-#: A signal whose waits can resume before their deadline, to serve a concurrent sleep.
+#: The failures among the child jobs of one wait, if the job continued after them.
+CHILD_FAILURES: Final = "$children:"
+#: The end of a sleep or of a wait for child jobs, if it had to be ordered among other outcomes.
+WOKE: Final = "$woke:"
+#: An event that one of several concurrent tasks has emitted, with its ``seq``.
+EMITTED: Final = "$emit:"
+#: A marker that only earlier releases wrote, for a signal wait beside a concurrent sleep.
 EARLY_WAKE: Final = "$wake:"
 #: The prefixes of the records that ``handle.steps()`` and the admin omit.
-HIDDEN: Final = (STARTED, NESTED, CHILD, EARLY_WAKE)
+HIDDEN: Final = (STARTED, NESTED, CHILD, CHILD_FAILURES, WOKE, EMITTED, EARLY_WAKE)
 
 _MAX_PATH_LENGTH: Final = 255
 
@@ -46,16 +52,25 @@ class Header:
         call: The name of the ``@step`` call or concurrent task, if the record describes one.
         position: The place of that call in its caller's sequence of ``@step`` calls.
         arguments: The fingerprint of each argument of a ``@step`` call.
+        observed: For a record that was written after the job observed its outcome: the name of the record that
+            preceded the outcome, and a number that orders the outcomes after that record.
     """
 
     parents: tuple[str, ...] = ()
     call: str = ""
     position: str = ""
     arguments: Mapping[str, str] | None = None
+    observed: tuple[str, int] | None = None
 
     def wrap(self, value: Any) -> dict[str, Any]:
         """Return the data to store for ``value``."""
-        fields = {"in": self.parents, "name": self.call, "at": self.position, "args": self.arguments}
+        fields = {
+            "in": self.parents,
+            "name": self.call,
+            "at": self.position,
+            "args": self.arguments,
+            "after": self.observed,
+        }
         return {
             "$call": {key: field for key, field in fields.items() if field or field == {}},
             "value": value,
@@ -88,6 +103,7 @@ def read_header(step: Step) -> Header | None:
         call=fields.get("name", ""),
         position=fields.get("at", ""),
         arguments=fields.get("args"),
+        observed=tuple(fields["after"]) if "after" in fields else None,
     )
 
 

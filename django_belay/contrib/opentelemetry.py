@@ -27,7 +27,7 @@ from django_belay import __version__
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.engine.context.chunk_context import ChunkContext
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.engine.options import CallNext
 from django_belay.engine.rows import PendingInsert
 from django_belay.exceptions import Cancel, Interrupt, LeaseLost, Park, Shutdown, Snooze
@@ -119,7 +119,7 @@ def _cause(error: BaseException, context: JobContext) -> BaseException:
     """Return the interruption, such as a timeout, that cancelled the job's task, or else ``error``."""
     if isinstance(error, CancelledError):
         try:
-            context._run.check()
+            get_attempt(context).run.check()
         except Interrupt as reason:
             return reason
     return error

@@ -17,9 +17,10 @@ from django_belay.contract.masking import mask_secrets
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.step_history import HIDDEN, PATCH, read_header
+from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.history import History
 from django_belay.engine.context.steps import RecordedValue, Steps, find_foreign_step
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.timers import Sleep
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -148,11 +149,11 @@ def replay(job: Job, services: Services) -> Replay:
         claimed = replace(claimed, await_scope=None, await_name=None)
     run = Run(claimed, definition, claimed_at=job.inserted_at)
     steps = ReplaySteps(run, read_only, stopper)
-    context = JobContext(run, read_only, steps=steps)
+    attempt = Attempt(run, read_only, steps=steps)
     result = Replay(
         job_id=job.id, kind=job.kind, state=job.state, ending="done", is_ordered=not definition.is_async
     )
-    _perform(result, lambda: Runner(read_only).perform(run, context), steps, storage)
+    _perform(result, lambda: Runner(read_only).perform(attempt), attempt, storage)
     if stopper.blocked is not None:
         _block(result, stopper.blocked)
     # Mask secrets as in stored errors, because both texts are displayed.
@@ -161,13 +162,14 @@ def replay(job: Job, services: Services) -> Replay:
     return result
 
 
-def _perform(result: Replay, code: Callable[[], Any], steps: ReplaySteps, storage: _ReadOnlyStorage) -> None:
+def _perform(result: Replay, code: Callable[[], Any], attempt: Attempt, storage: _ReadOnlyStorage) -> None:
     try:
         result.value = envelope.decode(envelope.encode(code()))
     except Park as park:
         _block(result, _describe_park(park, storage))
     except Snooze as snooze:
-        if (name := steps.sleeping) is not None:
+        if sleeps := [wait for wait in attempt.parked_on if isinstance(wait, Sleep)]:
+            name = sleeps[0].start.removeprefix(sleep_step(""))
             _block(result, Blocked(on="sleep", name=name, detail=f"until {snooze.until.isoformat()}"))
         else:
             result.ending, result.error = "snoozed", f"until {snooze.until.isoformat()}"
@@ -233,7 +235,6 @@ class ReplaySteps(Steps):
     Attributes:
         recorded: The names of the job's own steps, in recorded order.
         read: The recorded steps that the code has used, in order of use.
-        sleeping: The name of the sleep, if the last reserved step that was read is a sleep.
     """
 
     is_read_only = True
@@ -251,7 +252,6 @@ class ReplaySteps(Steps):
         self.recorded = [step.name for step in steps if not is_reserved(step.name)]
         self.read: dict[str, None] = {}
         self.repeated: set[str] = set()
-        self.sleeping: str | None = None
 
     def look_up(self, name: str) -> RecordedValue | None:
         """Return a step's recorded value, or stop the replay if there is none."""
@@ -270,10 +270,8 @@ class ReplaySteps(Steps):
 
     def find(self, name: str) -> Step | None:
         """Return a reserved step. Stop the replay at an unrecorded ``spawn()`` or ``clear_signal()``."""
-        kind, _, rest = name.partition(":")
-        self.sleeping = rest if name == sleep_step(rest) else None
         step = super().find(name)
-        if step is None and kind in ("$spawn", "$clear"):
+        if step is None and name.startswith(("$spawn:", "$clear:")):
             self._stopper.stop(_describe_unrecorded(name))
         return step
 
@@ -335,7 +333,7 @@ class _ReadOnlyStorage:
         return _ReadOnlyStorage(self._storage.pinned_to(jobs), self._stopper)
 
     def append_event(self, job_id: int, payload: JSON, *, now: object) -> int:
-        """Discard the event. Every run of a job emits its events again."""
+        """Discard the event."""
         return 0
 
     def put_step(self, job_id: int, step: NewStep, **_: object) -> None:

@@ -20,7 +20,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution.runner import snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.registry import JobDefinition, JobOptions, registry
@@ -81,7 +81,7 @@ def _make_job_function(task: AnyTask, get_sender: GetSender) -> Callable[..., An
 def _run(
     task: AnyTask, get_sender: GetSender, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Any:
-    with ctx._run.engine():
+    with get_attempt(ctx).run.engine():
         steps = _record_attempt(ctx)
     result = _thread.result = build_task_result(ctx.job, task, steps=steps)
     for signal in task_signals("task_started"):
@@ -94,7 +94,7 @@ def _run(
         try:
             read_signature(task.func).bind_partial(*leading, *args, **kwargs)
         except TypeError as error:
-            snooze_for_newer_code(ctx._services, ctx.job, error)
+            snooze_for_newer_code(get_attempt(ctx).services, ctx.job, error)
         raise
     try:
         return to_json(value)
@@ -106,8 +106,8 @@ def _run(
 
 def _record_attempt(ctx: JobContext) -> list[Step]:
     """Record this attempt's worker as a step. Return the step history if there were earlier attempts."""
-    storage = ctx._services.storage
-    now = ctx._services.clock.now()
+    storage = get_attempt(ctx).services.storage
+    now = get_attempt(ctx).services.clock.now()
     name = f"{ATTEMPT_STEP}{ctx.attempt}"
     value = envelope.encode({"worker": worker_id(ctx.job.leased_by or "")})
     try:

@@ -210,7 +210,7 @@ JOBS = """
 
     @case(isolation="process")
     def isolated_fails(ctx):
-        ctx._run.keeps_process = True  # As the Celery bridge does.
+        ctx._attempt.run.keeps_process = True  # As the Celery bridge does.
         convert(ctx.kind)
 """
 MIDDLEWARE = """

@@ -17,7 +17,7 @@ from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
 from django_belay.db import storage_for_client
 from django_belay.engine.context.outage import retry_during_outage
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Storage
 
@@ -73,7 +73,8 @@ def with_storage(operation: Callable[[Storage], T]) -> T:
     run = current_task_run.get()
     if run is None:
         return call_outside_event_loop(lambda: operation(storage_for_client().storage))
-    engine_run, services = run.context._run, run.context._services
+    attempt = get_attempt(run.context)
+    engine_run, services = attempt.run, attempt.services
     with engine_run.uninterrupted():
         return retry_during_outage(
             engine_run, lambda: operation(services.storage), timeout_s=services.options.ack_retry_s

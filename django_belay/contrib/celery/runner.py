@@ -22,7 +22,7 @@ from django_belay.contrib.celery.message import Message, read_input
 from django_belay.contrib.celery.monitor import Terminated, monitor
 from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.db import storage_for_client
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution.outcomes import mark_expected, set_retry_time
 from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
 
@@ -246,12 +246,12 @@ class TaskRunner:
             return int(revocation["signal"])
 
         _, soft_limit_s = get_time_limits(self._task, self._context.job)
-        return monitor(self._context._run, soft_limit_s=soft_limit_s, find_signal=find_signal)
+        return monitor(get_attempt(self._context).run, soft_limit_s=soft_limit_s, find_signal=find_signal)
 
     def _read_events(self) -> tuple[JSON, Message | None]:
         """Return the last event that ``_record()`` wrote, and the last message."""
         last, message, after = {}, None, 0
-        while not self._context._run.is_first and (
+        while not get_attempt(self._context).run.is_first and (
             events := with_storage(lambda storage: storage.list_events(self._context.id, after=after))  # noqa: B023
         ):
             after = events[-1].seq
@@ -266,11 +266,11 @@ class TaskRunner:
         payload: dict[str, Any] = {"celery": name, "attempt": self._context.attempt}
         if message is not None:
             payload["message"] = message.to_json()
-        self._context._run.check()
+        get_attempt(self._context).run.check()
         with_storage(lambda storage: storage.append_event(self._context.id, payload, now=self._now()))
 
     def _now(self) -> datetime:
-        return self._context._services.clock.now()
+        return get_attempt(self._context).services.clock.now()
 
 
 def _is_crash(entry: JSON) -> bool:

@@ -19,6 +19,7 @@ from django_belay.contrib.celery.current import call_outside_event_loop, current
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
 from django_belay.db import storage_for_client
+from django_belay.engine.context.sync_context import get_attempt
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import JobOptions, Unique
 from django_belay.storage.base import Inserted
@@ -88,7 +89,7 @@ def _insert(job: NewJob) -> None:
         enqueue.send_job_enqueued([job], results)
         if not results[0].duplicate:
             return
-        if run is not None and not run.context._run.is_first:
+        if run is not None and not get_attempt(run.context).run.is_first:
             holder = storage_for_client().storage.get_job(results[0].job_id)
             if holder.input.get("sent_by") == job.input["sent_by"]:
                 return

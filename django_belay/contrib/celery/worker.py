@@ -19,7 +19,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.engine.launcher import rss_bytes
 from django_belay.exceptions import Snooze
 from django_belay.registry import JobOptions
@@ -67,7 +67,7 @@ class Worker:
             return runner.run(Message.from_json(message), call)
         finally:
             self._finished_tasks += 1
-            context._run.keeps_process = has_own_process and self._is_within_process_limits()
+            get_attempt(context).run.keeps_process = has_own_process and self._is_within_process_limits()
 
     def _initialize_process(self, has_own_process: bool) -> None:
         """Send ``worker_process_init`` before the first task of each process."""

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 from asgiref.sync import SyncToAsync, async_to_sync
 
-from django_belay.engine.context.async_context import call_sync
+from django_belay.engine.context.blocking import call_sync
 from django_belay.engine.context.frames import get_caller
 from django_belay.engine.run import Resource
-from django_belay.steps import current_context
+from django_belay.steps import require_attempt
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ class JobThreadExecutor(Executor):
     """Runs functions in the thread of the job's ORM calls, whose connections the worker manages."""
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        frame, task = current_context()._calls.frame, get_caller()
+        frame, task = require_attempt().calls.frame, get_caller()
 
         def call() -> T:
             if frame.owner is not task:
@@ -54,7 +54,7 @@ class _AgentRun(Resource):
 
 def run_blocking(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Await a function from a job's synchronous code."""
-    run, agent_run = current_context()._run, _AgentRun()
+    run, agent_run = require_attempt().run, _AgentRun()
 
     async def call() -> T:
         agent_run.task = asyncio.current_task()

@@ -28,7 +28,7 @@ from django_belay import approvals
 from django_belay.contract.job import JSON
 from django_belay.contract.step_history import join_path
 from django_belay.engine.context.frames import Frame
-from django_belay.engine.context.suspension import STEP_GRACE_S
+from django_belay.engine.context.scheduler import GRACE_S
 from django_belay.exceptions import Interrupt
 from django_belay.steps import step
 
@@ -100,5 +100,5 @@ class _RecordedToolset(WrapperToolset[Any]):
                 finished.set_result(None)
         except (Exception, Interrupt) as error:
             if self.running and not isinstance(error, ModelRetry | ToolFailed | ApprovalRequired):
-                await asyncio.wait(self.running, timeout=STEP_GRACE_S)
+                await asyncio.wait(self.running, timeout=GRACE_S)
             raise

@@ -1,16 +1,19 @@
-"""A small thread pool for the storage calls and hooks of async jobs."""
+"""The threads that make the storage calls and run the hooks of async jobs."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
+
+from asgiref.sync import sync_to_async
 
 from django_belay.engine.telemetry import Hooks, call_hook
 from django_belay.storage.base.job_transaction import find_job_transaction
@@ -27,6 +30,70 @@ def call_for_future(function: Callable[..., T], /, *args: Any, **kwargs: Any) ->
         return function(*args, **kwargs)
     except StopIteration as error:
         raise RuntimeError("A function called from async code raised StopIteration.") from error
+
+
+class Caller(Protocol):
+    """Runs a blocking function outside of the event loop."""
+
+    async def __call__(self, function: Callable[[], T], /) -> T: ...
+
+
+async def call_sync(function: Callable[[], T]) -> T:
+    """Call a function in the thread that runs the job's ORM calls."""
+    return await sync_to_async(call_for_future)(function)
+
+
+class SharedThread:
+    """Makes calls in the thread of a job's ORM calls, even while the job's code is blocked in that thread."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def call(self, function: Callable[[], T]) -> T:
+        future: Future[T] = Future()
+        with self._changed:
+            self._calls.append((future, partial(copy_context().run, function)))
+            self._changed.notify_all()
+        # Bypass the task factory, because this is not one of the job's own tasks.
+        self._tasks.add(task := asyncio.Task(call_sync(self._serve_one)))
+        task.add_done_callback(self._tasks.discard)
+        return await asyncio.wrap_future(future)
+
+    def serve_until(self, future: Future[Any], timeout_s: float) -> bool:
+        """Make calls until ``future`` is done, and return true. Return false if nothing happens in time."""
+        while not future.done():
+            with self._changed:
+                if not self._changed.wait_for(lambda: self._calls or future.done(), timeout_s):
+                    return False
+            self._serve_one()
+        return True
+
+    def notify(self, _future: object) -> None:
+        """Make ``serve_until()`` check its future."""
+        with self._changed:
+            self._changed.notify_all()
+
+    def _serve_one(self) -> None:
+        with self._changed:
+            if not self._calls:
+                return
+            future, function = self._calls.popleft()
+        if future.set_running_or_notify_cancel():
+            _resolve(future, function)
+        del future
+
+
+def _resolve(future: Future[Any], function: Callable[[], Any]) -> None:
+    try:
+        value = call_for_future(function)
+    except BaseException as error:
+        future.set_exception(error)
+    else:
+        future.set_result(value)
+    finally:
+        del future
 
 
 class BlockingCalls:
@@ -103,11 +170,7 @@ class BlockingCalls:
 
     def _perform(self, future: Future[Any], function: Callable[[], Any]) -> None:
         try:
-            value = call_for_future(function)
-        except BaseException as error:
-            future.set_exception(error)
-        else:
-            future.set_result(value)
+            _resolve(future, function)
         finally:
             del future
             call_hook(self._hooks.after_job)

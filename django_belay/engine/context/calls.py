@@ -7,11 +7,11 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Generator
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import Any, Literal
 
 from django_belay.contract.step_history import (
-    FAILED,
     NESTED,
     PATCH,
     STARTED,
@@ -22,8 +22,10 @@ from django_belay.contract.step_history import (
 )
 from django_belay.engine.context.blocks import block
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
+from django_belay.engine.context.history import History
 from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.context.tasks import find_frame, is_caller
+from django_belay.engine.context.waits import Blocked
 from django_belay.engine.run import Run
 from django_belay.exceptions import LeaseLost, Park, Snooze
 
@@ -38,17 +40,18 @@ RECORDED_FAILURE = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Failure:
-    """A ``@step`` call that raised in ``frame``, while ``other_tasks`` were running."""
+class DeferredRecord:
+    """An outcome, usually an ``error``, that code in ``frame`` observed while ``other_tasks`` were running."""
 
-    error: BaseException
+    name: str
+    error: BaseException | None
     header: Header
     value: Any
     frame: Frame
     other_tasks: Collection[object]
 
     def precedes(self, frame: Frame) -> bool:
-        """Return whether the caller, in ``frame``, continues from the failure instead of running beside it."""
+        """Return whether the caller, in ``frame``, continues from the outcome instead of running beside it."""
         if not is_caller(frame) and get_caller() in self.other_tasks:
             return False
         for outer in frame.chain():
@@ -58,32 +61,41 @@ class Failure:
                 break
         return False
 
+    def get_task_outcome(self) -> Literal["running", "handled", "raised"]:
+        """Return whether the observing task has ended, and if so, whether it has dealt with the outcome."""
+        task = self.frame.owner
+        if not (self.frame.is_task and isinstance(task, asyncio.Task) and task.done()):
+            return "running"
+        return "raised" if task.cancelled() or task.exception() else "handled"
+
 
 class Calls:
     """The durable calls of one run.
 
     Attributes:
-        uses_step_functions: Whether the run has called a ``@step`` function.
         stop: The suspension or mismatch that ends the run, even if the job's code catches it.
-        caught: The failures that the job has moved past and that are yet to be recorded.
+        caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that later runs will raise again.
         spawn_of_child: The name of the spawn that returned each child job's ID.
     """
 
     def __init__(self, run: Run, steps: Steps, root: Frame) -> None:
         self._run = run
-        self._steps = steps
+        self.steps = steps
         self._lock = threading.RLock()
         self.spawn_of_child: dict[int, str] = {}
-        self._failures: dict[Failure, None] = {}
+        self._deferred: dict[DeferredRecord, None] = {}
         self._named_frames: dict[str, Frame] = {}
         self._highest: dict[str, int] = {}
         self.numbering_lock = threading.Lock()
         self.root = root
-        self.uses_step_functions = False
         self.stop: BaseException | None = None
-        self.caught: list[Failure] = []
+        self.caught: list[DeferredRecord] = []
         self.recorded_errors: list[BaseException] = []
+
+    @property
+    def history(self) -> History:
+        return self.steps.history
 
     @property
     def frame(self) -> Frame:
@@ -104,13 +116,13 @@ class Calls:
         if error is not self.stop and (error is None or not self._run.is_interrupted):
             self.check_stop()
         if error is None:
-            self.caught.extend(self._failures)
+            self.caught.extend(self._deferred)
         elif self.is_recorded(error):
             vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
 
     def close(self) -> None:
         """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
-        self._failures, self.caught, self.recorded_errors = {}, [], []
+        self._deferred, self.caught, self.recorded_errors = {}, [], []
         self.stop = self.stop and LeaseLost()
 
     @block
@@ -118,70 +130,80 @@ class Calls:
         """Make a durable call from synchronous code."""
         is_direct = not called_from_task.get()
         if is_direct:
-            self.check_stop()
-            self.mark_caught()
+            self.begin_call()
         self.record_caught()
         try:
             yield
-        except (Park, Snooze) as suspension:
+        except (Park, Snooze, Blocked) as suspension:
             if is_direct:
                 self.stop = self.stop or suspension
-                self._cancel_job_after(find_frame(self.frame))
             raise
 
-    def _cancel_job_after(self, frame: Frame) -> None:
-        """Stop the job when a concurrent task ends, because its ``sync_to_async()`` call has suspended."""
-        task = frame.owner
-        if (
-            self.uses_step_functions
-            and frame.is_task
-            and not frame.parents
-            and isinstance(task, asyncio.Task)
-        ):
-            task.get_loop().call_soon_threadsafe(task.add_done_callback, lambda _: self.cancel_job_task())
-
-    def cancel_job_task(self) -> None:
-        """Stop an async job from another task. ``gather(return_exceptions=True)`` would return an interrupt."""
-        task = self.root.owner
-        if isinstance(task, asyncio.Task) and task is not asyncio.current_task():
-            task.cancel()
+    def begin_call(self) -> None:
+        """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
+        self.check_stop()
+        if not self._deferred:
+            return
+        frame = find_frame(self.frame)
+        for record in list(self._deferred):
+            is_handling = record.error is not None and record.error is sys.exception()
+            if is_handling or record.precedes(frame) or record.get_task_outcome() == "handled":
+                self._mark_caught(record)
 
     def check_stop(self) -> None:
         """Keep ``finally`` blocks and exception handlers from running steps while the job is stopping."""
-        if self.stop is not None and self.uses_step_functions:
+        if self.stop is not None:
             raise self.stop
 
-    def add_failure(self, error: BaseException, header: Header, value: Any, frame: Frame) -> None:
-        """Hold a failure until the job moves past it. If the job does not, a retry runs the step again."""
-        task = frame.owner
-        tasks = asyncio.all_tasks(task.get_loop()) - {get_caller()} if isinstance(task, asyncio.Task) else ()
-        self._failures[Failure(error=error, header=header, value=value, frame=frame, other_tasks=tasks)] = (
-            None
+    def defer_record(
+        self,
+        name: str,
+        header: Header,
+        value: Any,
+        error: BaseException | None = None,
+        frame: Frame | None = None,
+    ) -> None:
+        """Hold a record until the job moves past it. If the job fails first, its retry makes the call again."""
+        frame = frame or find_frame(self.frame)
+        if self.root.live_tasks:
+            header = replace(header, observed=self.history.locate_outcome())
+        others = {self.root.owner, *self.root.live_tasks} - {get_caller(), frame.owner}
+        tasks = others if isinstance(frame.owner, asyncio.Task) else ()
+        record = DeferredRecord(
+            name=name, error=error, header=header, value=value, frame=frame, other_tasks=tasks
         )
+        self._deferred[record] = None
 
-    def drop_failures(self, parent: str) -> None:
-        """Discard the unrecorded failures inside a step whose function has ended."""
-        for failure in list(self._failures):
-            if parent in failure.frame.parents:
-                self._failures.pop(failure, None)
+    def drop_deferred(self, parent: str) -> None:
+        """Discard the deferred records inside a step whose function has ended."""
+        for record in list(self._deferred):
+            if parent in record.frame.parents:
+                self._deferred.pop(record, None)
 
-    def mark_caught(self) -> None:
-        """Mark the pending failures that the caller has handled."""
-        if not self._failures:
-            return
-        frame = find_frame(self.frame)
-        for failure in list(self._failures):
-            if failure.error is sys.exception() or failure.precedes(frame):
-                self.caught.append(failure)
-                self._failures.pop(failure, None)
+    def mark_survived(self) -> None:
+        """Mark the deferred records of a job that is about to suspend, unless their tasks ended with an error."""
+        for record in list(self._deferred):
+            if record.get_task_outcome() != "raised":
+                self._mark_caught(record)
+
+    def _mark_caught(self, record: DeferredRecord) -> None:
+        # A later run can only repeat a cancellation if it also sees the failure that may have caused it.
+        if isinstance(record.error, asyncio.CancelledError):
+            for earlier in list(takewhile(lambda other: other is not record, list(self._deferred))):
+                self._mark_caught(earlier)
+        if self._deferred.pop(record, False) is None:
+            self.caught.append(record)
 
     def record_caught(self) -> None:
         if self.caught:
             with self._run.engine(), self._lock:
                 while self.caught:
-                    failure = self.caught[0]
-                    self._steps.record(FAILED + failure.header.call, failure.header.wrap(failure.value))
-                    self.recorded_errors.append(self.caught.pop(0).error)
+                    record = self.caught[0]
+                    if record.header.observed:
+                        self.history.placed[record.name] = record.header.observed
+                    self.steps.record(record.name, record.header.wrap(record.value))
+                    if (error := self.caught.pop(0).error) is not None:
+                        self.recorded_errors.append(error)
 
     def is_recorded(self, error: BaseException) -> bool:
         """Return whether an exception is, contains or was directly caused by a recorded failure."""
@@ -192,13 +214,26 @@ class Calls:
     def record_started(self, frame: Frame) -> None:
         """Record the unfinished calls around a frame, so that a different call cannot reuse their records."""
         for outer in reversed(list(frame.chain())):
-            if outer.header and not self._steps.find(STARTED + outer.path):
-                self._steps.record(STARTED + outer.path, outer.header.wrap(None))
+            if outer.header and not self.steps.find(STARTED + outer.path):
+                self.steps.record(STARTED + outer.path, outer.header.wrap(None))
 
     def qualify(self, name: str) -> str:
         """Return the stored name of a named step or spawn, which is local to the enclosing ``@step`` call."""
         step = self.frame.step
         return name if step is None else join_path(step.name, name)
+
+    def local_name(self, kind: str) -> str:
+        """Count a call of this kind in the calling task or step, and return its name, such as ``emit#2``."""
+        frame = find_frame(self.frame)
+        with self.numbering_lock:
+            return join_path(frame.path, f"{kind}#{frame.count(kind)}")
+
+    def restart(self, parent: str) -> None:
+        """Prepare to call a step's function again in this run, so that it repeats its calls."""
+        self.drop_deferred(parent)
+        for name in self.history.nested_in(parent):
+            self.steps.untrack_name(name)
+            self._named_frames.pop(name, None)
 
     def named_frame(self, name: str) -> Frame:
         """Return the frame of a ``ctx.step()`` call. A failed step that is repeated continues to count."""
@@ -211,15 +246,15 @@ class Calls:
         """Return the recorded value of a ``ctx.step()`` call, if any."""
         with self.durable(), self._run.engine():
             self.link(frame.path)
-            is_recorded = frame.path in self._steps.history.steps
+            is_recorded = frame.path in self.history.steps
             if is_recorded and not (caller := find_frame(self.frame)).is_task and is_caller(caller):
-                self._steps.history.infer_nesting(frame.path)
-            return self._steps.look_up(frame.path)
+                self.history.infer_nesting(frame.path)
+            return self.steps.look_up(frame.path)
 
     def link(self, step: str) -> None:
         """Record which steps a named step or spawn is nested in, if any."""
         frame = self.frame
-        if frame.parents and not self._steps.find(link := NESTED + join_path(frame.path, step)):
+        if frame.parents and not self.steps.find(link := NESTED + join_path(frame.path, step)):
             self._record_link(link, frame, step, 1)
 
     def number(self, step_name: Callable[[int], str]) -> int:
@@ -228,13 +263,13 @@ class Calls:
         Calls with the same name share one sequence per job. A nested call records the number that it takes,
         and the job's own function uses the remaining numbers in order.
         """
-        frame, key, history = self.frame, step_name(1), self._steps.history
+        frame, key, history = self.frame, step_name(1), self.history
         with self._lock:
             number = frame.count(key)
             if frame is self.root:
                 while step_name(number) in history.linked:
                     number = frame.count(key)
-            elif recorded := self._steps.find(link := NESTED + join_path(frame.path, step_name(number))):
+            elif recorded := self.steps.find(link := NESTED + join_path(frame.path, step_name(number))):
                 number = read_value(recorded)["number"]
             else:
                 number = self._find_free_number(frame, step_name)
@@ -243,7 +278,7 @@ class Calls:
             return number
 
     def _find_free_number(self, frame: Frame, step_name: Callable[[int], str]) -> int:
-        history, number = self._steps.history, self._highest.get(step_name(1), 0)
+        history, number = self.history, self._highest.get(step_name(1), 0)
         # Inside ctx.step(), a record without a link may be this call's own, from before links existed.
         may_reuse = not any(outer.header for outer in frame.chain())
         while True:
@@ -256,7 +291,7 @@ class Calls:
     def _record_link(self, link: str, frame: Frame, step: str, number: int) -> int:
         self.record_started(frame)
         value = Header(parents=frame.parents).wrap({"step": step, "number": number})
-        return int(unwrap(self._steps.record(link, value))["number"])
+        return int(unwrap(self.steps.record(link, value))["number"])
 
     def patched(self, name: str) -> bool:
         """Record and return whether to run the new code."""
@@ -264,7 +299,7 @@ class Calls:
         parent = parents[-1] if parents else None
         step = PATCH + join_path(parent or "", name)
         with self.durable(), self._run.engine():
-            if recorded := self._steps.find(step):
+            if recorded := self.steps.find(step):
                 return bool(read_value(recorded))
-            is_new = not any(self._steps.history.unused(parent))
-            return bool(unwrap(self._steps.record(step, Header(parents=parents).wrap(is_new))))
+            is_new = not any(self.history.unused(parent))
+            return bool(unwrap(self.steps.record(step, Header(parents=parents).wrap(is_new))))

@@ -56,6 +56,7 @@ class Frame:
         counts: The number of other calls so far, by name.
         tasks: The paths of the tasks that the frame has created.
         live_frames: The frames of the run that still exist.
+        live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
     """
 
     outer: Frame | None = None
@@ -69,13 +70,16 @@ class Frame:
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
     live_frames: set[ref[Frame]] = field(init=False, repr=False)
+    live_tasks: set[asyncio.Task[Any]] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
+        self.live_tasks = set() if self.outer is None else self.outer.live_tasks
         self.live_frames = set() if self.outer is None else self.outer.live_frames
         self.live_frames.add(ref(self, self.live_frames.discard))
 
     def release_tasks(self) -> None:
         """Release the tasks of a finished run. Their context variables refer back to the frames."""
+        self.live_tasks.clear()
         for reference in list(self.live_frames):
             if frame := reference():
                 frame.owner = None

@@ -78,6 +78,7 @@ class Steps:
 
     Attributes:
         is_read_only: Whether this is a replay, whose lookups never block on storage.
+        write_lock: Held while a step is written, so that ``history`` has the same order as the storage.
     """
 
     is_read_only = False
@@ -87,6 +88,7 @@ class Steps:
         self._services = services
         self._history: History | None = None
         self._load_lock = threading.Lock()
+        self.write_lock = threading.RLock()
         self._used: dict[str, object] = {}
         self._budget_stop: BudgetStop | None = None
         self._warned_of_transaction = False
@@ -139,7 +141,8 @@ class Steps:
                 self._record_cost(spec.name, price)
                 raise
             requested_at = self._services.clock.now()
-            stored = self._after_write(step, self._write(step), decoded, spec.header)
+            with self.write_lock:
+                stored = self._after_write(step, self._write(step), decoded, spec.header)
             self._checked = (requested_at, monotonic())
             return stored
 
@@ -166,9 +169,9 @@ class Steps:
     def record_once(self, name: str, value: Any) -> Any:
         """Like ``record()``, but raise ``Unavailable`` instead of retrying the write."""
         step = NewStep(name=name, value=envelope.encode(value, limit=envelope.MAX_STEP_BYTES))
-        with self._services.gate:
+        with self.write_lock, self._services.gate:
             written = self._put(self._services.storage, step)
-        self._remember(step, written.value)
+            self._remember(step, written.value)
         self._snooze_if_foreign([self.history.steps[name]])
         self._raise_if_stopped(written.status)
         return envelope.decode(written.value)

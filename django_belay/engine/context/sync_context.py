@@ -3,30 +3,24 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterable, Mapping, MutableMapping
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from datetime import timedelta
+from functools import partial
 from typing import Any, NoReturn, TypeVar
 
-import orjson
-
-from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import JSON, Job
-from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL
-from django_belay.engine.context.blocks import block
-from django_belay.engine.context.calls import Calls
+from django_belay.engine.context import events, signal_waits
+from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.child_jobs import ChildJobs
+from django_belay.engine.context.child_waits import ChildrenWait
 from django_belay.engine.context.debits import Debits
-from django_belay.engine.context.frames import Frame
-from django_belay.engine.context.outage import retry_during_outage
-from django_belay.engine.context.steps import CostOption, Steps, StepSpec, check_step_name
-from django_belay.engine.context.waits import Waits, as_timeout, check_scope, check_signal_name
+from django_belay.engine.context.races import Race
+from django_belay.engine.context.steps import CostOption, StepSpec
+from django_belay.engine.context.timers import Sleep
 from django_belay.engine.rows import ChildJob
-from django_belay.engine.run import Run
-from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields
-from django_belay.exceptions import Cancel, Fail, JobNotFound, LeaseLost, Park, PayloadTooLarge, Snooze
+from django_belay.exceptions import Cancel, Fail, Snooze
 
 T = TypeVar("T")
 
@@ -41,22 +35,14 @@ class JobContext:
         attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
     """
 
-    __slots__ = (
-        "_created_calls", "_debits", "_log", "_pinned_services", "_process_services", "_root", "_run", "_started",
-        "attempt", "id", "job", "kind",
-    )  # fmt: skip
+    __slots__ = ("_attempt", "_debits", "_log", "attempt", "id", "job", "kind")
 
-    def __init__(self, run: Run, services: Services, *, steps: Steps | None = None) -> None:
-        self.job: Job = run.job
-        self.id = run.job.id
-        self.kind = run.job.kind
-        self.attempt = run.job.attempt
-        self._run = run
-        self._process_services = services
-        self._pinned_services: Services | None = None
-        self._root = Frame()
-        self._started: float | None = None  # The monotonic time at which the job's function was called.
-        self._created_calls = [] if steps is None else [Calls(run, steps, self._root)]
+    def __init__(self, attempt: Attempt) -> None:
+        self.job: Job = attempt.run.job
+        self.id = self.job.id
+        self.kind = self.job.kind
+        self.attempt = self.job.attempt
+        self._attempt = attempt
         self._debits: Debits | None = None
         self._log: logging.LoggerAdapter[logging.Logger] | None = None
 
@@ -69,7 +55,7 @@ class JobContext:
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
         """The logger of the job's module, adapted to add the job's id to each message."""
         if self._log is None:
-            logger = logging.getLogger(self._run.definition.function.__module__)
+            logger = logging.getLogger(self._attempt.run.definition.function.__module__)
             self._log = JobLog(logger, [self.id], job_log_fields(self.job))
         return self._log
 
@@ -108,24 +94,17 @@ class JobContext:
             ConfigurationError: ``atomic`` is unsupported, or was used inside an ``atomic()`` block.
             Interrupt: The job was cancelled, exceeded its budget or lost its lease. Do not catch this.
         """
-        frame = self._calls.named_frame(name)
-        if recorded := self._calls.look_up(frame):
-            return recorded.value  # type: ignore[no-any-return]
-        spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
-        with self._in_step(frame):
-            return self._steps.perform(spec, lambda: function(*args, **kwargs))  # type: ignore[no-any-return]
+        attempt = self._attempt
+        frame = attempt.calls.named_frame(name)
 
-    @block
-    def _in_step(self, frame: Frame) -> Generator[None, None, None]:
-        try:
-            with frame.entered():
-                yield
-        except BaseException as error:
-            note_step(error, frame.parents)
-            self._steps.untrack_name(frame.path)
-            raise
-        finally:
-            self._calls.drop_failures(frame.path)
+        def body() -> Any:
+            if recorded := attempt.calls.look_up(frame):
+                return recorded.value
+            spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
+            with attempt.in_step(frame):
+                return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
+
+        return attempt.run_step(frame.path, body)  # type: ignore[no-any-return]
 
     def wait_signal(
         self,
@@ -154,9 +133,8 @@ class JobContext:
             SignalTimeout: The timeout expired, and there was still no signal when the job resumed.
             ValueError: The name, scope or timeout is invalid.
         """
-        check_signal_name(name)
-        return self._waits.signal(
-            name, timeout=as_timeout(timeout), scope=check_scope(scope), newer=bool(newer)
+        return self._attempt.wait(
+            partial(signal_waits.SignalWait, self._attempt, name, timeout, scope, newer)
         )
 
     def clear_signal(self, name: str, scope: str | None = None) -> bool:
@@ -173,8 +151,7 @@ class JobContext:
         Raises:
             ValueError: The name or scope is invalid.
         """
-        check_signal_name(name)
-        return self._waits.clear(name, check_scope(scope))
+        return signal_waits.clear_signal(self._attempt, name, scope)
 
     def steering(self) -> JSON:
         """Return the latest payload sent to the job with ``steer()``, or ``None`` if there is none.
@@ -182,7 +159,7 @@ class JobContext:
         Reading neither consumes nor records the payload. If later runs must get the same value, use a step:
         ``ctx.step("guidance-3", ctx.steering)``.
         """
-        return self._waits.latest(STEER_SIGNAL)
+        return signal_waits.read_signal(self._attempt, STEER_SIGNAL)
 
     def sleep(self, name: str, seconds: float | timedelta) -> None:
         """Suspend the job without holding a thread or consuming an attempt.
@@ -196,11 +173,21 @@ class JobContext:
         Raises:
             ValueError: The name is not a valid step name, or the duration is invalid.
         """
-        check_step_name(name)
-        duration = as_timeout(seconds)
-        if duration is None:
-            raise ValueError("ctx.sleep() requires a number of seconds or a timedelta, got None.")
-        self._waits.sleep(name, duration)
+        self._attempt.wait(partial(Sleep, self._attempt, name, seconds))
+
+    def first(self, /, **branches: Callable[[], Any]) -> tuple[str, Any]:
+        """Wait for the first of several things, and return the name and the result of its branch.
+
+        Each branch is a function that waits, such as ``paid=lambda: ctx.wait_signal("paid")``. The event that
+        happened first wins, even if the job resumes after several have, and later runs get the same winner.
+        If the winning branch raises an exception, so does this call. Child jobs that lose keep running.
+
+        A branch may be called more than once, so put its side effects in steps.
+
+        Raises:
+            TypeError: There is no branch, or one is not callable.
+        """
+        return Race(self._attempt, branches).run()
 
     def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id.
@@ -231,8 +218,7 @@ class JobContext:
             ConfigurationError: ``job`` has the ``unique`` option.
             SpawnChanged: An interrupted attempt started this spawn with more inputs.
         """
-        check_step_name(name)
-        return self._children.spawn(name, job, inputs)
+        return ChildJobs(self._attempt).spawn(name, job, inputs)
 
     def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
         """Wait for child jobs to finish, and return their results in the order they were spawned.
@@ -250,7 +236,9 @@ class JobContext:
             ChildrenGone: A child job was deleted.
             ValueError: There is no spawn with this name.
         """
-        return self._children.wait(name, return_exceptions=return_exceptions)
+        return self._attempt.wait(
+            partial(ChildrenWait, self._attempt, name, return_exceptions=return_exceptions)
+        )
 
     def map_children(
         self,
@@ -267,81 +255,17 @@ class JobContext:
         self.spawn_many(name, job, inputs)
         return self.wait_children(name, return_exceptions=return_exceptions)
 
-    def park_again(self) -> Park | None:
-        """Return a ``Park`` if the job was woken before all awaited child jobs finished. Internal."""
-        return None if self._run.is_first else self._children.park_again()
-
-    def _close(self) -> None:
-        """Forget the exceptions and tasks of a finished run, which refer back to this context."""
-        self._root.release_tasks()
-        if self._has_calls:
-            self._calls.close()
-
-    def check_budget(self) -> None:
-        """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O. Internal."""
-        if self._has_calls:
-            self._steps.check_budget()
-
-    @property
-    def _services(self) -> Services:
-        """The process's services, with a storage that cannot reach another job with this job's ID."""
-        if self._pinned_services is None:
-            services = self._process_services
-            self._pinned_services = replace(services, storage=services.storage.pinned_to([self.job]))
-        return self._pinned_services
-
-    @property
-    def _has_calls(self) -> bool:
-        """Whether ``_calls`` has been created. Most jobs make no durable calls and never need it."""
-        return bool(self._created_calls)
-
-    @property
-    def _calls(self) -> Calls:
-        if not self._created_calls:  # If threads race to create it, they all use the first.
-            steps = Steps(self._run, self._services, self._started)
-            self._created_calls.append(Calls(self._run, steps, self._root))
-        return self._created_calls[0]
-
-    @property
-    def _steps(self) -> Steps:
-        return self._calls._steps
-
-    @property
-    def _waits(self) -> Waits:
-        return Waits(self._run, self._services, self._steps, self._calls)
-
-    @property
-    def _children(self) -> ChildJobs:
-        return ChildJobs(self._run, self._services, self._steps, self._calls)
-
     def emit(self, payload: JSON) -> int:
         """Append an event to the job's stream and return its sequence number.
 
-        An event can appear more than once if the job runs again or the write is retried during an outage.
+        A call that a resumed job replays appends nothing and returns 0. An event after the job's last durable
+        call appears again if the job is retried, as may one that was written during an outage.
 
         Raises:
             InvalidInput: The payload cannot be stored as JSON.
             PayloadTooLarge: The payload exceeds ``MAX_SIGNAL_BYTES``.
         """
-        with self._run.engine():
-            stored = orjson.loads(self._check_event(payload))
-            return retry_during_outage(
-                self._run, lambda: self._append(stored), timeout_s=self._services.options.ack_retry_s
-            )
-
-    def _check_event(self, payload: JSON) -> bytes:
-        data = dump_jsonb(payload, path="payload")
-        limit = self._services.options.max_signal_bytes
-        if len(data) > limit:
-            raise PayloadTooLarge("the event", size=len(data), limit=limit, setting="MAX_SIGNAL_BYTES")
-        return data
-
-    def _append(self, payload: JSON) -> int:
-        with self._services.gate:
-            try:
-                return self._services.storage.append_event(self.id, payload, now=self._services.clock.now())
-            except JobNotFound:
-                raise LeaseLost from None
+        return events.emit(self._attempt, payload)
 
     def debit(self, amount: int, *, resource: str | None = None) -> bool:
         """Count actual usage, such as tokens or API calls, against a rate limit.
@@ -360,7 +284,7 @@ class JobContext:
             ValueError: ``amount`` is not a non-negative integer, or ``resource`` is empty.
         """
         if self._debits is None:
-            self._debits = Debits(self._run, self._services)
+            self._debits = Debits(self._attempt.run, self._attempt.services)
         return self._debits.debit(amount, resource=resource)
 
     def cancel(self, reason: str) -> NoReturn:
@@ -374,12 +298,25 @@ class JobContext:
     def snooze(self, delay: float | timedelta) -> NoReturn:
         """Stop the job and rerun it after ``delay`` (seconds or a timedelta), consuming no attempt."""
         wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
-        snooze = Snooze(self._services.clock.now() + max(wait, timedelta(0)))
-        self._calls.stop = self._calls.stop or snooze
+        snooze = Snooze(self._attempt.services.clock.now() + max(wait, timedelta(0)))
+        calls = self._attempt.calls
+        calls.stop = calls.stop or snooze
         raise snooze
 
     def __repr__(self) -> str:
         return f"<JobContext of {self.kind} {self.id}, attempt {self.attempt}>"
+
+
+def get_attempt(context: JobContext) -> Attempt:
+    """Return the engine's state behind a job's ``ctx``."""
+    return context._attempt
+
+
+def get_context(attempt: Attempt) -> JobContext:
+    """Return the ``ctx`` of an attempt, which is the same object until the attempt is closed."""
+    if JobContext not in attempt.contexts:
+        attempt.contexts.setdefault(JobContext, JobContext(attempt))
+    return attempt.contexts[JobContext]  # type: ignore[no-any-return]
 
 
 class JobLog(logging.LoggerAdapter[logging.Logger]):

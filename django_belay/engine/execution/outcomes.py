@@ -88,7 +88,7 @@ def classify_exception(
         case Shutdown():
             return Snoozed(until=now)
         case Park():
-            return park_to_outcome(error)
+            return _park_to_outcome(error)
         case Snooze(until=until):
             return Snoozed(until=until)
         case Cancel(reason=reason):
@@ -126,13 +126,14 @@ def _flatten(error: BaseException) -> list[BaseException]:
     return [leaf for exc in error.exceptions for leaf in _flatten(exc)]
 
 
-def park_to_outcome(park: Park) -> Awaiting:
+def _park_to_outcome(park: Park) -> Awaiting:
     return Awaiting(
         scope=park.scope,
         name=park.name,
         read_scopes=park.read_scopes,
         deadline=park.deadline,
         newer_than=park.newer_than,
+        others=park.others,
     )
 
 

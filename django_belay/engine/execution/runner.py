@@ -21,13 +21,14 @@ from django_belay.contract.inputs import ModelArguments
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Failed, Snoozed
 from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.context.async_context import AsyncJobContext, call_sync
+from django_belay.engine.context.async_context import get_async_context
+from django_belay.engine.context.attempt import Attempt
+from django_belay.engine.context.child_waits import park_again
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
-from django_belay.engine.context.current import CurrentJob
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
-from django_belay.engine.execution.outcomes import build_error_entry, park_to_outcome
+from django_belay.engine.execution.outcomes import build_error_entry
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import AsyncRun, Run, current_run
 from django_belay.engine.services import Services
@@ -118,81 +119,81 @@ class Runner:
                 return self.finisher.finish(run, results, started=run.started)
             if isinstance(run, ChunkRun):
                 return self._run_chunk(run)
-            context = JobContext(run, self._services)
-            return self.start_or_park(run, context) or self._run_and_finish(run, context)
+            attempt = Attempt(run, self._services)
+            return self.start_or_park(attempt) or self._run_and_finish(attempt)
 
-    def perform(self, run: Run, context: JobContext) -> Any:
+    def perform(self, attempt: Attempt) -> Any:
         """Call the job's code with empty context variables and return its result, without acking."""
-        return Context().run(self._run_user_code, run, context)
+        return Context().run(self._run_user_code, attempt)
 
-    def start_or_park(self, run: Run, context: JobContext) -> list[Ack]:
+    def start_or_park(self, attempt: Attempt) -> list[Ack]:
         """Announce the job's start, or submit and return an ack if it cannot resume here yet."""
-        if (outcome := self._get_wait_outcome(context)) is None:
-            call_hook(self._services.hooks.job_started, context)
+        if (outcome := self._get_wait_outcome(attempt)) is None:
+            call_hook(self._services.hooks.job_started, get_context(attempt))
             return []
-        run.end()
-        acks = [Ack(lease=run.lease, outcome=outcome)]
+        attempt.run.end()
+        acks = [Ack(lease=attempt.run.lease, outcome=outcome)]
         self.finisher.submit(acks, False)
         return acks
 
-    def _run_and_finish(self, run: Run, context: JobContext) -> list[Ack]:
-        started = time.perf_counter()
+    def _run_and_finish(self, attempt: Attempt) -> list[Ack]:
+        run, started = attempt.run, time.perf_counter()
         try:
-            value = self._run_user_code(run, context)
-            context.check_budget()
+            value = self._run_user_code(attempt)
+            attempt.check_budget()
         except BaseException as error:
             return self.finisher.finish(run, [AttemptResult(run, error=error)], started=started)
         finally:
-            context._close()
+            attempt.close()
         return self.finisher.finish(run, [AttemptResult(run, value)], started=started)
 
-    def _get_wait_outcome(self, context: JobContext) -> Awaiting | Snoozed | None:
+    def _get_wait_outcome(self, attempt: Attempt) -> Awaiting | Snoozed | None:
         """Return an outcome if the job's children are unfinished or another SDK must resume it.
 
         Ignore errors, which the job's first step will raise.
         """
         try:
-            park = context.park_again()
+            return park_again(attempt)
         except Snooze as snooze:  # The step history has a foreign reserved step.
             return Snoozed(until=snooze.until)
         except (BelayError, Interrupt):
             return None
-        return None if park is None else park_to_outcome(park)
 
-    def _run_user_code(self, run: Run, context: JobContext) -> Any:
+    def _run_user_code(self, attempt: Attempt) -> Any:
+        run = attempt.run
         try:
             run.begin()
             if run.definition.is_async:
                 # Outside the worker's event loop, as in a project's tests. ORM calls return to this thread.
-                return async_to_sync(self.call_async)(context, AsyncJobContext(context, call_sync))
-            return self._call(context)
+                return async_to_sync(self.call_async)(attempt)
+            return self._call(get_context(attempt))
         finally:
             run.end()
             run.exit_if_forked()
 
     def _call_function(self, context: JobContext) -> Any:
-        definition = context._run.definition
+        attempt = get_attempt(context)
+        definition = attempt.run.definition
         arguments = (context,) if definition.takes_context else ()
-        function = partial(definition.function, *arguments, **self._decode_input(context._run))
-        return CurrentJob(context).call(function)
+        return attempt.call(partial(definition.function, *arguments, **self._decode_input(attempt.run)))
 
-    async def call_async(self, context: JobContext, async_context: AsyncJobContext) -> Any:
+    async def call_async(self, attempt: Attempt) -> Any:
         """Call an async job inside its middleware."""
-        run = context._run
+        run = attempt.run
 
         def call(_context: JobContext) -> Any:
             run.check()  # The attempt may have been stopped while middleware ran in a thread.
-            arguments = (async_context,) if run.definition.takes_context else ()
+            arguments = (get_async_context(attempt),) if run.definition.takes_context else ()
             function = partial(run.definition.function, *arguments, **self._decode_input(run))
-            return CurrentJob(context, async_context).call_async(function)
+            return attempt.call_async(function)
 
-        return await call_async_job(call, self._services.options.middleware, context)
+        return await call_async_job(call, self._services.options.middleware, get_context(attempt))
 
     def _run_chunk(self, run: ChunkRun) -> list[Ack]:
         """Call a chunk's function once, and return the acks of the jobs that still hold their leases (§6)."""
         members = [member for member in run.members if not member.is_interrupted]
         for member in members:
-            call_hook(self._services.hooks.job_started, JobContext(member, self._services))
+            call_hook(self._services.hooks.job_started, JobContext(Attempt(member, self._services)))
         started = time.perf_counter()
         # An invalid input fails only its own job.
         outcomes = {member: self._decode_item(member) for member in members}

@@ -16,20 +16,20 @@ from django_belay.contract.inputs.scalars import TypeCodec
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.contract.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
+from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.blocks import block
-from django_belay.engine.context.current import CurrentJob
 from django_belay.engine.context.fingerprints import fingerprint
 from django_belay.engine.context.frames import Frame, RunningStep, current_frame, get_caller
+from django_belay.engine.context.scheduler import TASK_DELAY_S
 from django_belay.engine.context.steps import CostOption, StepSpec
 from django_belay.engine.context.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.context.tasks import find_frame, is_caller
+from django_belay.engine.context.timers import Timer
+from django_belay.engine.context.waits import in_branch
 from django_belay.engine.execution.outcomes import backoff_delay, is_final
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import BelayError, LeaseLost, Park, Snooze, StepMismatch
+from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
 from django_belay.registry import JobOptions
-
-#: How much later than in an earlier run a concurrent task may start or be cancelled.
-TASK_DELAY_S = 10.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,17 +48,21 @@ class StepDefinition:
         return return_codec(self.function)
 
 
+class _BackOff(Interrupt):
+    """Raised inside a call whose next attempt must wait."""
+
+    def __init__(self, until: datetime) -> None:
+        self.until = until
+
+
 class StepCall:
     """A call, which is numbered when it is created. For an async function, that is before it is awaited."""
 
-    def __init__(self, job: CurrentJob, definition: StepDefinition, arguments: dict[str, str]) -> None:
-        self._job, self._definition = job, definition
-        context = self._context = job.context
-        self._calls, self._steps, self._run = context._calls, context._steps, context._run
+    def __init__(self, attempt: Attempt, definition: StepDefinition, arguments: dict[str, str]) -> None:
+        self._job, self._definition = attempt, definition
+        self._calls, self._steps, self._run = attempt.calls, attempt.steps, attempt.run
         self._codec = definition.codec  # This rejects an invalid annotation before any work is done.
-        self._calls.uses_step_functions = True
-        self._calls.check_stop()
-        self._calls.mark_caught()
+        self._calls.begin_call()
         with self._run.engine():
             self._history = self._steps.history
         with self._calls.numbering_lock:
@@ -85,52 +89,70 @@ class StepCall:
         return StepSpec(name=self._name, cost=cost, atomic=atomic, header=self._header, convert=self._encode)
 
     def run(self, function: Callable[[], Any]) -> Any:
+        with self._calls.durable():
+            if self._is_recorded():
+                return self._job.run_step(self._name, self._replay)
+            for delay_s in self._delays_for_tasks():
+                time.sleep(delay_s)
+            with self._noting_failure():
+                while True:
+                    try:
+                        return self._job.run_step(self._name, partial(self._perform, function))
+                    except _BackOff as backoff:
+                        create_timer = self._back_off(backoff)
+                    self._job.wait(create_timer)
+
+    def _perform(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
             value = function()
             self._has_returned = True
             return value
 
-        with self._calls.durable():
-            if self._is_recorded():
-                return self._replay()
-            for delay_s in self._delays_for_tasks():
-                time.sleep(delay_s)
-            with self._noting_failure():
-                self._prepare()
-                try:
-                    with self._context._in_step(self._new_frame()):
-                        return self._decode(self._steps.perform(self._spec, body))
-                except Exception as error:
-                    self._retry(error)
-                    raise
+        self._prepare()
+        try:
+            with self._job.in_step(self._new_frame()):
+                return self._decode(self._steps.perform(self._spec, body))
+        except Exception as error:
+            self._retry(error)
+            raise
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        context = self._job.async_context
+        scheduler = self._job.scheduler
         if self._calls.caught:
-            await context._call(self._calls.record_caught)
+            async with scheduler.in_order():
+                await scheduler.call(self._calls.record_caught)
         if self._is_recorded():
-            await self._await_cancellation()
-            return self._replay()
+            return await scheduler.run_step(self._name, self._replay_async)
         for delay_s in self._delays_for_tasks():
             await asyncio.sleep(delay_s)
         with self._noting_failure():
-            try:
-                with context._open_step(self._name):
-                    await context._call(self._prepare)
-                    return await self._perform_async(function)
-            except (Park, Snooze) as request:
-                await context._suspension.suspend(request)
+            while True:
+                try:
+                    return await scheduler.run_step(self._name, partial(self._perform_async, function))
+                except _BackOff as backoff:
+                    create_timer = self._back_off(backoff)
+                await self._job.wait_async(create_timer)
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        call = self._job.async_context._call
+        call = self._job.scheduler.call
+        await call(self._prepare)
         try:
-            with self._context._in_step(self._new_frame()):
+            with self._job.in_step(self._new_frame()):
                 value = await function()
                 self._has_returned = True
                 return self._decode(await call(lambda: self._steps.record_result(self._spec, value)))
         except Exception as error:
             await call(partial(self._retry, error))
             raise
+
+    def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
+        """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
+        if not self._job.root.live_tasks and not in_branch.get():
+            self._calls.stop = self._calls.stop or Snooze(backoff.until)
+            self._calls.check_stop()
+        self._calls.restart(self._name)
+        self._steps.untrack_name(self._name)
+        return partial(Timer, self._job, backoff.until)
 
     def _find_outer(self, arguments: dict[str, str]) -> Frame:
         frame = find_frame(self._calls.frame)
@@ -195,12 +217,13 @@ class StepCall:
     def _is_recorded(self) -> bool:
         return self._name in self._history.steps or FAILED + self._name in self._history.steps
 
-    async def _await_cancellation(self) -> None:
+    async def _replay_async(self) -> Any:
         """If the job cancelled this call, as ``asyncio.timeout()`` does, wait for it to do so again."""
         failure = self._steps.find(FAILED + self._name)
         if failure and (seconds := read_value(failure).get("cancelled_after")) is not None:
             self._skip_failed()
             await asyncio.sleep(seconds + TASK_DELAY_S)
+        return self._replay()
 
     def _skip_failed(self) -> None:
         self._history.used.add(self._name)
@@ -226,8 +249,8 @@ class StepCall:
         with self._run.engine():
             if retry := self._steps.find(f"{RETRY}{self._name}:{self._attempt - 1}"):
                 until = datetime.fromisoformat(read_value(retry)["until"])
-                if until > self._context._services.clock.now() and not self._steps.is_read_only:
-                    raise Snooze(until)
+                if until > self._job.services.clock.now() and not self._steps.is_read_only:
+                    raise _BackOff(until)
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
 
@@ -239,18 +262,17 @@ class StepCall:
             # The work is done, unless a commit failed, so the job must not catch this and run a fallback.
             if self._has_returned and (isinstance(error, BelayError) or not self._definition.atomic):
                 self._calls.stop = self._calls.stop or error
-            self._calls.add_failure(
-                error, self._inner_header, {"error": encode_exception(error)}, self._outer
-            )
+            value = {"error": encode_exception(error)}
+            self._calls.defer_record(FAILED + self._name, self._inner_header, value, error, self._outer)
             raise
         except asyncio.CancelledError as error:
-            value = {"cancelled_after": round(time.monotonic() - self._job.started, 3)}
-            self._calls.add_failure(error, self._inner_header, value, self._outer)
+            seconds = {"cancelled_after": round(time.monotonic() - (self._job.started or 0), 3)}
+            self._calls.defer_record(FAILED + self._name, self._inner_header, seconds, error, self._outer)
             raise
 
     def _retry(self, error: Exception) -> None:
-        """Record a failed attempt and snooze the job, unless the failure is final."""
-        options, services = self._definition.retries, self._context._services
+        """Record a failed attempt and back off, unless the failure is final."""
+        options, services = self._definition.retries, self._job.services
         job = replace(self._run.job, attempt=self._attempt, max_attempts=options.max_attempts or 1)
         if (
             self._has_returned
@@ -274,7 +296,8 @@ class StepCall:
             delay.total_seconds(),
             extra=job_log_fields(self._run.job),
         )
-        raise Snooze(until)
+        self._attempt += 1
+        raise _BackOff(until)
 
     def _encode(self, value: Any) -> Any:
         try:

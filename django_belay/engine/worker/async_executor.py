@@ -16,9 +16,8 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from django_belay._compat.cpython import allow_another_thread
-from django_belay.engine.context.async_context import AsyncJobContext
+from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.blocking import BlockingCalls
-from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import AsyncRun, Resource, Run, active_run, current_run
@@ -138,35 +137,34 @@ class AsyncExecutor:
         self._on_finished(run, acks)
 
     async def _execute(self, run: AsyncRun) -> list[Ack]:
-        context = JobContext(run, self._services)
+        attempt = Attempt(run, self._services, caller=self._blocking.call)
         if not run.is_first or self._services.hooks.wants_start():
-            park_acks = await self._blocking.call(lambda: self._runner.start_or_park(run, context))
+            park_acks = await self._blocking.call(lambda: self._runner.start_or_park(attempt))
             if park_acks:
                 return park_acks
         started = time.perf_counter()
         result = AttemptResult(run)
         try:
             async with (self._services.hooks.around_async or nullcontext)():
-                result.value = await self._in_user_code(run, context)
-            context.check_budget()
+                result.value = await self._in_user_code(run, attempt)
+            attempt.check_budget()
         except BaseException as error:
             result = AttemptResult(run, error=error)
         run.end()
-        context._close()
+        attempt.close()
         finisher = self._runner.finisher
         return finisher.try_finish_without_blocking(result, started=started) or await self._blocking.call(
             lambda: finisher.finish(run, [result], started=started)
         )
 
-    async def _in_user_code(self, run: AsyncRun, context: JobContext) -> Any:
-        async_context = AsyncJobContext(context, self._blocking.call)
+    async def _in_user_code(self, run: AsyncRun, attempt: Attempt) -> Any:
         run.begin()
         try:
-            return await self._runner.call_async(context, async_context)
+            return await self._runner.call_async(attempt)
         finally:
             run.leave()
             _forget_cancellations()
-            await async_context.end_steps()
+            await attempt.end_tasks()
             if run.is_interrupted:
                 await self._default_executor.wait_for(run)
 

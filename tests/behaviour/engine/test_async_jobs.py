@@ -107,9 +107,11 @@ def test_steps_and_events_are_awaitable(make_child: MakeChild) -> None:
     assert [event.payload for event in worker.bench.storage.list_events(job_id)] == [{"seen": 7}] * 2
 
 
-@pytest.mark.parametrize("action", ["raises", "parks"])
-def test_unfinished_step_is_cancelled_before_next_run(make_child: MakeChild, action: str) -> None:
+def test_unfinished_step_is_cancelled_before_next_run(
+    make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """``gather()`` leaves its other tasks running when one of them raises."""
+    monkeypatch.setattr("django_belay.engine.context.scheduler.GRACE_S", 0)
     started: list[int] = []
     finished: list[int] = []
 
@@ -128,9 +130,7 @@ def test_unfinished_step_is_cancelled_before_next_run(make_child: MakeChild, act
 
         async def other() -> None:
             await step_started.wait()
-            if action == "raises":
-                raise ValueError("again")
-            await ctx.wait_signal("go")
+            raise ValueError("again")
 
         await asyncio.gather(ctx.step("slow", slow, ctx, step_started), other())
         raise AssertionError("unreachable")
@@ -138,9 +138,6 @@ def test_unfinished_step_is_cancelled_before_next_run(make_child: MakeChild, act
     worker = make_child(job, {"backoff": [0.0]})
     job_id = worker.add()
     worker.start()
-    if action == "parks":
-        eventually(lambda: worker.state(job_id) == "awaiting")
-        worker.bench.storage.put_signal(f"job:{job_id}", "go", None, now=worker.bench.clock.now())
     eventually(lambda: worker.state(job_id) == "succeeded")
     assert result(worker, job_id) == [1, 1]
 

@@ -152,12 +152,13 @@ def test_sync_and_async_steps_can_call_each_other(driver):
     assert calls == {"outer": 2, "a": 2, "b": 2}
 
 
-def test_job_parks_on_the_wait_with_the_earliest_deadline(driver):
+def test_job_parks_until_the_earliest_deadline(driver):
     async def job(ctx):
         wait = step(ctx.wait_signal)
         await asyncio.gather(wait("never"), wait("late", 60), wait("soon", 5))
 
-    assert driver.deploy(job).run().await_name == "soon"
+    row = driver.deploy(job).run()
+    assert (row.ready_at - row.started_at).total_seconds() == 5
 
 
 def test_running_steps_are_charged_after_the_budget_is_exceeded(store, one_owner, clock):

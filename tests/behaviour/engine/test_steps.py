@@ -10,7 +10,7 @@ import pytest
 from django_belay.contract import envelope
 from django_belay.contract.money import Cost
 from django_belay.contract.shared_budget import ANCESTORS_KEY
-from django_belay.engine.context import current, steps
+from django_belay.engine.context import attempt, steps
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.runner import Runner
 from django_belay.exceptions import StepTooLarge, Unavailable
@@ -129,7 +129,7 @@ def reusing(store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch) ->
     spy: Any = StorageSpy(store)
     bench = Workbench(spy, clock)
     bench.runner = Runner(replace(bench.services, reuses_status=True))
-    for module in (current, steps):
+    for module in (attempt, steps):
         monkeypatch.setattr(module, "monotonic", lambda: clock.now().timestamp())
     return bench
 

@@ -94,7 +94,7 @@ def test_lost_run_spawns_no_children(failover, is_reissued, monkeypatch):
             failover.reissue(ctx.id) if is_reissued else failover.lose_from(ctx.id)
             failover.before = failover.dump()
 
-        monkeypatch.setattr(ctx._steps, "check_status", lose)
+        monkeypatch.setattr(ctx._attempt.steps, "check_status", lose)
         ctx.spawn("more", "echo", {"value": "alice"})
 
     failover.bench.define(report)

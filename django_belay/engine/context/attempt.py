@@ -1,0 +1,248 @@
+"""The state of one run of a job's code, which both kinds of ``ctx`` and all ``@step`` calls share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextvars import ContextVar
+from dataclasses import replace
+from functools import partial
+from time import monotonic
+from typing import Any, TypeVar
+
+from django_belay._compat.cpython import find_running_loop
+from django_belay.contract.error_entry import note_step
+from django_belay.engine.context.blocking import Caller, call_sync
+from django_belay.engine.context.blocks import block
+from django_belay.engine.context.calls import Calls, called_from_task
+from django_belay.engine.context.frames import Frame, current_frame, get_caller
+from django_belay.engine.context.scheduler import Scheduler
+from django_belay.engine.context.steps import Steps
+from django_belay.engine.context.tasks import track_tasks
+from django_belay.engine.context.waits import (
+    Blocked,
+    Wait,
+    build_suspension,
+    in_branch,
+    prepare_to_park,
+)
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.exceptions import BudgetStop, Park, Snooze
+
+T = TypeVar("T")
+
+
+class Attempt:
+    """One run of a job. Most jobs make no durable calls, so its parts are created on first use.
+
+    Attributes:
+        root: The frame of the job's function.
+        started: The monotonic time at which the job's function was called.
+        has_returned: Whether the function has returned or raised. Tasks that it started may still be running.
+        contexts: The job's ``ctx`` objects by class, while it runs.
+        caller: Runs the storage calls of async code.
+        parked_on: The waits for which the run was suspended.
+    """
+
+    __slots__ = (
+        "_calls", "_pinned_services", "_process_services", "_schedulers", "_tokens",
+        "caller", "contexts", "has_returned", "parked_on", "root", "run", "started",
+    )  # fmt: skip
+
+    def __init__(
+        self, run: Run, services: Services, *, caller: Caller = call_sync, steps: Steps | None = None
+    ) -> None:
+        self.run = run
+        self.caller = caller
+        self.root = Frame()
+        self.started: float | None = None
+        self.has_returned = False
+        self.contexts: dict[type, Any] = {}
+        self.parked_on: Sequence[Wait[object]] = ()
+        self._process_services = services
+        self._pinned_services: Services | None = None
+        self._calls = [] if steps is None else [Calls(run, steps, self.root)]
+        self._schedulers: dict[asyncio.AbstractEventLoop, Scheduler] = {}
+
+    @property
+    def services(self) -> Services:
+        """The process's services, with a storage that cannot reach another job with this job's ID."""
+        if self._pinned_services is None:
+            services = self._process_services
+            self._pinned_services = replace(services, storage=services.storage.pinned_to([self.run.job]))
+        return self._pinned_services
+
+    @property
+    def calls(self) -> Calls:
+        if not self._calls:  # If threads race to create it, they all use the first.
+            self._calls.append(Calls(self.run, Steps(self.run, self.services, self.started), self.root))
+        return self._calls[0]
+
+    @property
+    def steps(self) -> Steps:
+        return self.calls.steps
+
+    @property
+    def scheduler(self) -> Scheduler:
+        """The scheduler of the running event loop. A synchronous job can run several loops."""
+        return self._get_scheduler(asyncio.get_running_loop())
+
+    def _get_scheduler(self, loop: asyncio.AbstractEventLoop) -> Scheduler:
+        if loop not in self._schedulers:
+            for closed in [other for other in list(self._schedulers) if other.is_closed()]:
+                self._schedulers.pop(closed, None)
+            self._schedulers.setdefault(loop, Scheduler(self, loop))
+        return self._schedulers[loop]
+
+    def _find_thread_scheduler(self) -> Scheduler | None:
+        """Return the scheduler for synchronous code that one of several tasks has called in a thread."""
+        task = self.root.owner
+        if self.root.live_tasks and isinstance(task, asyncio.Task) and not find_running_loop():
+            return None if called_from_task.get() else self._get_scheduler(task.get_loop())
+        return None
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        """Call the job's function."""
+        with self:
+            value = function()
+        if self._calls:
+            self.calls.record_caught()
+        return value
+
+    async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Await the job's function."""
+        track_tasks(asyncio.get_running_loop())
+        try:
+            with self:
+                value = await function()
+        except (Exception, BudgetStop, Park, Snooze):
+            self.root.owner = None
+            if self._schedulers:  # Record the work in progress, so that a retry skips it.
+                await self.scheduler.wait_for_steps()
+            raise
+        finally:
+            self.root.owner = None
+        if self._calls and self.calls.caught:
+            await self.scheduler.call(self.calls.record_caught)
+        return value
+
+    def __enter__(self) -> None:
+        self.started, self.has_returned, self.root.owner = monotonic(), False, get_caller()
+        self._tokens = current_attempt.set(self), current_frame.set(self.root)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.has_returned = True
+        current_frame.reset(self._tokens[1])
+        current_attempt.reset(self._tokens[0])
+        del self._tokens
+        if self._calls:
+            self.calls.finish(error)
+
+    def check_budget(self) -> None:
+        """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O."""
+        if self._calls:
+            self.steps.check_budget()
+
+    async def end_tasks(self) -> None:
+        """Cancel leftover waits and steps, so that they cannot overlap with the next run."""
+        self.has_returned = True
+        if self._calls:
+            await self.scheduler.end()
+
+    def close(self) -> None:
+        """Forget the contexts, exceptions and tasks of a finished run, which refer back to it."""
+        self.root.release_tasks()
+        self.contexts, self.parked_on, self._schedulers = {}, (), {}
+        if self._calls:
+            self.calls.close()
+
+    def is_replaying(self) -> bool:
+        """Return whether an earlier run got past the calling code. Call this inside ``run.engine()``."""
+        if self.run.is_first:
+            return False
+        parents, history = self.calls.frame.parents, self.steps.history
+        return any(history.unused(parents[-1])) if parents else history.is_replaying()
+
+    def run_step(self, name: str, body: Callable[[], T]) -> T:
+        """Call ``body``, which runs or replays a step, and return when it is the step's turn."""
+        scheduler = self._find_thread_scheduler()
+        return body() if scheduler is None else scheduler.run_step_in_thread(name, body)
+
+    @block
+    def in_step(self, frame: Frame) -> Generator[None, None, None]:
+        """Enter the frame of a step's function."""
+        try:
+            with frame.entered():
+                yield
+        except BaseException as error:
+            note_step(error, frame.parents)
+            self.steps.untrack_name(frame.path)
+            raise
+        finally:
+            self.calls.drop_deferred(frame.path)
+
+    def wait(self, create: Callable[[], Wait[T]]) -> T:
+        """Return the result of a wait in synchronous code, or suspend the job."""
+        with self.calls.durable():
+            scheduler = self._find_thread_scheduler()
+            if scheduler is None or in_branch.get():
+                return self._finish_wait(create).result()
+            return scheduler.wait_in_thread(lambda: [self._create_wait(create)]).result()  # type: ignore[return-value]
+
+    async def wait_async(self, create: Callable[[], Wait[T]]) -> T:
+        """Return the result of a wait in async code. The job is suspended once no other task can continue."""
+        scheduler = self.scheduler
+        try:
+            if scheduler.is_alone():
+                return (await self._call_in_order(partial(self._finish_wait, create))).result()
+            await scheduler.add_wait(wait := await self._call_in_order(partial(self._create_wait, create)))
+            return wait.result()
+        except (Park, Snooze) as request:
+            if self.calls.stop is None:
+                scheduler.refuse_timeouts(self.parked_on)
+            await scheduler.suspend(request)
+
+    async def call_durable(self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
+        """Make a short durable call from async code, optionally in the thread of the job's ORM calls."""
+        try:
+            return await self._call_in_order(function, in_job_thread)
+        except (Park, Snooze) as request:
+            await self.scheduler.suspend(request)
+
+    async def _call_in_order(self, function: Callable[[], T], in_job_thread: bool = False) -> T:
+        self.calls.begin_call()
+        async with self.scheduler.in_order():
+            self.calls.check_stop()
+            return await self.scheduler.call(function, in_job_thread=in_job_thread)
+
+    def _create_wait(self, create: Callable[[], Wait[T]]) -> Wait[T]:
+        self.calls.record_caught()
+        with self.run.engine():
+            wait = create()
+            wait.is_recorded = wait.has_ended()
+            return wait
+
+    def _finish_wait(self, create: Callable[[], Wait[T]]) -> Wait[T]:
+        if not (wait := self._create_wait(create)).is_recorded:
+            self.end_first([wait])
+        return wait
+
+    def end_first(self, waits: Sequence[Wait[object]]) -> Wait[object]:
+        """Record and return the first of several waits to end, or suspend the job."""
+        if in_branch.get():
+            raise Blocked(waits)
+        if scheduler := self._find_thread_scheduler():
+            return scheduler.wait_in_thread(lambda: waits)
+        with self.run.engine():
+            while not (ready := [wait for wait in waits if wait.poll()]):
+                if prepare_to_park(waits):
+                    self.parked_on = waits
+                    raise build_suspension(waits)
+            # The event that happened first wins, however late the job resumes.
+            first = ready[0] if len(ready) == 1 else min(ready, key=lambda wait: wait.get_end_time())
+            first.record()
+            return first
+
+
+current_attempt: ContextVar[Attempt | None] = ContextVar("belay_attempt", default=None)

@@ -1,0 +1,108 @@
+"""Wait for the first of several things, for ``ctx.first()``."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, TypeAlias
+
+from django_belay.contract.step_history import Header, join_path, read_value
+from django_belay.engine.context.attempt import Attempt
+from django_belay.engine.context.frames import Frame
+from django_belay.engine.context.waits import Blocked, Wait, in_branch
+from django_belay.exceptions import StepMismatch
+
+#: The name and the result of the branch that finished first.
+Winner: TypeAlias = tuple[str, Any]
+
+
+async def race_tasks(branches: Mapping[str, Awaitable[Any]]) -> Winner:
+    """Run each branch as a task. The scheduler makes the same task finish first in every run."""
+    _check(branches, inspect.isawaitable, 'an awaitable, such as ctx.sleep("deadline", 60)')
+    tasks = {name: asyncio.ensure_future(branch) for name, branch in branches.items()}
+    try:
+        done, _ = await asyncio.wait(tasks.values(), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks.values():
+            task.cancel()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)
+    name = next(name for name, task in tasks.items() if task in done)
+    return name, tasks[name].result()
+
+
+class Race:
+    """A race in synchronous code.
+
+    Each branch runs until it reaches a wait. The wait whose event came first then ends, and its branch runs again
+    from the start. The winner is recorded like a step's result, and later runs call only its branch.
+    """
+
+    def __init__(self, attempt: Attempt, branches: Mapping[str, Callable[[], Any]]) -> None:
+        _check(branches, callable, 'a function, such as lambda: ctx.sleep("deadline", 60)')
+        self._attempt, self._calls, self._branches = attempt, attempt.calls, branches
+        self._outer, self._name = self._calls.frame, self._calls.local_name("ctx.first")
+        self._blocked: dict[Wait[object], str] = {}
+
+    def run(self) -> Winner:
+        with self._calls.durable():
+            with self._attempt.run.engine():
+                recorded = self._attempt.steps.find(self._name)
+            if recorded is not None:
+                return self._replay(read_value(recorded))
+            names = list(self._branches)
+            while True:
+                for name in names:
+                    if winner := self._try_branch(name):
+                        return winner
+                names = [self._blocked[self._attempt.end_first(list(self._blocked))]]
+                self._blocked = {wait: name for wait, name in self._blocked.items() if name not in names}
+
+    def _replay(self, name: str) -> Winner:
+        if name not in self._branches:
+            self._calls.stop = StepMismatch(
+                f"Job {self._attempt.run.job.id} called ctx.first() without the branch {name!r}, which finished "
+                "first in an earlier run. If the code has changed, guard the change with patched()."
+            )
+            raise self._calls.stop
+        try:
+            return name, self._call_branch(name)
+        finally:
+            self._calls.history.used.update(self._calls.history.nested_in(self._name))
+
+    def _try_branch(self, name: str) -> Winner | None:
+        """Return the result of a branch that finishes. An exception also wins the race."""
+        token = in_branch.set(True)
+        try:
+            value = self._call_branch(name)
+        except Blocked as blocked:
+            self._calls.stop = None
+            for wait in blocked.waits:
+                wait.is_contested, self._blocked[wait] = True, name
+            return None
+        except Exception:
+            self._record(name)
+            raise
+        finally:
+            in_branch.reset(token)
+        self._record(name)
+        return name, value
+
+    def _call_branch(self, name: str) -> Any:
+        outer, path = self._outer, join_path(self._name, name)
+        self._calls.restart(path)
+        frame = Frame(outer=outer, path=path, parents=(*outer.parents, self._name, path), step=outer.step)
+        return frame.call(self._branches[name])
+
+    def _record(self, name: str) -> None:
+        self._calls.check_stop()
+        with self._attempt.run.engine():
+            self._attempt.steps.record(self._name, Header(parents=self._outer.parents).wrap(name))
+
+
+def _check(branches: Mapping[str, Any], is_valid: Callable[[Any], bool], expected: str) -> None:
+    if not branches:
+        raise TypeError("ctx.first() requires at least one branch.")
+    for name, branch in branches.items():
+        if not is_valid(branch):
+            raise TypeError(f"Branch {name!r} of ctx.first() must be {expected}, got {branch!r:.60}.")

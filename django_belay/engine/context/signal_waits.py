@@ -1,0 +1,238 @@
+"""Wait for, read and clear the signals of a running job (§8.1)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+
+from django_belay.contract import envelope, names
+from django_belay.contract.job import JSON, Signal, Step
+from django_belay.contract.names import check_signal_key
+from django_belay.contract.outcome import Awaiting, iso
+from django_belay.contract.step_history import EARLY_WAKE
+from django_belay.contract.wait_record import parse_utc_timestamp, wait_record
+from django_belay.engine.context.attempt import Attempt
+from django_belay.engine.context.steps import Steps, foreign_step_error
+from django_belay.engine.context.waits import Wait, as_timeout
+from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class WaitOutcome:
+    """The payload and timestamp of the signal that ended a wait. Both are ``None`` after a timeout."""
+
+    payload: JSON = None
+    inserted_at: datetime | None = None
+
+    @property
+    def is_timeout(self) -> bool:
+        return self.inserted_at is None
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class RecordedWait:
+    """The parameters that a wait recorded before it first parked."""
+
+    until: datetime | None
+    newer_than: datetime | None
+    attempt: int | None
+
+
+class SignalWait(Wait[JSON]):
+    """One ``ctx.wait_signal()`` call."""
+
+    signal: Awaiting
+
+    def __init__(
+        self,
+        attempt: Attempt,
+        name: str,
+        timeout: float | timedelta | None = None,
+        scope: str | None = None,
+        newer: bool = False,
+    ) -> None:
+        _check_signal(name, scope)
+        duration, job = as_timeout(timeout), attempt.run.job
+        self._attempt, self._steps = attempt, attempt.steps
+        self._occurrence = attempt.calls.number(partial(names.await_step, name))
+        self.name = names.await_step(name, self._occurrence)
+        self._start = names.await_until_step(name, self._occurrence)
+        self._found = WaitOutcome()
+        # The start that an earlier run recorded.
+        self._resumed = (step := self._steps.find(self._start)) and _read_record(step)
+        if self._resumed:
+            self.deadline, newer_than = self._resumed.until, self._resumed.newer_than
+        else:
+            self.deadline = None if duration is None else attempt.services.clock.now() + duration
+            newer_than = self._last_seen(name) if newer else None
+        self.signal = Awaiting(
+            scope=names.job_scope(job.id) if scope is None else scope,
+            name=name,
+            read_scopes=names.read_scopes(job.id, job.workflow_id, scope),
+            newer_than=newer_than,
+        )
+
+    def has_ended(self) -> bool:
+        return self._steps.find(self.name) is not None
+
+    def poll(self) -> bool:
+        if found := self.find():
+            self._found = found
+            return True
+        self._found = WaitOutcome()
+        if (self.deadline and self.deadline <= self._attempt.services.clock.now()) or self.was_timed_out():
+            return True
+        if not self._steps.find(self._start):
+            attempt, newer_than = self._attempt.run.job.attempt, self.signal.newer_than
+            value = wait_record(until=self.deadline, newer_than=newer_than, attempt=attempt)
+            self.deadline = _read_record(self._steps.record_step(self._start, value)).until
+        return False
+
+    def find(self) -> WaitOutcome | None:
+        """Return the signal that ends the wait, if it has arrived."""
+        signal = _find(self._attempt, self.signal.read_scopes, self.signal.name, self.signal.newer_than)
+        return WaitOutcome(payload=signal.payload, inserted_at=signal.inserted_at) if signal else None
+
+    def get_end_time(self) -> datetime:
+        now = self._attempt.services.clock.now()
+        return self._found.inserted_at or min(self.deadline or now, now)
+
+    def record(self) -> None:
+        found = self._found
+        value: dict[str, JSON] = {"timeout": True}
+        if found.inserted_at is not None:
+            value = {"payload": found.payload, "inserted_at": iso(found.inserted_at)}
+        # The version shows that a wait without a link is not nested. See History.infer_nesting().
+        self._steps.record(self.name, {**value, "version": 2})
+
+    def result(self) -> JSON:
+        outcome = _read_outcome(self._steps.history.steps[self.name])
+        if outcome.is_timeout:
+            raise SignalTimeout(
+                f"Job {self._attempt.run.job.id} timed out waiting for signal {self.signal.name!r} "
+                f"in {', '.join(self.signal.read_scopes)}."
+            )
+        return outcome.payload
+
+    def _last_seen(self, name: str) -> datetime | None:
+        """Return the timestamp of the last signal received under this name."""
+        for occurrence in range(self._occurrence - 1, 0, -1):
+            step = self._steps.history.steps.get(names.await_step(name, occurrence))
+            if step is not None and not (outcome := _read_outcome(step)).is_timeout:
+                return outcome.inserted_at
+        return None
+
+    def was_timed_out(self) -> bool:
+        """Return whether an operator forced the wait to time out early.
+
+        A timeout leaves the job's await columns set, whereas a signal clears them. The columns can also be
+        left over from an earlier wait for the same name, if a run died between recording this wait and
+        parking. The attempt number distinguishes that case, because parking does not consume an attempt.
+        """
+        job, signal = self._attempt.run.job, self.signal
+        if not self._resumed or (job.await_scope, job.await_name) != (signal.scope, signal.name):
+            return False
+        if self.is_contested or self._steps.find(EARLY_WAKE + signal.name):
+            return False
+        earlier = (self._steps.find(names.await_step(signal.name, n)) for n in range(1, self._occurrence))
+        return self._resumed.attempt == job.attempt or not any(
+            step and _read_outcome(step).is_timeout for step in earlier
+        )
+
+
+def read_signal(attempt: Attempt, name: str) -> JSON:
+    """Return a signal's current payload, or ``None``, without recording a step."""
+    job = attempt.run.job
+    with attempt.run.engine():
+        signal = _find(attempt, names.read_scopes(job.id, job.workflow_id), name, None)
+        return None if signal is None else signal.payload
+
+
+def clear_signal(attempt: Attempt, name: str, scope: str | None) -> bool:
+    """Delete a signal unless an earlier run already did, and return whether it was deleted."""
+    _check_signal(name, scope)
+    with attempt.calls.durable(), attempt.run.engine():
+        step = names.clear_step(name, attempt.calls.number(partial(names.clear_step, name)))
+        recorded = attempt.steps.find(step) or _clear_once(attempt, step, scope, name)
+        return envelope.decode(recorded.value) is True
+
+
+def _clear_once(attempt: Attempt, step: str, scope: str | None, name: str) -> Step:
+    services, lease, sent_at = attempt.services, attempt.run.lease, _last_read(attempt.steps, name)
+    target = names.job_scope(lease.job_id) if scope is None else scope
+
+    def clear() -> Step | None:
+        now = services.clock.now()
+        with services.gate:
+            services.storage.clear_signal_in_run(lease, target, name, sent_at=sent_at, step=step, now=now)
+        return services.storage.find_step(lease.job_id, step)
+
+    recorded = attempt.steps.retry(clear)
+    if recorded is None:
+        raise LeaseLost
+    attempt.steps.remember(step, recorded.value or b"")
+    return recorded
+
+
+def _last_read(steps: Steps, name: str) -> datetime | None:
+    """Return the timestamp of the signal that the last wait returned, unless it was cleared since."""
+    for step in reversed(steps.names()):
+        stem, _, number = step.rpartition(":")
+        if stem == f"$clear:{name}":
+            break
+        if stem == f"$await:{name}" and number != "until":
+            return _read_outcome(steps.history.steps[step]).inserted_at
+    return None
+
+
+def _find(attempt: Attempt, scopes: tuple[str, ...], name: str, newer_than: datetime | None) -> Signal | None:
+    storage = attempt.services.storage
+    return attempt.steps.retry(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
+
+
+def _check_signal(name: object, scope: object) -> None:
+    """Raise ``ValueError`` if a signal's name or scope is invalid."""
+    _check_text("Signal name", name)
+    if names.is_reserved(str(name)):
+        raise ValueError(f"Invalid signal name {name!r}: names that start with '$' are reserved.")
+    if scope is not None:
+        _check_text("Signal scope", scope)
+
+
+def _check_text(label: str, value: object) -> None:
+    try:
+        check_signal_key(label, value)
+    except InvalidInput as error:
+        raise ValueError(str(error)) from None
+    if not value:
+        raise ValueError(f"{label} must not be empty.")
+
+
+def _read_outcome(step: Step) -> WaitOutcome:
+    match _decode(step):
+        case {"timeout": True}:
+            return WaitOutcome()
+        case {"payload": payload, "inserted_at": text} if (
+            timestamp := parse_utc_timestamp(text)
+        ) is not None:
+            return WaitOutcome(payload=payload, inserted_at=timestamp)
+    raise foreign_step_error(step)
+
+
+def _read_record(step: Step) -> RecordedWait:
+    value = _decode(step)
+    if not isinstance(value, dict) or "until" not in value:
+        raise foreign_step_error(step)
+    until, newer_than = (parse_utc_timestamp(value.get(key)) for key in ("until", "newer_than"))
+    if until is None and value["until"] is not None:
+        raise foreign_step_error(step)
+    return RecordedWait(until=until, newer_than=newer_than, attempt=value.get("attempt"))
+
+
+def _decode(step: Step) -> Any:
+    try:
+        return envelope.decode(step.value)
+    except envelope.EnvelopeError:
+        raise foreign_step_error(step) from None
