@@ -18,7 +18,7 @@ from django_belay.contract import envelope
 from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.money import Budget, to_dollars
-from django_belay.contract.names import is_reserved
+from django_belay.contract.names import STATE_SIGNAL, is_reserved, job_scope
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.step_history import HIDDEN, plain_value
 from django_belay.db import Insertion, storage_for_client
@@ -234,6 +234,11 @@ class JobHandle(Generic[R_co]):
         """Return the signals that were sent to the job, ordered by name."""
         return control.signals(self.id)
 
+    def published(self) -> JSON:
+        """Return the latest value that the job passed to ``ctx.publish()``, or ``None`` if there is none."""
+        signal = storage_for_client().storage.find_signal([job_scope(self.id)], STATE_SIGNAL)
+        return None if signal is None else signal.payload
+
     def steps(self) -> list[StepRecord]:
         """Return the job's recorded steps in order, with decoded values and without nesting markers."""
         return [
@@ -273,6 +278,7 @@ class JobHandle(Generic[R_co]):
     asteer = make_async_method(steer)
     aclear_signal = make_async_method(clear_signal)
     asignals = make_async_method(signals)
+    apublished = make_async_method(published)
     asteps = make_async_method(steps)
     aevents = make_async_method(events)
 

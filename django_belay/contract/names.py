@@ -10,6 +10,8 @@ from django_belay.exceptions import InvalidInput
 
 CHILDREN_SIGNAL: Final = "$children"
 STEER_SIGNAL: Final = "$steer"
+#: The value of ``ctx.publish()``, in the job's own scope. Only this SDK writes it.
+STATE_SIGNAL: Final = "$state"
 #: Signal scopes in which this package keeps its own records. No job waits on them.
 CRON_SCOPE: Final = "$cron"
 ON_FAILURE_SCOPE: Final = "$on_failure"
