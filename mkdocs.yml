@@ -16,6 +16,7 @@ nav:
       - how-to/approvals.md
       - how-to/pydantic-ai.md
       - how-to/signals.md
+      - how-to/progress.md
       - how-to/workflows.md
       - how-to/schedules.md
       - how-to/execution.md
