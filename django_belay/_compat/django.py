@@ -59,6 +59,10 @@ def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[
     return [callback for savepoints, callback, _ in connection.run_on_commit if outside not in savepoints]
 
 
+def count_commit_callbacks(connection: Any) -> int:
+    return len(connection.run_on_commit)
+
+
 def pop_commit_callbacks(connection: Any, start: int) -> Iterator[tuple[Callback, bool]]:
     """Remove and yield the callbacks from position ``start`` on, each with its ``robust`` argument."""
     while len(connection.run_on_commit) > start:

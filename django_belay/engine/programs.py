@@ -92,6 +92,9 @@ def track_programs() -> None:
         popen_init(self, *args, **kwargs)
         if programs:
             programs.add(self.pid)
+        if run := active_run():
+            for step in run.list_timed_steps():
+                _get_programs(step).add(self.pid)
 
     @wraps(process_start)
     def start(self: BaseProcess) -> None:
@@ -136,6 +139,10 @@ def _current_programs() -> Programs | None:
         return None
     if run.is_abandoned:
         run.check()
+    return _get_programs(run)
+
+
+def _get_programs(run: Run) -> Programs:
     return cast(Programs, run.resources.setdefault(Programs, Programs()))
 
 

@@ -13,7 +13,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from typing import Any
@@ -30,6 +30,10 @@ Interruption = type[Timeout] | type[LeaseLost] | type[Shutdown]
 
 class Resource:
     """Something outside the interpreter that must stop with an attempt, such as a query or a program."""
+
+    def is_in_transaction(self) -> bool:
+        """Return whether this is a connection with an open transaction. Any thread may ask."""
+        return False
 
     def prepare_to_stop(self) -> None:
         """Record the work in progress, before the job's code is interrupted and starts to clean up."""
@@ -62,6 +66,8 @@ class Run:
         is_abandoned: Whether the attempt was finished although its code had not stopped.
         keeps_process: Whether an isolated job's process may run another job afterwards.
         on_paused: Called when the timeout is paused or resumed, for a watchdog in another process.
+        on_stuck: Called with the run if one of its steps does not stop after the step's own timeout.
+        timed_steps: The run of the outermost step with a timeout in each thread, by thread ID.
     """
 
     __slots__ = (
@@ -80,8 +86,10 @@ class Run:
         "keeps_process",
         "lease",
         "on_paused",
+        "on_stuck",
         "prefetched_steps",
         "resources",
+        "timed_steps",
     )
 
     def __init__(self, job: Job, definition: JobDefinition, *, claimed_at: datetime) -> None:
@@ -101,6 +109,8 @@ class Run:
         self.is_abandoned = False
         self.keeps_process = False
         self.on_paused: Callable[[bool], None] = lambda is_paused: None
+        self.on_stuck: Callable[[Run], None] | None = None
+        self.timed_steps: dict[int, Run] = {}
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
 
@@ -176,13 +186,27 @@ class Run:
         if self._pending is not None:
             raise self._pending
 
-    def engine(self) -> _EngineCall:
-        """Return a context manager that defers interrupts and raises them on entry and exit."""
-        return _EngineCall(self)
+    def list_timed_steps(self) -> list[Run]:
+        """Return the runs of the steps with a timeout that the calling thread is in, outermost first."""
+        step = self.timed_steps.get(threading.get_ident())
+        return [] if step is None else [step, *step.list_timed_steps()]
 
-    def uninterrupted(self) -> _Uninterrupted:
+    def _enter(self, kind: Callable[[Run], AbstractContextManager[None]]) -> AbstractContextManager[Any]:
+        """Defer or allow the interrupts of the run, and with them the timeouts of the caller's steps."""
+        if not self.timed_steps:
+            return kind(self)
+        with ExitStack() as stack:
+            for run in (*reversed(self.list_timed_steps()), self):
+                stack.enter_context(kind(run))
+            return stack.pop_all()
+
+    def engine(self) -> AbstractContextManager[None]:
+        """Return a context manager that defers interrupts and raises them on entry and exit."""
+        return self._enter(_EngineCall)
+
+    def uninterrupted(self) -> AbstractContextManager[None]:
         """Return a context manager that defers interrupts without raising them, as a commit requires."""
-        return _Uninterrupted(self)
+        return self._enter(_Uninterrupted)
 
     @contextmanager
     def timeout_paused(self) -> Iterator[None]:
@@ -197,9 +221,9 @@ class Run:
         self._waited = (self.waited_s, time.monotonic() if is_paused else None)
         self.on_paused(is_paused)
 
-    def user_code(self) -> _UserCode:
+    def user_code(self) -> AbstractContextManager[None]:
         """Return a context manager that allows interrupts again inside engine code."""
-        return _UserCode(self)
+        return self._enter(_UserCode)
 
     def interrupt(self, reason: Interruption) -> bool:
         """Interrupt the run, and return whether it was still running.

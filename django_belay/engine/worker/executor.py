@@ -70,6 +70,7 @@ class Executor:
     def add(self, run: Run) -> None:
         """Queue a run that has a slot. Call ``start_queued()`` after adding a batch of runs."""
         self._active[run.lease.key] = run
+        run.on_stuck = self._watchdog.abandon
         timeout_s = run.definition.options.timeout
         is_isolated = self.isolation is not None and isinstance(run, IsolatedRun)
         if timeout_s is not None and not is_isolated:
@@ -106,7 +107,9 @@ class Executor:
             self._abandoned.add(run)
         reason, timeout_s = run.pending or Timeout, run.definition.options.timeout or 0.0
         error = reason()
-        if reason is Timeout:
+        if reason is Timeout and any(step.is_abandoned for step in list(run.timed_steps.values())):
+            error = Timeout("A step exceeded its timeout and did not stop when interrupted.")
+        elif reason is Timeout:
             error = Timeout(
                 f"The job exceeded its timeout of {timeout_s:g} s and did not stop when interrupted."
             )

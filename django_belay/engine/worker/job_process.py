@@ -80,6 +80,7 @@ def _run_job(connection: Connection, assignment: Assignment, services: Services)
         run = ChunkRun([run])
     recorder = cast(_ForwardingRecorder, services.rollups)
     run.on_paused = lambda is_paused: recorder.send(Paused(is_paused))
+    run.on_stuck = lambda _: os.killpg(0, signal.SIGKILL)
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
     replies: SimpleQueue[Reply] = SimpleQueue()

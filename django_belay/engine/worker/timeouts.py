@@ -87,7 +87,7 @@ class Watchdog:
         abandon_at = due + self._grace_s
         # Always interrupt before abandoning, even if the grace period is zero or this thread was delayed.
         if now > abandon_at and run.is_interrupted:
-            self._abandon(run)
+            self.abandon(run)
             return
         if now < due:
             next_check = max(due, now + RESEND_S / 10)
@@ -98,7 +98,8 @@ class Watchdog:
         with self._changed:
             heapq.heappush(self._due, (next_check, next(self._order), deadline, run))
 
-    def _abandon(self, run: Run) -> None:
+    def abandon(self, run: Run) -> None:
+        """Finish the attempt of a run without its code, which does not stop."""
         if not run.abandon():
             return
         with self._changed:
