@@ -16,6 +16,7 @@ from django_belay.contract.outcome import Failed, Retried
 from django_belay.engine.execution.on_failure import build_follow_ups, defer_failure, enqueue_deferred
 from django_belay.engine.execution.outcomes import default_delay
 from django_belay.engine.services import Services
+from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.engine.telemetry import StoredOutcome, call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Applied, Reclaimed
@@ -41,6 +42,7 @@ class Sweeper:
         self._storage = services.storage
         self._clock = services.clock
         self._options = services.options
+        self._cleanups = CleanupScanner(services.storage)
         self._prune_at = 0.0
         self._warn_at = 0.0  # Zero while the clock is not skewed.
         self._had_outage = False
@@ -84,13 +86,14 @@ class Sweeper:
         return changed
 
     def reconcile(self, now: datetime | None = None) -> int:
-        """Reclaim expired leases and repair missed wake-ups. Return the number of changed rows."""
+        """Reclaim expired leases, repair missed wake-ups and start cleanups. Return the changed row count."""
         storage, now = self._storage, now or self._clock.now()
         changed = self._try("reclaim expired leases", lambda: self._reclaim(now))
         changed += self._try("reconcile parent jobs", lambda: storage.resettle_parents(now=now))
         changed += self._try("reconcile signal waits", lambda: storage.resettle_signals(now=now))
         changed += self._try("reconcile messages", lambda: storage.resettle_messages(now=now))
         changed += self._try("reconcile workflows", lambda: storage.resettle_workflows(now=now))
+        changed += self._try("enqueue cleanup jobs", lambda: self._cleanups.scan(now))
         return changed
 
     def _try(self, name: str, operation: Callable[[], int]) -> int:
