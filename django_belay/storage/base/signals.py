@@ -43,6 +43,10 @@ class SignalStorage(Protocol):
     def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
         """Wake the jobs waiting for an already stored signal and return their IDs."""
 
+    @write(repeatable=True)
+    def put_state(self, lease: Lease, payload: JSON, *, now: datetime) -> bool:
+        """Replace a running job's published value. Do nothing and return false if the lease is lost."""
+
     def clear_signal(self, scope: str, name: str) -> bool:
         """Delete a signal and return whether it existed."""
 

@@ -78,6 +78,10 @@ class SignalMixin(PinMixin):
 
         return atomically(self.session, operation)
 
+    def put_state(self, lease: Lease, payload: JSON, *, now: datetime) -> bool:
+        params = {"job_id": lease.job_id, "leased_by": lease.leased_by, "payload": json_text(payload)}
+        return bool(self.session.run("put_state", {**params, "now": now}))
+
     def clear_signal(self, scope: str, name: str) -> bool:
         return bool(self.session.run("clear_signal", {"scope": scope, "name": name}))
 

@@ -9,7 +9,13 @@ from typing import Any
 
 from django_belay.contract.job import JSON, Lease, Signal
 from django_belay.contract.messages import INBOX_SCOPE
-from django_belay.contract.names import CHILDREN_SIGNAL, parse_job_scope, parse_workflow_scope
+from django_belay.contract.names import (
+    CHILDREN_SIGNAL,
+    STATE_SIGNAL,
+    job_scope,
+    parse_job_scope,
+    parse_workflow_scope,
+)
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.transition import wake
 from django_belay.contract.wait_record import SUBSCRIPTIONS
@@ -61,6 +67,12 @@ class SignalOperations(StepOperations):
         signal_present = txn.table_row("signals", transitions.signal_key(scope, name)) is not None
         return transitions.wake(txn, scope, name) if signal_present else []
 
+    @atomic("put_signal")
+    def put_state(self, txn: Transaction, lease: Lease, payload: JSON, *, now: datetime) -> bool:
+        if is_held := _is_held(txn, lease):
+            transitions.write_signal(txn, job_scope(lease.job_id), STATE_SIGNAL, payload)
+        return is_held
+
     @atomic("clear_signal")
     def clear_signal(self, txn: Transaction, scope: str, name: str) -> bool:
         return delete_signal(txn, scope, name)
@@ -77,8 +89,7 @@ class SignalOperations(StepOperations):
         step: str | None = None,
         now: datetime,
     ) -> bool | None:
-        row = txn.indexes.open.get(lease.job_id)
-        if row is None or row["state"] != "running" or row["leased_by"] != lease.leased_by:
+        if not _is_held(txn, lease):
             return None
         if step is not None and self.find_step(lease.job_id, step) is not None:
             return None
@@ -141,6 +152,11 @@ def _check_target(txn: Transaction, scope: str, *, to_job: bool) -> None:
         raise JobNotFound(job_id or 0)
 
 
+def _is_held(txn: Transaction, lease: Lease) -> bool:
+    row = txn.indexes.open.get(lease.job_id)
+    return row is not None and row["state"] == "running" and row["leased_by"] == lease.leased_by
+
+
 def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
     """Delete a signal and return whether it existed."""
     key = transitions.signal_key(scope, name)
@@ -153,6 +169,8 @@ def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
 def _is_needed(txn: Transaction, key: str) -> bool:
     """Return whether a signal, message or subscription is for an unfinished job or workflow."""
     scope, _, name = key.partition("\0")
+    if name == STATE_SIGNAL and (job_id := parse_job_scope(scope)) is not None:
+        return txn.has(job_id)  # A published value is kept for as long as its job.
     if scope.startswith(SUBSCRIPTIONS):
         scope = f"job:{name}"
     if scope == INBOX_SCOPE:

@@ -1,5 +1,6 @@
 -- prune_signals · contract §8.7, §11 · belay_x_signals_age_idx, belay_jobs primary key and workflow index
 -- Keep the signals, messages and subscriptions of unfinished jobs and workflows, which may still need them.
+-- Keep a published value for as long as its job exists.
 -- Scalar subqueries are used because a join might scan all jobs for a few signals.
 WITH old AS (
   SELECT s.scope, s.name FROM belay_signals AS s
@@ -7,7 +8,7 @@ WITH old AS (
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.id = CASE WHEN s.scope ~ '^job:[1-9][0-9]{0,17}$' THEN substr(s.scope, 5)::bigint
                              WHEN s.scope LIKE '$waiters:%%' THEN {subscriber} END
-             AND j.state NOT IN ('succeeded', 'failed', 'cancelled')) IS NULL
+             AND (s.name = '$state' OR j.state NOT IN ('succeeded', 'failed', 'cancelled'))) IS NULL
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.workflow_id = CASE WHEN s.scope LIKE 'wf:%%' THEN substr(s.scope, 4) END
              AND j.state NOT IN ('succeeded', 'failed', 'cancelled') LIMIT 1) IS NULL
