@@ -13,7 +13,7 @@ from django_belay.contract.actions import Action, Cancel, Retry
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.messages import Inbox, has_continued
-from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
+from django_belay.contract.names import STATE_SIGNAL, STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.shared_budget import shares_budget
 from django_belay.contract.validation import check_number
 from django_belay.contract.wait_record import HIDDEN_SIGNALS
@@ -41,6 +41,18 @@ def follow(job: Job) -> Job:
     if latest is None or has_continued(latest):  # The last job was pruned or erased.
         raise JobNotFound(job.id)
     return latest
+
+
+def get_published(job_id: int) -> JSON:
+    """Return the latest value that a job or its continuations published, or ``None``."""
+    storage = storage_for_client().storage
+    try:
+        job = follow(storage.get_job(job_id))
+    except JobNotFound:
+        return None
+    if signal := storage.find_signal([job_scope(job.id)], STATE_SIGNAL):
+        return signal.payload
+    return job.meta.get(STATE_SIGNAL) if isinstance(job.meta, dict) else None
 
 
 def get_steps(job_id: int) -> list[Step]:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.exceptions import Interrupt
 
 INBOX_SCOPE: Final = "$inbox"
 #: Has a row named ``<prefix><message ID>`` for each message that has an idempotency key or a reply.
@@ -68,6 +69,28 @@ class Inbox:
     def may_receive(self, record: JSON) -> bool:
         """Return whether a stored message at this address is for these jobs."""
         return record["to"] in (None, self.first_id)
+
+
+class Continuation(dict[str, bool]):
+    """What a job's function returns, to middleware and the engine, after ``continue_as_new()``."""
+
+    def __init__(self, job: NewJob) -> None:
+        super().__init__({"$continued": True})
+        self.job = job
+
+
+class Continue(Interrupt):
+    """Ends a job's function with a ``Continuation``."""
+
+    def __init__(self, job: NewJob) -> None:
+        self.result = Continuation(job)
+
+
+def find_continuation(error: BaseException) -> Continuation | None:
+    """Return the result of a function that raised ``error``, if that holds nothing but ``Continue``."""
+    if isinstance(error, BaseExceptionGroup) and all(map(find_continuation, error.exceptions)):
+        return find_continuation(error.exceptions[0])
+    return error.result if isinstance(error, Continue) else None
 
 
 def digest(text: str) -> str:

@@ -19,7 +19,10 @@ from django_belay.contract.step_history import (
     read_header,
     read_value,
 )
+from django_belay.engine.telemetry import worker_log
 
+#: A job is warned once, when its history reaches this many records.
+LONG_HISTORY = 10_000
 CHILDREN_WAIT = f"$await:{CHILDREN_SIGNAL}:"
 # The reserved steps that stand for a call in the job's code.
 _CALLS = ("$await:", "$clear:", "$sleep:", "$spawn:", FAILED, RETRY, STARTED)
@@ -50,7 +53,7 @@ class History:
         self.placed: dict[str, tuple[str, int]] = {}
         self.position = self._observed = 0
         for step in steps:
-            self.add(step, header := read_header(step))
+            self._index(step, header := read_header(step))
             if header and header.observed:
                 self.placed[step.name] = header.observed
             if header and header.call:
@@ -67,6 +70,18 @@ class History:
         return (self._order.get(after, self._order[name]) if after else -1), number
 
     def add(self, step: Step, header: Header | None) -> None:
+        """Add a record that this run has made."""
+        if len(self.steps) == LONG_HISTORY - 1 and step.name not in self.steps:
+            worker_log.warning(
+                "Job %s has %s records in its step history, and replays them all whenever it resumes. "
+                "Call ctx.continue_as_new() to start again with an empty history.",
+                step.job_id,
+                f"{LONG_HISTORY:,}",
+                extra={"belay_job_id": step.job_id},
+            )
+        self._index(step, header)
+
+    def _index(self, step: Step, header: Header | None) -> None:
         if step.name not in self._order:
             self._order[step.name] = len(self._sequence)
             self._sequence.append(step.name)

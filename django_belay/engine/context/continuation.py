@@ -1,0 +1,71 @@
+"""Replace a running job with one that has the same address and an empty step history."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, NoReturn
+
+from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.fork import ORIGIN_KEY
+from django_belay.contract.job import NewJob
+from django_belay.contract.messages import FIRST_KEY, Continue, Inbox
+from django_belay.contract.names import STATE_SIGNAL, job_scope
+from django_belay.contract.shared_budget import shares_budget
+from django_belay.contract.state import is_terminal
+from django_belay.engine.context.attempt import Attempt
+from django_belay.engine.rows import RowBuilder
+from django_belay.exceptions import ConfigurationError
+from django_belay.registry import JobOptions
+from django_belay.storage.base import Storage
+
+
+def continue_as_new(attempt: Attempt, arguments: Mapping[str, Any]) -> NoReturn:
+    """Raise ``Continue`` with the next job, or ``ConfigurationError`` if this job cannot have one."""
+    with attempt.calls.durable(), attempt.run.engine():
+        if obstacle := _find_obstacle(attempt):
+            raise ConfigurationError(f"Job {attempt.run.job.id} cannot continue as a new job {obstacle}.")
+        raise Continue(_build_row(attempt, arguments))
+
+
+def _find_obstacle(attempt: Attempt) -> str | None:
+    job, services = attempt.run.job, attempt.services
+    if job.parent_id is not None or job.workflow_id is not None:
+        return "because its parent or workflow would treat it as finished"
+    if job.unique_key is not None and job.unique_mode != "incomplete":
+        return "because it keeps its unique key after it has finished"
+    if (find := services.hooks.find_transaction) and find():
+        return "inside atomic(), which would roll back"
+    if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):
+        return "while child jobs still spend its budget"
+    return None
+
+
+def _has_open_descendant(storage: Storage, job_id: int) -> bool:
+    children = storage.children(job_id)
+    return any(not is_terminal(child.state) or _has_open_descendant(storage, child.id) for child in children)
+
+
+def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
+    """Return a row with the job's options. The ack adds what is left of the budget."""
+    job, definition, services = attempt.run.job, attempt.run.definition, attempt.services
+    inbox, meta = Inbox.of(job), dict(job.meta) if isinstance(job.meta, dict) else {}
+    meta.pop(ORIGIN_KEY, None)
+    meta[FIRST_KEY] = inbox.first_id
+    if state := attempt.steps.retry(lambda: services.storage.find_signal([job_scope(job.id)], STATE_SIGNAL)):
+        meta[STATE_SIGNAL] = state.payload
+    options = JobOptions(
+        queue=job.queue,
+        priority=job.priority,
+        max_attempts=job.max_attempts,
+        partition_key=job.partition_key,
+        encrypted=is_encrypted(job.input),
+    )
+    builder = RowBuilder(
+        definition.kind, options, limits=services.options, meta_sources=(), now=services.clock.now()
+    )
+    value, data = definition.codec.encode_json(
+        (), arguments, path="input", max_depth=services.options.max_depth
+    )
+    row = builder.make(value, data, unique_key=inbox.address, unique_mode="incomplete")
+    return replace(row, meta=meta)
