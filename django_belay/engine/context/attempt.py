@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.error_entry import note_step
+from django_belay.contract.messages import Continue, find_continuation
 from django_belay.engine.context.blocking import Caller, call_sync
 from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import Calls, called_from_task
@@ -105,7 +106,11 @@ class Attempt:
     def call(self, function: Callable[[], Any]) -> Any:
         """Call the job's function."""
         with self:
-            value = function()
+            try:
+                value = function()
+            except (Continue, BaseExceptionGroup) as error:
+                if (value := find_continuation(error)) is None:
+                    raise
         if self._calls:
             self.calls.record_caught()
         return value
@@ -115,7 +120,11 @@ class Attempt:
         track_tasks(asyncio.get_running_loop())
         try:
             with self:
-                value = await function()
+                try:
+                    value = await function()
+                except (Continue, BaseExceptionGroup) as error:
+                    if (value := find_continuation(error)) is None:
+                        raise
         except (Exception, BudgetStop, Park, Snooze):
             self.root.owner = None
             if self._schedulers:  # Record the work in progress, so that a retry skips it.

@@ -16,7 +16,8 @@ from django_belay.contract import envelope
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import clean_text, format_error_entry
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import Failed, Outcome, Retried, Succeeded
+from django_belay.contract.messages import CONTINUED, Continuation
+from django_belay.contract.outcome import Continued, Failed, Outcome, Retried, Succeeded
 from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.execution.outcomes import build_error_entry, classify_exception, is_expected
 from django_belay.engine.run import Run
@@ -116,7 +117,12 @@ class Finisher:
         """
         run = result.run
         is_observed = self._hooks.wants_outcome(run.job.kind) or worker_log.isEnabledFor(self._log_level)
-        if result.error is not None or run.is_interrupted or is_observed:
+        if (
+            result.error is not None
+            or run.is_interrupted
+            or is_observed
+            or type(result.value) is Continuation
+        ):
             return []
         try:
             acks = [Ack(lease=run.lease, outcome=_success(result.value))]
@@ -136,6 +142,8 @@ class Finisher:
         if outcome is None:
             call_hook(self._hooks.lease_lost, job)
             return None
+        if type(outcome) is Continued:
+            return Ack(result.run.lease, outcome, (result.value.job,))
         if type(outcome) is not Failed:
             return Ack(result.run.lease, outcome)
         error = str(outcome.error.get("error", ""))
@@ -179,6 +187,8 @@ def _replace_error(error: BaseException, replacement: BaseException) -> BaseExce
 
 
 def _success(value: Any) -> Succeeded:
+    if type(value) is Continuation:
+        return Continued(CONTINUED)
     return _NO_RESULT if value is None else Succeeded(envelope.encode(value))
 
 
