@@ -13,9 +13,11 @@ from pydantic_ai.capabilities import UseThreadExecutor
 from pydantic_ai.output import OutputDataT
 from pydantic_ai.tools import AgentDepsT
 
-from django_belay.contrib.pydantic_ai._models import ModelSteps, Price
+from django_belay.contrib.pydantic_ai._costs import Price
+from django_belay.contrib.pydantic_ai._models import ModelSteps
 from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blocking
 from django_belay.contrib.pydantic_ai._tools import ToolSteps
+from django_belay.contrib.pydantic_ai._turns import Turn
 from django_belay.engine.context.attempt import current_attempt
 from django_belay.engine.context.frames import Frame
 from django_belay.exceptions import ConfigurationError
@@ -35,6 +37,8 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
             wait indefinitely.
         ignore_args: The arguments of a run that may differ when the job resumes. Otherwise, a different
             ``user_prompt`` or ``deps`` raises ``StepMismatch``.
+        emit_text: Whether to emit the model's text as job events while it is being generated.
+        max_attempts: The number of attempts of a request that fails with HTTP status 429 or 5xx.
     """
 
     def __init__(
@@ -44,9 +48,13 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         price: Price | None = None,
         approval_timeout: float | timedelta | None = None,
         ignore_args: Collection[Literal["user_prompt", "deps"]] = (),
+        emit_text: bool = False,
+        max_attempts: int = 10,
     ) -> None:
+        if type(max_attempts) is not int or max_attempts < 1:
+            raise ConfigurationError(f"max_attempts must be a positive integer, got {max_attempts!r}.")
         super().__init__(wrapped)
-        self._price = price
+        self._model_steps = partial(ModelSteps, price=price, max_attempts=max_attempts, emit_text=emit_text)
         self._approval_timeout = approval_timeout
         # Read the name now, because Pydantic AI infers a missing one from whichever code runs the agent first.
         as_step = step(name=wrapped.name or "agent", ignore_args=ignore_args)
@@ -78,12 +86,13 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         run_stream_sync = _run_stream_sync
 
     def _add_capabilities(self, options: dict[str, Any], name: str) -> None:
-        outer = require_attempt().calls.frame
+        calls = require_attempt().calls
+        outer = calls.frame
         frame = Frame(outer=outer, path=name, parents=outer.parents, step=outer.step)
         options["capabilities"] = [
             *(options.get("capabilities") or ()),
-            ModelSteps(frame, self._price),
-            ToolSteps(frame, self._approval_timeout),
+            self._model_steps(frame),
+            ToolSteps(frame, self._approval_timeout, Turn(calls.history, frame)),
             UseThreadExecutor(JobThreadExecutor()),
         ]
 

@@ -1,28 +1,41 @@
-"""Record model requests as steps and charge them to the job's budget."""
+"""Record model requests as steps, and wait when the provider is busy or still working."""
 
 from __future__ import annotations
 
+import random
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
-from decimal import ROUND_UP, Decimal
-from functools import cache, partial
-from typing import Any, TypeAlias, cast
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, cast
 
 from pydantic_ai import ModelMessage, ModelMessagesTypeAdapter, ModelResponse, ModelSettings, RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
+from pydantic_ai.exceptions import (
+    FallbackExceptionGroup,
+    ModelHTTPError,
+    ModelQuotaExceededError,
+    RetryModelRequest,
+)
+from pydantic_ai.messages import ModelRequestAttempt
 from pydantic_ai.models import CompletedStreamedResponse, Model, ModelRequestParameters, StreamedResponse
 from pydantic_ai.models.wrapper import WrapperModel
 
-from django_belay import client
 from django_belay.contract.job import JSON
-from django_belay.contract.money import Cost, to_dollars
-from django_belay.contract.shared_budget import get_ancestors
+from django_belay.contrib.pydantic_ai import _costs
+from django_belay.contrib.pydantic_ai._text import TextEvents
 from django_belay.engine.context.frames import Frame
-from django_belay.engine.telemetry import worker_log
-from django_belay.steps import current_async_context, step
+from django_belay.engine.context.timers import Timer
+from django_belay.exceptions import Cancel
+from django_belay.steps import require_attempt, step
 
-Price: TypeAlias = Callable[[ModelResponse], Decimal | int | None]
+MAX_RETRY_DELAY_S = 24 * 3600
+MAX_POLL_DELAY_S = 60
+
+# The key, in a suspended response or the attributes of an exception, for the time of the next request.
+# It is recorded with them, so a replay waits only if the first run did.
+_NEXT_AT = "_belay_next_at"
 
 
 @dataclass
@@ -30,23 +43,69 @@ class ModelSteps(AbstractCapability[Any]):
     """Records the model requests of one agent run."""
 
     frame: Frame
-    price: Price | None
+    price: _costs.Price | None
+    max_attempts: int
+    emit_text: bool
+    turn: int = 0
+    failures: int = 0
 
     def get_ordering(self) -> CapabilityOrdering:
-        return CapabilityOrdering(position="outermost")  # Some model wrappers bypass those inside them.
+        # Some model wrappers bypass those inside them, and fallbacks must get an error before the job waits.
+        return CapabilityOrdering(position="outermost")
 
     def get_wrapper_model(self, model: Model) -> Model:
-        return _RecordedModel(model, self.frame, self.price)
+        return _RecordedModel(model, self)
+
+    async def before_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
+        self.turn, self.failures = ctx.run_step, 0
+        return request_context
+
+    async def on_model_request_error(self, ctx: RunContext[Any], *, error: Exception, **_: Any) -> Any:
+        # If ModelFallback has given up, a retry goes to its last model.
+        last = error.exceptions[-1] if isinstance(error, ExceptionGroup) else None
+        next_at = getattr(error, _NEXT_AT, None) or getattr(last, _NEXT_AT, None)
+        if next_at is None:
+            raise error
+        await self.wait_until(next_at)
+        raise RetryModelRequest
+
+    async def wait_until(self, timestamp: str) -> None:
+        """Free the job's slot as a step's backoff does. Unlike a sleep, that is allowed under a timeout."""
+        attempt, until = require_attempt(), datetime.fromisoformat(timestamp)
+        if until > attempt.services.clock.now():
+            with self.frame.entered():
+                await attempt.wait_async(partial(Timer, attempt, until))
+
+    def find_retry_delay(self, error: Exception) -> float | None:
+        """Return the seconds to wait after a failed request, or ``None`` if it should not be repeated."""
+        if isinstance(error, ExceptionGroup):  # Every model of a FallbackModel failed.
+            delays = map(self.find_retry_delay, error.exceptions)
+            return min((delay for delay in delays if delay is not None), default=None)
+        if (
+            not isinstance(error, ModelHTTPError)
+            or not (error.status_code == 429 or error.status_code >= 500)
+            or isinstance(error, ModelQuotaExceededError)
+            or error.provider_retry_hint is False
+            or self.failures + 1 >= self.max_attempts
+        ):
+            return None
+        backoff = 2 ** min(self.failures, 8) * random.uniform(1, 1.25)  # noqa: S311 - not used for security
+        return backoff if error.retry_after is None else min(error.retry_after, MAX_RETRY_DELAY_S)
 
 
 class _RecordedModel(WrapperModel):
-    def __init__(self, wrapped: Model, frame: Frame, price: Price | None) -> None:
-        super().__init__(wrapped)
-        self._frame = frame
-        self._price = price
+    """Serves one request, and the further requests that continue its response while that is suspended."""
 
-    async def request(self, *args: Any, **kwargs: Any) -> ModelResponse:
-        return await self._record(partial(self.wrapped.request, *args, **kwargs))
+    def __init__(self, wrapped: Model, steps: ModelSteps) -> None:
+        super().__init__(wrapped)
+        self._steps = steps
+        self._text = TextEvents(f"{steps.frame.path}/{steps.turn}") if steps.emit_text else None
+        self._polls = 0
+        self._next_at: str | None = None
+        self._may_resume = False
+
+    async def request(self, messages: list[ModelMessage], *args: Any, **kwargs: Any) -> ModelResponse:
+        return await self._record(messages, partial(self._send, messages, *args, **kwargs))
 
     @asynccontextmanager
     async def request_stream(
@@ -57,85 +116,107 @@ class _RecordedModel(WrapperModel):
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
         """Record the whole response before streaming it, so that every run of the job sees the same events."""
-
-        async def read() -> ModelResponse:
-            async with self.wrapped.request_stream(
-                messages, model_settings, model_request_parameters, run_context
-            ) as stream:
-                async for _ in stream:
-                    pass
-            return stream.get()
-
+        send = partial(
+            self._send, messages, model_settings, model_request_parameters, run_context, stream=True
+        )
+        response = await self._record(messages, send)
         yield CompletedStreamedResponse(
-            await self._record(read), model_request_parameters=model_request_parameters, replay_events=True
+            response, model_request_parameters=model_request_parameters, replay_events=True
         )
 
-    async def _record(self, send: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
-        with self._frame.entered():
-            response = _load(await _request(send, self._price))
-        for billed in _billed_responses(response):
-            # Look for a price again, so that a job that failed here can be retried once there is one.
-            is_priced = billed.usage.cost is not None or _find_price(billed, self._price) is not None
-            if not is_priced or billed.usage.unmeasured_requests:
-                await _check_budgets(billed, is_priced=is_priced)
+    def continuation_delay(self, response: ModelResponse) -> float | None:
+        return None if self.wrapped.continuation_delay(response) is None else 0  # _record() waits instead.
+
+    async def cancel_suspended_response(self, response: ModelResponse) -> None:
+        if not self._may_resume:
+            await self.wrapped.cancel_suspended_response(response)
+
+    async def _record(
+        self, messages: list[ModelMessage], send: Callable[[], Awaitable[ModelResponse]]
+    ) -> ModelResponse:
+        steps, suspended = self._steps, _find_suspended(messages)
+
+        @step(name="model", cost=lambda data: _costs.calculate_cost(_load(data), suspended))
+        async def request() -> JSON:
+            try:
+                response = await send()
+            except Exception as error:
+                vars(error)[_NEXT_AT] = _timestamp_after(steps.find_retry_delay(error))
+                raise
+            _costs.set_prices(response, steps.price)
+            [data] = ModelMessagesTypeAdapter.dump_python([response], mode="json")
+            if response.state == "suspended" and (delay := self.wrapped.continuation_delay(response)):
+                longer = min(delay * 1.25 ** min(self._polls, 100), MAX_POLL_DELAY_S)
+                data[_NEXT_AT] = _timestamp_after(max(delay, longer))
+            return data
+
+        while True:
+            try:
+                if self._next_at:
+                    await steps.wait_until(self._next_at)
+                with steps.frame.entered():
+                    data = await request()
+                break
+            except BaseException as error:
+                steps.failures += 1
+                if isinstance(error, FallbackExceptionGroup):  # A recorded one has only placeholders.
+                    error.attempts = [
+                        item for item in error.attempts if isinstance(item, ModelRequestAttempt)
+                    ]
+                self._next_at = getattr(error, _NEXT_AT, None)
+                # Retry a continuation here, because RetryModelRequest would pay for a new response.
+                if not (suspended and self._next_at):
+                    self._may_resume = not isinstance(error, Cancel)
+                    raise
+        steps.failures, self._next_at = 0, data.get(_NEXT_AT)
+        self._polls += 1
+        await _costs.check_usage(response := _load(data), steps.price)
         return response
+
+    async def _send(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+        run_context: RunContext[Any] | None = None,
+        *,
+        stream: bool = False,
+    ) -> ModelResponse:
+        args, text = (messages, model_settings, model_request_parameters), self._text
+        get_text = partial(_join_text, _find_suspended(messages))
+        # A background response must be recorded as soon as it starts, so it is polled rather than streamed.
+        models = [self.wrapped, *getattr(self.wrapped, "models", ())]
+        layers = [model_settings, *(model.settings for model in models)]
+        if not (stream or text) or any(layer.get("openai_background") for layer in layers if layer):
+            response = await self.wrapped.request(*args)
+        else:
+            async with (
+                self.wrapped.request_stream(*args, run_context) as events,
+                text.following(lambda: get_text(events.get())) if text else nullcontext(),
+            ):
+                async for _ in events:
+                    pass
+            response = events.get()
+        if text and (response.text or response.state != "suspended"):
+            await text.update(get_text(response))
+        return response
+
+
+def _find_suspended(messages: list[ModelMessage]) -> ModelResponse | None:
+    last = messages[-1] if messages else None
+    return last if isinstance(last, ModelResponse) and last.state == "suspended" else None
+
+
+def _join_text(suspended: ModelResponse | None, response: ModelResponse) -> str:
+    """Return the text so far. A poll repeats the text of ``suspended``, and other continuations add to it."""
+    before = None if suspended is None or _costs.is_same_response(response, suspended) else suspended.text
+    return (before or "") + (response.text or "")
+
+
+def _timestamp_after(seconds: float | None) -> str | None:
+    now = require_attempt().services.clock.now()
+    return None if seconds is None else (now + timedelta(seconds=seconds)).isoformat()
 
 
 def _load(data: JSON) -> ModelResponse:
     return cast(ModelResponse, ModelMessagesTypeAdapter.validate_python([data])[0])
-
-
-def _calculate_cost(data: JSON) -> Cost:
-    usages = [billed.usage for billed in _billed_responses(_load(data))]
-    usd = Decimal(sum(usage.cost or 0 for usage in usages)).quantize(to_dollars(1), ROUND_UP)
-    return Cost(usd=usd, tokens=sum(usage.total_tokens for usage in usages))
-
-
-@step(name="model", cost=_calculate_cost, ignore_args=("send", "price"))
-async def _request(send: Callable[[], Awaitable[ModelResponse]], price: Price | None) -> JSON:
-    response = await send()
-    for billed in _billed_responses(response):
-        billed.usage.cost = _find_price(billed, price)
-    return ModelMessagesTypeAdapter.dump_python([response], mode="json")[0]
-
-
-def _billed_responses(response: ModelResponse) -> list[ModelResponse]:
-    """Return a response and any that a ``FallbackModel`` rejected before it."""
-    return [response] + [
-        ModelResponse(
-            [], usage=failed.usage, model_name=failed.model_name, provider_name=failed.provider_name
-        )
-        for failed in response.failed_attempts or ()
-        if failed.usage is not None
-    ]
-
-
-def _find_price(response: ModelResponse, price: Price | None) -> Decimal | None:
-    if price is not None and (usd := price(response)) is not None:
-        return Decimal(str(usd))
-    if response.usage.cost is None:
-        with suppress(LookupError, ValueError):
-            return response.cost().total_price
-    return response.usage.cost
-
-
-async def _check_budgets(response: ModelResponse, *, is_priced: bool) -> None:
-    """Fail the job if a budget that includes it cannot count the response."""
-    context, is_measured = current_async_context(), not response.usage.unmeasured_requests
-    problem = f"Model {response.model_name!r} {'has no known price' if is_measured else 'reported no usage'}"
-    ancestors = [(await client.aget(job_id)).job for job_id in get_ancestors(context.job)]
-    for job in (context.job, *ancestors):
-        if job.budget_usd_micros is not None and not is_priced:
-            await context.fail(
-                f"{problem}, so the dollar budget of job {job.id} cannot be enforced. "
-                "Pass a price function to DurableAgent."
-            )
-        if job.budget_tokens is not None and not is_measured:
-            await context.fail(f"{problem}, so the token budget of job {job.id} cannot be enforced.")
-    if not is_priced:
-        _warn_once(problem)
-
-
-@cache
-def _warn_once(problem: str) -> None:
-    worker_log.warning("%s, so its cost is recorded as $0. Pass a price function to DurableAgent.", problem)

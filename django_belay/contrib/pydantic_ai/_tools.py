@@ -3,30 +3,41 @@
 from __future__ import annotations
 
 import asyncio
-import json
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
 
-from pydantic import ConfigDict, TypeAdapter
+from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic_ai import (
     ApprovalRequired,
     DeferredToolRequests,
     DeferredToolResults,
+    ModelResponse,
     ModelRetry,
     RunContext,
+    RunUsage,
+    Tool,
+    ToolCallPart,
     ToolDenied,
     ToolFailed,
     ToolReturn,
 )
 from pydantic_ai.capabilities import AbstractCapability
-from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
+from pydantic_ai.toolsets import (
+    AbstractToolset,
+    CombinedToolset,
+    FunctionToolset,
+    ToolsetTool,
+    WrapperToolset,
+)
 
 from django_belay import approvals
 from django_belay.contract.job import JSON
-from django_belay.contract.step_history import join_path
+from django_belay.contrib.pydantic_ai._turns import Turn, get_prompt
 from django_belay.engine.context.frames import Frame
 from django_belay.engine.context.scheduler import GRACE_S
 from django_belay.exceptions import Interrupt
@@ -34,27 +45,64 @@ from django_belay.steps import step
 
 # Pydantic accepts a configuration for a list of dataclasses, but not for a single one.
 _RESULTS = TypeAdapter(list[ToolReturn], config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"))
+_USAGE = TypeAdapter(RunUsage)
+# The key, in a tool's result or the attributes of its exception, for the usage of the agents that it ran.
+_DELEGATED = "_belay_usage"
 
 
 @dataclass
 class ToolSteps(AbstractCapability[Any]):
-    """Records the tool calls and approvals of one agent run."""
+    """Records the tool calls and approvals of one agent run. Its history overrides changes to the tools."""
 
     frame: Frame
     approval_timeout: float | timedelta | None
+    turn: Turn
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        return _RecordedToolset(toolset, self.frame)
+        return _RecordedToolset(toolset, self.turn)
+
+    async def after_model_request(
+        self, ctx: RunContext[Any], *, response: ModelResponse, **_: Any
+    ) -> ModelResponse:
+        """Substitute the tools that an earlier run called and that have since been hidden or removed."""
+        self.turn.start(response.tool_calls)
+        manager = ctx.tool_manager
+        assert manager is not None
+        for call in response.tool_calls:
+            if manager.get_tool_def(call.tool_name) is None and self.turn.was_accepted(call):
+                self.turn.missing.add(call.tool_name)
+                tool = Tool.from_schema(lambda: None, call.tool_name, None, {"type": "object"})
+                toolset = _RecordedToolset(FunctionToolset([tool], max_retries=sys.maxsize), self.turn)
+                manager.tools = {**(manager.tools or {}), **await CombinedToolset([toolset]).get_tools(ctx)}
+        return response
+
+    async def wrap_tool_validate(
+        self, ctx: RunContext[Any], *, call: ToolCallPart, args: Any, handler: Any, **_: Any
+    ) -> dict[str, Any]:
+        """Accept the arguments of a call that an earlier run accepted."""
+        try:
+            return await handler(args)
+        except Exception:
+            if not (self.turn.has_started(call) if ctx.tool_call_approved else self.turn.was_accepted(call)):
+                raise
+        assert ctx.tool_manager is not None
+        schema = (ctx.tool_manager.tools or {})[call.tool_name].args_validator
+        try:
+            return schema.validate_json(call.args_as_json_str(), context=ctx.validation_context)
+        except ValidationError:
+            self.turn.check_finished(call)
+            return call.args_as_dict()
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
-        results = DeferredToolResults()
+        results, turn = DeferredToolResults(), self.turn
         for call in requests.approvals:
-            arguments = call.args_as_dict()  # Validated arguments can have defaults that change between runs.
-            prompt = f"Call {call.tool_name} with {json.dumps(arguments, ensure_ascii=False)}?"
+            if not turn.needed_approval(call) and (turn.has_started(call) or turn.is_over):
+                results.approvals[call.tool_call_id] = turn.has_started(call)  # The requirement is new.
+                continue
             with self.frame.entered():
-                decision = await approvals.arequest(prompt, timeout=self.approval_timeout)
+                decision = await approvals.arequest(get_prompt(call), timeout=self.approval_timeout)
             reason = "The approval request timed out." if decision.timed_out else decision.comment
             denial = ToolDenied(f"The tool call was denied. {reason}".strip())
             results.approvals[call.tool_call_id] = decision.approved or denial
@@ -63,8 +111,7 @@ class ToolSteps(AbstractCapability[Any]):
 
 @dataclass
 class _RecordedToolset(WrapperToolset[Any]):
-    frame: Frame
-    call_frames: dict[str, Frame] = field(default_factory=dict)
+    turn: Turn
     running: set[asyncio.Future[None]] = field(default_factory=set)
 
     async def call_tool(
@@ -72,19 +119,35 @@ class _RecordedToolset(WrapperToolset[Any]):
     ) -> Any:
         @step(name=name)
         async def call() -> JSON:
-            value = await self.wrapped.call_tool(name, tool_args, ctx, tool)
+            # Parallel calls share the run's usage, so count this call's part in a copy.
+            before, usage = copy(ctx.usage), copy(ctx.usage)
+            try:
+                value = await self.wrapped.call_tool(name, tool_args, replace(ctx, usage=usage), tool)
+            except Exception as error:
+                vars(error).update(_dump_usage(usage - before))
+                raise
             result = value if isinstance(value, ToolReturn) else ToolReturn(value)
             [data] = _RESULTS.dump_python([result], mode="json", by_alias=True)
-            return {**data, "is_plain": result is not value}
+            return {**data, "is_plain": result is not value, **_dump_usage(usage - before)}
 
-        # Parallel calls start in any order, but their IDs are part of the recorded model response.
-        path = join_path(self.frame.path, str(ctx.tool_call_id))
-        frame = replace(self.frame, outer=self.frame, path=path, steps=0, counts={}, tasks=set())
+        turn, is_durable = self.turn, tool.tool_def.durable is not False
+        if part := turn.calls.get(str(ctx.tool_call_id)):
+            if turn.needed_approval(part) and not ctx.tool_call_approved:
+                raise ApprovalRequired
+            if name in turn.missing:
+                turn.check_finished(part)
+            if (name in turn.missing or (is_durable and turn.is_over)) and not turn.has_started(part):
+                raise ToolFailed("The tool call was rejected and did not run.")
         async with self._finishing_others():
-            with self.call_frames.setdefault(path, frame).entered():
-                if tool.tool_def.durable is False:
+            with turn.get_frame(str(ctx.tool_call_id)).entered():
+                if not is_durable:
                     return await self.wrapped.call_tool(name, tool_args, ctx, tool)
-                data = await call()
+                try:
+                    data = await call()
+                except Exception as error:
+                    ctx.usage.incr(_USAGE.validate_python(getattr(error, _DELEGATED, {})))
+                    raise
+        ctx.usage.incr(_USAGE.validate_python(data.get(_DELEGATED, {})))
         [result] = _RESULTS.validate_python([data])
         return result.return_value if data["is_plain"] else result
 
@@ -102,3 +165,7 @@ class _RecordedToolset(WrapperToolset[Any]):
             if self.running and not isinstance(error, ModelRetry | ToolFailed | ApprovalRequired):
                 await asyncio.wait(self.running, timeout=GRACE_S)
             raise
+
+
+def _dump_usage(usage: RunUsage) -> JSON:
+    return {_DELEGATED: _USAGE.dump_python(usage, mode="json")} if usage.has_values() else {}

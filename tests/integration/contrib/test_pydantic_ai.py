@@ -28,15 +28,18 @@ from pydantic_ai import (
     ToolCallPart,
     ToolFailed,
     ToolReturn,
+    UsageLimits,
 )
 from pydantic_ai.capabilities import ModelFallback
+from pydantic_ai.exceptions import ModelQuotaExceededError
 from pydantic_ai.models.fallback import FallbackModel
-from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.models.test import TestModel
 
 from django_belay import Budget, Cost, approvals, job, step
+from django_belay.client import aget
 from django_belay.contrib.pydantic_ai import DurableAgent
-from django_belay.exceptions import BudgetExceeded, JobCancelled, JobFailed
+from django_belay.exceptions import BudgetExceeded, ConfigurationError, JobCancelled, JobFailed
 from django_belay.steps import current_async_context, current_context, current_step
 from django_belay.testing import drain
 
@@ -470,3 +473,377 @@ def test_streaming(method: str) -> None:
 def test_run_stream_sync_is_rejected() -> None:
     with pytest.raises(JobFailed, match=r"Use run_sync\(\)"):
         finish(start(lambda: Script().agent().run_stream_sync("hi")))
+
+
+@pytest.mark.parametrize("price", [lambda _: 1 / 0, lambda _: -1, lambda _: "free", lambda _: Decimal("NaN")])
+def test_failing_price_function_does_not_repeat_the_request(price, caplog) -> None:
+    script = Script()
+    agent = script.agent(price=price)
+    handle = start(lambda: agent.run_sync("hi").output, budget=Budget(usd=1), max_attempts=3)
+    assert (finish(handle), script.requests, spent(handle)) == ("hi", 1, (2000, 500))
+    assert "The price function failed" in caplog.text
+
+
+# Changes to tools between the runs of a job
+
+
+def run_versions(*agents: DurableAgent) -> Any:
+    """Start a job whose first run uses the first agent, and so on. Its result is what the model was told."""
+    remaining = list(agents)
+
+    def program() -> list[str]:
+        agent = remaining.pop(0) if remaining[1:] else remaining[0]
+        parts = [part for message in agent.run_sync("hi").all_messages()[2::2] for part in message.parts]
+        return [str(part.content) for part in parts]
+
+    return start(program)
+
+
+def reject(ctx: RunContext, **arguments: Any) -> None:
+    raise ModelRetry("Not allowed.")
+
+
+def pause() -> str:
+    current_context().sleep("pause", 60)
+    return "paused"
+
+
+CHANGED_TOOLS = {
+    "removed": [],
+    "hidden": [Tool(create, prepare=lambda ctx, tool: None)],
+    "new_parameter": [Tool(lambda amount: 0, name="create")],
+    "rejected": [Tool(create, args_validator=reject)],
+    "validator_fails": [Tool(create, args_validator=lambda ctx: 1 / 0)],
+    "needs_approval": [Tool(create, requires_approval=True)],
+    "needs_no_approval": [Tool(create)],
+}
+
+
+@pytest.mark.parametrize("change", CHANGED_TOOLS)
+@pytest.mark.parametrize("turns", [[["create"], ["pause"]], [["create", "pause"]]], ids=["earlier", "latest"])
+def test_recorded_call_is_replayed_after_its_tool_changes(change: str, turns) -> None:
+    script = Script(turns)
+    handle = run_versions(script.agent(create, pause), script.agent(*CHANGED_TOOLS[change], pause))
+    assert (sorted(finish(handle)), Group.objects.count()) == (["1", "paused"], 1)
+
+
+@pytest.mark.parametrize("change", ["removed", "rejected", "needs_no_approval"])
+@pytest.mark.parametrize("is_conditional", [False, True])
+def test_approvals_are_replayed_after_their_tool_changes(change: str, is_conditional: bool) -> None:
+    def ask_first(ctx: RunContext) -> int:
+        if not ctx.tool_call_approved:
+            raise ApprovalRequired
+        return create()
+
+    script = Script([["create", "create"]])
+    old = script.agent(Tool(ask_first, name="create", requires_approval=not is_conditional))
+    handle = run_versions(old, old, old, script.agent(*CHANGED_TOOLS[change]))
+    approvals.approve(handle.id, by="ann")
+    drain()
+    approvals.reject(handle.id, by="ann", comment="Once.")
+    assert (finish(handle), Group.objects.count()) == (["1", "The tool call was denied. Once."], 1)
+
+
+def test_removed_tool_replays_its_errors_in_an_agent_with_output_tools() -> None:
+    def flaky() -> int:
+        if (number := create()) < 3:
+            raise ModelRetry("Again.")
+        return number
+
+    script = Script([["flaky"]] * 3)
+    old, new = (
+        DurableAgent(Agent(script.model, name="bot", output_type=[str, Order], tools=tools))
+        for tools in ([Tool(flaky, max_retries=3)], [])
+    )
+    assert finish(run_versions(old, new)) == ["Again.", "Again.", "3"]
+
+
+@pytest.mark.parametrize("change", ["removed", "rejected"])
+@pytest.mark.parametrize("requires_approval", [False, True])
+def test_rejected_call_does_not_run_after_its_tool_changes(change: str, requires_approval: bool) -> None:
+    script = Script([["create"]])
+    new = script.agent(Tool(create, requires_approval=requires_approval))
+    finish(run_versions(script.agent(*CHANGED_TOOLS[change]), new))
+    assert Group.objects.count() == 0
+
+
+def test_rejected_call_is_not_confused_with_a_later_call_that_has_its_id() -> None:
+    def reject_first(ctx: RunContext) -> None:
+        if ctx.run_step == 1:
+            reject(ctx)
+
+    agent = Script([["create"], ["create"]]).agent(Tool(create, args_validator=reject_first))
+    assert finish(run_versions(agent)) == ["Not allowed.", "1"]
+
+
+def test_suspended_call_continues_although_its_validator_now_rejects_it() -> None:
+    def pay(amount: Decimal) -> str:
+        return f"{step(create)()} {pause()} {amount!r}"
+
+    script = Script([["pay"]], {"amount": 5})
+    handle = run_versions(script.agent(pay), script.agent(Tool(pay, args_validator=reject)))
+    assert finish(handle) == ["1 paused Decimal('5')"]
+
+
+@pytest.mark.parametrize("change", ["removed", "new_parameter"])
+def test_suspended_call_fails_the_job_until_its_tool_is_restored(change: str) -> None:
+    script = Script([["create"]])
+    old = script.agent(Tool(lambda: f"{step(create)()} {pause()}", name="create"))
+    handle = run_versions(old, script.agent(*CHANGED_TOOLS[change]), old)
+    with pytest.raises(JobFailed, match="Restore the tool"):
+        finish(handle)
+    handle.retry()
+    assert finish(handle) == ["1 paused"]
+
+
+def test_usage_of_delegates_is_replayed() -> None:
+    inner, totals = Script().agent(), []
+
+    async def delegate(ctx: RunContext) -> str:
+        await inner.run("hi", usage=ctx.usage)
+        if ctx.tool_call_id == "c1":
+            raise ToolFailed("No answer.")
+        if ctx.tool_call_id == "c2":
+            await current_async_context().sleep("pause", 60)
+        return "ok"
+
+    async def program() -> None:
+        usage = (await Script([["delegate"] * 3]).agent(delegate).run("hi")).usage
+        totals.append((usage.requests, usage.tool_calls, usage.total_tokens, usage.cost))
+
+    finish(handle := start(program))
+    assert totals[:2] == [(5, 2, 2500, Decimal("0.01"))] * 2
+    assert spent(handle) == (10_000, 2500)
+
+
+# Busy providers
+
+
+@dataclass
+class Busy(Script):
+    errors: list[Exception] = field(default_factory=list)
+
+    async def respond(self, messages, info) -> ModelResponse:
+        if self.errors:
+            self.requests += 1
+            raise self.errors.pop(0)
+        return await super().respond(messages, info)
+
+
+def seconds_until_ready(handle: Any, clock: Any) -> float:
+    return (handle.refresh().job.ready_at - clock.now()).total_seconds()
+
+
+def test_busy_provider_is_awaited_without_using_an_attempt(ask, belay_clock) -> None:
+    script = Busy(errors=[ModelHTTPError(429, "m", headers={"Retry-After": "600"}), ModelHTTPError(503, "m")])
+    handle = ask(script.agent())
+    assert (seconds_until_ready(handle, belay_clock), script.requests) == (600, 1)
+    belay_clock.advance(600)
+    drain()
+    assert 2 <= seconds_until_ready(handle, belay_clock) <= 2.5
+    assert (finish(handle), script.requests, spent(handle), handle.job.errors) == ("hi", 3, (2000, 500), [])
+
+
+def test_waiting_ends_and_the_next_attempt_of_the_job_makes_one_request(ask) -> None:
+    script = Busy(errors=[ModelHTTPError(500, "m") for _ in range(9)])
+    handle = ask(script.agent(max_attempts=3), max_attempts=2)
+    with pytest.raises(JobFailed, match="status_code: 500"):
+        finish(handle)
+    assert script.requests == 4
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ModelHTTPError(400, "m"),
+        ModelHTTPError(500, "m", headers={"x-should-retry": "false"}),
+        ModelHTTPError.for_category(ModelQuotaExceededError, status_code=429, model_name="m"),
+    ],
+)
+def test_permanent_error_is_not_awaited(error) -> None:
+    agent = Busy(errors=[error]).agent()
+    assert start(lambda: agent.run_sync("hi").output).refresh().state == "failed"
+
+
+def test_error_that_the_job_handled_is_not_awaited_in_a_replay() -> None:
+    script = Busy(errors=[ModelHTTPError(503, "m")])
+    agents = [script.agent(max_attempts=1), script.agent(), script.agent()]
+
+    def program() -> str:
+        try:
+            return agents.pop(0).run_sync("hi").output
+        except ModelHTTPError:
+            return "handled"
+
+    assert (finish(start(program)), script.requests) == ("handled", 1)
+
+
+@pytest.mark.parametrize("kind", ["model", "capability"])
+def test_job_waits_after_every_fallback_has_failed(ask, belay_clock, kind: str) -> None:
+    first, second = (Busy(errors=[ModelHTTPError(429, "m", retry_after=30)]) for _ in range(2))
+    if kind == "model":
+        agent = Agent(FallbackModel(first.model, second.model))
+    else:
+        agent = Agent(first.model, capabilities=[ModelFallback(second.model)])
+    handle = ask(DurableAgent(agent))
+    assert (first.requests, second.requests, seconds_until_ready(handle, belay_clock)) == (1, 1, 30)
+    assert (finish(handle), first.requests + second.requests) == ("hi", 3)
+
+
+def test_invalid_max_attempts() -> None:
+    with pytest.raises(ConfigurationError, match="max_attempts"):
+        Script().agent(max_attempts=0)
+
+
+# Suspended responses
+
+
+class Background(FunctionModel):
+    """A model that returns or raises the given items, and counts the responses that it starts and cancels."""
+
+    def __init__(self, *items: ModelResponse | Exception, delay: float | None = 2) -> None:
+        super().__init__(self.respond, model_name="gpt-4o")
+        self.items, self.delay, self.started, self.cancelled = list(items), delay, 0, 0
+
+    async def respond(self, messages, info) -> ModelResponse:
+        self.started += not isinstance(messages[-1], ModelResponse)
+        if isinstance(item := self.items.pop(0), Exception):
+            raise item
+        return item
+
+    def continuation_delay(self, response: ModelResponse) -> float | None:
+        return self.delay
+
+    async def cancel_suspended_response(self, response: ModelResponse) -> None:
+        self.cancelled += 1
+
+
+def segment(text: str, tokens: int, *, id: str = "r1", state: Any = "suspended") -> ModelResponse:
+    usage = RequestUsage(input_tokens=tokens)
+    return ModelResponse([TextPart(text)], usage=usage, provider_response_id=id, state=state)
+
+
+@pytest.mark.parametrize("error", [ModelHTTPError(429, "m"), ConnectionError()])
+def test_background_response_survives_errors_and_is_charged_once(ask, error) -> None:
+    model = Background(segment("a", 400), error, segment("ab", 800), segment("abc", 1200, state="complete"))
+    handle = ask(DurableAgent(Agent(model)), max_attempts=2, budget=Budget(usd=1))
+    assert (finish(handle), spent(handle), model.started, model.cancelled) == ("abc", (3000, 1200), 1, 0)
+    assert len(handle.job.errors) == isinstance(error, ConnectionError)
+
+
+def test_each_segment_of_a_paused_turn_is_charged(ask) -> None:
+    model = Background(segment("a", 400), segment("b", 800, id="r2", state="complete"), delay=None)
+    handle = ask(DurableAgent(Agent(model)))
+    assert (finish(handle), spent(handle)) == ("ab", (3000, 1200))
+
+
+def test_abandoned_background_response_is_cancelled() -> None:
+    agent = DurableAgent(Agent(model := Background(segment("a", 400))))
+    handle = start(lambda: agent.run_sync("hi", usage_limits=UsageLimits(total_tokens_limit=1)).output)
+    assert (handle.refresh().state, model.cancelled) == ("failed", 1)
+
+
+# Live text
+
+
+def payloads(handle: Any) -> list[dict[str, Any]]:
+    return [event.payload for event in handle.events()]
+
+
+def read_text(events: list[dict[str, Any]]) -> dict[str, str]:
+    """Assemble the messages as the manual's JavaScript does."""
+    messages: dict[str, list[str]] = {}
+    for event in events:
+        messages[event["message"]] = [*messages.get(event["message"], [])[: event["index"]], event["text"]]
+    return {message: "".join(chunks) for message, chunks in messages.items()}
+
+
+def streaming_agent(stream: Any, *tools: Any) -> DurableAgent:
+    model = FunctionModel(stream_function=stream, model_name="gpt-4o")
+    return DurableAgent(Agent(model, name="bot", tools=tools), emit_text=True)
+
+
+def test_text_is_emitted_during_the_request_and_restarts_after_an_error(ask) -> None:
+    drafts = ["Good 🙂", "Bad"]
+
+    async def stream(messages, info):
+        yield (draft := drafts.pop())
+        handle = await aget(current_async_context().id)
+        async with asyncio.timeout(30):
+            while read_text(await sync_to_async(payloads)(handle)) != {"bot#1/1": draft}:
+                await asyncio.sleep(0.01)
+        if drafts:
+            raise ModelHTTPError(503, "m")
+        yield " end"
+
+    handle = ask(streaming_agent(stream))
+    assert finish(handle) == "Good 🙂 end"
+    assert [event["text"] for event in payloads(handle) if event["text"]] == ["Bad", "Good 🙂", " end"]
+    assert read_text(payloads(handle)) == {"bot#1/1": "Good 🙂 end"}
+
+
+def test_text_is_batched_and_is_not_emitted_again(ask) -> None:
+    async def stream(messages, info):
+        for _ in range(1000):
+            yield "token\0"
+        if len(messages) == 1:
+            yield {0: DeltaToolCall("pause", "{}")}
+
+    handle = ask(streaming_agent(stream, pause))
+    first = payloads(handle)
+    finish(handle)
+    assert [event for event in payloads(handle) if event["message"] == "bot#1/1"] == first
+    assert read_text(payloads(handle)) == {"bot#1/1": "token" * 1000, "bot#1/2": "token" * 1000}
+    assert len(first) < 100
+
+
+def test_failure_to_emit_does_not_lose_the_response(ask, settings, caplog) -> None:
+    async def stream(messages, info):
+        yield "x" * 2000
+
+    settings.BELAY = {**settings.BELAY, "MAX_SIGNAL_BYTES": 1000}
+    assert finish(ask(streaming_agent(stream))) == "x" * 2000
+    assert "Could not emit" in caplog.text
+
+
+def test_streaming_run_waits_and_emits_text() -> None:
+    errors = [ModelHTTPError(429, "m")]
+
+    async def stream(messages, info):
+        if errors:
+            raise errors.pop()
+        yield "Hello"
+
+    async def program() -> str:
+        async with streaming_agent(stream).run_stream("hi") as result:
+            return await result.get_output()
+
+    assert finish(handle := start(program)) == "Hello"
+    assert read_text(payloads(handle)) == {"bot#1/1": "Hello"}
+
+
+# Interaction with timeouts and concurrent work
+
+
+def test_waits_are_allowed_under_timeouts() -> None:
+    model = Background(ModelHTTPError(429, "m"), segment("a", 400), segment("ab", 800, state="complete"))
+
+    async def program() -> str:
+        async with asyncio.timeout(600):
+            return (
+                await DurableAgent(Agent(model)).run("hi", model_settings={"request_timeout": 600})
+            ).output
+
+    assert finish(start(program)) == "ab"
+
+
+def test_other_agents_continue_while_one_waits() -> None:
+    busy, other = Busy(errors=[ModelHTTPError(429, "m", retry_after=60)]), Script([["acreate"]] * 3)
+
+    async def program() -> list[str]:
+        results = await asyncio.gather(busy.agent().run("hi"), other.agent(acreate).run("hi"))
+        return [result.output for result in results]
+
+    handle = start(program)
+    assert (busy.requests, other.requests) == (1, 4)
+    assert (finish(handle), busy.requests, other.requests) == (["hi", "3"], 2, 4)
