@@ -10,7 +10,7 @@ import pytest
 from django_belay.contract.job import Job
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import Awaiting
-from django_belay.contract.wait_record import subscription_scope
+from django_belay.contract.wait_record import WAIT_LIST, subscription_scope
 from django_belay.storage.base import Applied, Stale, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running, claim, claim_one, make_awaiting
@@ -144,6 +144,36 @@ def test_new_wait_replaces_earlier_one(store: Storage, clock: SimClock, job: Job
     assert store.put_signal(own, "shipped", 1, now=clock.now()) == []
     assert reconcile(store, clock) == 0
     assert store.put_signal(own, "b", 1, now=clock.now()) == [job.id]
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_job_is_woken_if_its_list_was_pruned(
+    store: Storage, clock: SimClock, job: Job, is_frozen: bool
+) -> None:
+    ack_job(store, clock, job, make_wait(job))
+    store.clear_signal(job_scope(job.id), WAIT_LIST)
+    if is_frozen:
+        store.freeze(job.id, now=clock.now())
+        store.unfreeze(job.id, now=clock.now())
+    else:
+        store.resettle_signals(now=clock.now())
+    assert store.get_job(job.id).state == "ready"
+
+
+def test_parent_is_woken_if_children_signal_was_lost(store: Storage, clock: SimClock, job: Job) -> None:
+    [child] = add_running(store, clock, parent_id=job.id)
+    ack_job(store, clock, child)
+    store.clear_signal(job_scope(job.id), CHILDREN_SIGNAL)
+    ack_job(store, clock, job, any_of(make_awaiting(job), make_awaiting(job, CHILDREN_SIGNAL)))
+    assert store.resettle_parents(now=clock.now()) == 1
+
+
+def test_subscriptions_are_pruned_after_job_finishes(store: Storage, clock: SimClock, job: Job) -> None:
+    ack_job(store, clock, job, make_wait(job))
+    assert store.prune_signals(older_than=clock.now()) == 0
+    store.request_cancel(job.id, reason="no", now=clock.now())
+    store.prune_signals(older_than=clock.now())
+    assert store.list_signals(subscription_scope("orders", "shipped")) == []
 
 
 def test_signal_in_scope_of_subscriptions_is_harmless(store: Storage, clock: SimClock, job: Job) -> None:
