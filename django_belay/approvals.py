@@ -13,6 +13,7 @@ from django.forms import BaseForm, FileField
 from django_belay import conf
 from django_belay._api import control, form_data
 from django_belay._api.async_wrappers import make_async
+from django_belay._api.waits import list_awaited_names
 from django_belay.contract import envelope
 from django_belay.contract.approval_record import ANSWER, REQUEST, open_requests
 from django_belay.contract.erasure import ERASED
@@ -357,8 +358,10 @@ def _answer(
     job, steps = control.get_row(job_id), control.get_steps(job_id)
     matches = [approval for approval in _list_pending(job, steps) if request_id in (None, approval.id)]
     if not matches:
-        if job.state == "awaiting" and any(record.name == f"{ANSWER}{job.await_name}" for record in steps):
-            control.signal(job_id, str(job.await_name), _WAKE_UP)  # The first sender may have crashed.
+        recorded = {record.name for record in steps}
+        for name in list_awaited_names(job):
+            if ANSWER + name in recorded:
+                control.signal(job_id, name, _WAKE_UP)  # The first sender may have crashed.
         raise ApprovalNotPending(
             f"Job {job_id} has no pending approval request{_explain_not_pending(job, steps, request_id)}."
         )
@@ -382,7 +385,7 @@ def _answer(
             raise ApprovalNotPending(
                 f"Request {call!r} of job {job_id} has already been decided: it {outcome}."
             )
-        # A job with concurrent requests parks on only one of them, and a running job may choose any.
+        # Released versions park on only one of several concurrent requests, and a running job may choose any.
         for name in dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests):
             if name in requests:
                 control.signal(job_id, name, _WAKE_UP)

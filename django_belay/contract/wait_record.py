@@ -87,8 +87,7 @@ def wait_record(
 ) -> dict[str, JSON]:
     """Return the step value to record before a wait suspends the job for the first time.
 
-    ``attempt`` is the current attempt number. If the job later runs with the same number, it was resumed
-    after the wait rather than retried.
+    ``attempt`` is the current attempt number. Only released versions read it.
     """
     record = {
         "until": None if until is None else iso(until),

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime, timedelta
-from functools import partial
+from datetime import UTC, datetime, timedelta
+from functools import cached_property, partial
+from itertools import takewhile
 from typing import Any
 
 from django_belay.contract import envelope, names
 from django_belay.contract.job import JSON, Signal, Step
 from django_belay.contract.names import check_signal_key
 from django_belay.contract.outcome import Awaiting, iso
-from django_belay.contract.step_history import EARLY_WAKE
-from django_belay.contract.wait_record import parse_utc_timestamp, wait_record
+from django_belay.contract.step_history import WOKE
+from django_belay.contract.wait_record import FORCED_TIMEOUT, parse_utc_timestamp, wait_record
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.steps import Steps, foreign_step_error
 from django_belay.engine.context.waits import Wait, as_timeout
@@ -37,7 +38,6 @@ class RecordedWait:
 
     until: datetime | None
     newer_than: datetime | None
-    attempt: int | None
 
 
 class SignalWait(Wait[JSON]):
@@ -59,7 +59,7 @@ class SignalWait(Wait[JSON]):
         self._occurrence = attempt.calls.number(partial(names.await_step, name))
         self.name = names.await_step(name, self._occurrence)
         self._start = names.await_until_step(name, self._occurrence)
-        self._found = WaitOutcome()
+        self._found, self._forced_timeout = WaitOutcome(), ForcedTimeout(attempt)
         # The start that an earlier run recorded.
         self._resumed = (step := self._steps.find(self._start)) and _read_record(step)
         if self._resumed:
@@ -82,7 +82,7 @@ class SignalWait(Wait[JSON]):
             self._found = found
             return True
         self._found = WaitOutcome()
-        if (self.deadline and self.deadline <= self._attempt.services.clock.now()) or self.was_timed_out():
+        if (self.deadline and self.deadline <= self._attempt.services.clock.now()) or self._is_forced():
             return True
         if not self._steps.find(self._start):
             attempt, newer_than = self._attempt.run.job.attempt, self.signal.newer_than
@@ -96,8 +96,8 @@ class SignalWait(Wait[JSON]):
         return WaitOutcome(payload=signal.payload, inserted_at=signal.inserted_at) if signal else None
 
     def get_end_time(self) -> datetime:
-        now = self._attempt.services.clock.now()
-        return self._found.inserted_at or min(self.deadline or now, now)
+        # A forced timeout thus comes after any real event, and ends the wait with the earliest deadline.
+        return self._found.inserted_at or self.deadline or datetime.max.replace(tzinfo=UTC)
 
     def record(self) -> None:
         found = self._found
@@ -124,22 +124,38 @@ class SignalWait(Wait[JSON]):
                 return outcome.inserted_at
         return None
 
-    def was_timed_out(self) -> bool:
-        """Return whether an operator forced the wait to time out early.
+    def _is_forced(self) -> bool:
+        if not (self._resumed and self._forced_timeout.applies()):
+            return False
+        self.is_exclusive = True  # It ends only one of several waits, so the others must be polled again.
+        return True
 
-        A timeout leaves the job's await columns set, whereas a signal clears them. The columns can also be
-        left over from an earlier wait for the same name, if a run died between recording this wait and
-        parking. The attempt number distinguishes that case, because parking does not consume an attempt.
-        """
-        job, signal = self._attempt.run.job, self.signal
-        if not self._resumed or (job.await_scope, job.await_name) != (signal.scope, signal.name):
+
+class ForcedTimeout:
+    """The timeout that an operator forces by rescheduling an awaiting job."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+
+    @cached_property
+    def _record(self) -> JSON:
+        job = self._attempt.run.job
+        if job.await_name is None:  # A signal woke the job, or it was retried.
+            return None
+        signal = _find(self._attempt, (names.job_scope(job.id),), FORCED_TIMEOUT, None)
+        return signal and signal.payload
+
+    def applies(self) -> bool:
+        """Return whether its time has come, and no wait has started or ended since the job was rescheduled."""
+        if not (record := self._record):
             return False
-        if self.is_contested or self._steps.find(EARLY_WAKE + signal.name):
+        ready_at = parse_utc_timestamp(record["ready_at"])
+        if ready_at is None or ready_at > self._attempt.services.clock.now():
             return False
-        earlier = (self._steps.find(names.await_step(signal.name, n)) for n in range(1, self._occurrence))
-        return self._resumed.attempt == job.attempt or not any(
-            step and _read_outcome(step).is_timeout for step in earlier
-        )
+        steps = reversed(list(self._attempt.steps.history.steps.values()))
+        # The steps that this run has recorded have no number yet.
+        later = takewhile(lambda step: not 0 < step.seq < record["next_seq"], steps)
+        return not any(step.name.startswith(("$await:", WOKE)) for step in later)
 
 
 def read_signal(attempt: Attempt, name: str) -> JSON:
@@ -228,7 +244,7 @@ def _read_record(step: Step) -> RecordedWait:
     until, newer_than = (parse_utc_timestamp(value.get(key)) for key in ("until", "newer_than"))
     if until is None and value["until"] is not None:
         raise foreign_step_error(step)
-    return RecordedWait(until=until, newer_than=newer_than, attempt=value.get("attempt"))
+    return RecordedWait(until=until, newer_than=newer_than)
 
 
 def _decode(step: Step) -> Any:

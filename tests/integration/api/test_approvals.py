@@ -247,6 +247,18 @@ def test_concurrent_requests_are_answered_in_any_order():
     assert client.replay(job_id).agrees
 
 
+def test_repeated_answer_wakes_job_with_concurrent_requests(monkeypatch):
+    job_id = start(concurrent)
+    request_id = approvals.pending()[1].id
+    with monkeypatch.context() as patch:  # The sender crashes between storing the answer and waking the job.
+        patch.setattr(approvals.control, "signal", lambda *args: None)
+        approvals.approve(job_id, by="first", request_id=request_id)
+    with pytest.raises(ApprovalNotPending):
+        approvals.approve(job_id, by="second", request_id=request_id)
+    drain()
+    assert [d.by for d in decisions] == ["first"]
+
+
 def test_concurrent_request_answered_during_a_step_is_not_left_waiting():
     @step
     async def answer_second_request(job_id: int) -> None:
