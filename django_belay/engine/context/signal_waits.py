@@ -44,6 +44,8 @@ class SignalWait(Wait[JSON]):
     """One ``ctx.wait_signal()`` call."""
 
     signal: Awaiting
+    #: Whether a subclass waits for a reserved name.
+    is_internal = False
 
     def __init__(
         self,
@@ -53,7 +55,8 @@ class SignalWait(Wait[JSON]):
         scope: str | None = None,
         newer: bool = False,
     ) -> None:
-        _check_signal(name, scope)
+        if not self.is_internal:
+            _check_signal(name, scope)
         duration, job = as_timeout(timeout), attempt.run.job
         self._attempt, self._steps = attempt, attempt.steps
         self._occurrence = attempt.calls.number(partial(names.await_step, name))
