@@ -11,13 +11,15 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
 from contextlib import aclosing, closing
 from dataclasses import dataclass
+from datetime import datetime
 
 from asgiref.sync import sync_to_async
 
 from django_belay._api import control
 from django_belay._api.listener import ResultWaiter
 from django_belay._api.results import check_seconds
-from django_belay.contract.job import Event, Job
+from django_belay.contract.job import Event, Job, Signal
+from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
@@ -37,11 +39,15 @@ PAGE = 100
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """The new events from one poll, the job's state just before it, and whether the stream is complete."""
+    """The new events from one poll, the job's state just before it, and whether the stream is complete.
+
+    If it was requested, ``published`` holds the job's published value, unless an earlier page had it.
+    """
 
     events: list[Event]
     state: State
     is_last: bool
+    published: Signal | None = None
 
 
 def stream_events(
@@ -77,17 +83,27 @@ async def astream_events(
 
 
 def pages(
-    job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
+    job: JobHandle | int,
+    *,
+    after: int = 0,
+    timeout: float | None = None,
+    poll: float = LAST_POLL_S,
+    published: bool = False,
 ) -> Generator[Page, None, None]:
     """Stream like ``stream_events()``, but yield a ``Page`` per poll. Empty pages allow for keep-alives."""
-    return _pages(_Reader(job, after), _PollInterval(timeout, poll))
+    return _pages(_Reader(job, after, published), _PollInterval(timeout, poll))
 
 
 def apages(
-    job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
+    job: JobHandle | int,
+    *,
+    after: int = 0,
+    timeout: float | None = None,
+    poll: float = LAST_POLL_S,
+    published: bool = False,
 ) -> AsyncGenerator[Page, None]:
     """Async variant of ``pages()``."""
-    return _apages(_Reader(job, after), _PollInterval(timeout, poll))
+    return _apages(_Reader(job, after, published), _PollInterval(timeout, poll))
 
 
 def _events(stream: Generator[Page, None, None]) -> Iterator[Event]:
@@ -121,12 +137,14 @@ async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Pa
 class _Reader:
     """A cursor over a job's events."""
 
-    def __init__(self, job: JobHandle | int, after: int) -> None:
+    def __init__(self, job: JobHandle | int, after: int, published: bool) -> None:
         self.job_id = control.check_id(job.id if isinstance(job, JobHandle) else job)
         if type(after) is not int or not 0 <= after < 2**63:
             raise InvalidInput(f"must be an event's sequence number or 0, got {after!r:.60}.", path="after")
         self._after = after
         self._job: Job | None = None
+        self._reads_published = published
+        self._published_at: datetime | None = None
 
     @releasing_connections()
     def read(self) -> Page:
@@ -140,7 +158,13 @@ class _Reader:
         events = storage.list_events(self.job_id, after=self._after, limit=PAGE)
         if events:
             self._after = events[-1].seq
-        return Page(events, state, is_terminal(state) and len(events) < PAGE)
+        published = None
+        if self._reads_published:
+            published = storage.find_signal(
+                [job_scope(self.job_id)], STATE_SIGNAL, newer_than=self._published_at
+            )
+            self._published_at = published.inserted_at if published else self._published_at
+        return Page(events, state, is_terminal(state) and len(events) < PAGE, published)
 
 
 class _PollInterval:

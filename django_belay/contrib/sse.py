@@ -58,6 +58,7 @@ def event_stream(
     max_duration: float = 300.0,
     poll: float = LAST_POLL_S,
     max_streams: int = 100,
+    published: bool = False,
 ) -> HttpResponseBase:
     """Stream a job's events, followed by an `end` event when the job finishes.
 
@@ -75,6 +76,7 @@ def event_stream(
         poll: The maximum number of seconds between checks for new events.
         max_streams: The maximum number of open streams per process. Further clients retry after 10
             seconds. Under WSGI, keep this below the number of threads, or streams can occupy them all.
+        published: Also send the job's published value as a `published` event, at first and when it changes.
     """
     after = _resume_after(request)
     if after is None:
@@ -82,7 +84,7 @@ def event_stream(
     handle = _get_permitted_job(request, job_id, permission)
     timer = _StreamTimer(heartbeat, max_duration)
     is_async = isinstance(request, ASGIRequest)
-    event_pages: Any = (apages if is_async else pages)(handle, after=after, poll=poll)
+    event_pages: Any = (apages if is_async else pages)(handle, after=after, poll=poll, published=published)
     slot = _StreamSlot.acquire(max_streams)
     if slot is None:
         return HttpResponse(RETRY_LATER, content_type="text/event-stream", headers=HEADERS)
@@ -164,6 +166,8 @@ class _StreamTimer:
     def encode_page(self, page: Page) -> bytes:
         """Encode a page of events. For an empty page, return a heartbeat if one is due."""
         data = b"".join(encode_event(event) for event in page.events)
+        if page.published:
+            data += b"event: published\ndata: %s\n\n" % _json(page.published.payload)
         if page.is_last:
             data += encode_end_event(page.state)
         elif not data and time.monotonic() - self._last_sent_at >= self._heartbeat:

@@ -27,6 +27,7 @@ from django_belay.admin.urls import JobUrls
 from django_belay.contract.fork import failed_steps, get_point
 from django_belay.contract.names import (
     CHILDREN_SIGNAL,
+    STATE_SIGNAL,
     STEER_SIGNAL,
     is_reserved,
     job_scope,
@@ -244,7 +245,7 @@ class Timeline:
         return TimelineEntry(key=f"event-{number}", at=at, tone="still", text=text, payload=payload)
 
     def _signals(self) -> Iterator[TimelineEntry]:
-        hidden = {CHILDREN_SIGNAL, *self.history.approvals}
+        hidden = {CHILDREN_SIGNAL, STATE_SIGNAL, *self.history.approvals}
         for row in self.history.signals:
             if row["name"] in hidden or not self.history.covers(row["inserted_at"]):
                 continue

@@ -28,14 +28,17 @@ from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
 from django_belay.admin.urls import JobUrls, parse_digits
 from django_belay.contract.erasure import ERASED
+from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.exceptions import BelayError
 from django_belay.models import Job, retrying_condition
 
 from .buttons import JobButtons
 from .queries import (
     PAYLOADS,
+    HistoryPage,
     load_payload_text,
     read_history_page,
+    signal_key,
 )
 from .status import StatusSummary, get_columns, get_summary, read_dependencies
 from .timeline import Timeline, build_row_payload
@@ -149,7 +152,7 @@ class JobDetailAdmin(JobListAdmin):
             "can_fork": ACTIONS["fork"].is_allowed(request) and not job.is_erased,  # type: ignore[attr-defined]
             "summary": get_summary(job, history.children, now, urls),
             "with_payloads": with_payloads,
-            "payloads": _payloads(job, urls) if with_payloads else (),
+            "payloads": _payloads(job, history, urls) if with_payloads else (),
             "entries": entries,
             "pages": pages,
             "columns": list(get_columns(job)),
@@ -179,12 +182,17 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     return job
 
 
-def _payloads(job: Any, urls: JobUrls) -> list[tuple[str, Payload]]:
+def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, Payload]]:
     payloads = []
     row = {"size": job.result_size, "content": job.result_content}
     result = build_row_payload(row, urls.value(job.pk, "result"), decode)
     if result is not None:
         payloads.append((_("Result"), result))
+    for row in history.signals:
+        if (row["scope"], row["name"]) == (job_scope(job.pk), STATE_SIGNAL):
+            url = urls.value(job.pk, "signal", signal_key(row["scope"], row["name"]))
+            if published := build_row_payload(row, url):
+                payloads.append((_("Published value"), published))
     url = urls.value(job.pk, "input")
     if (call := get_arguments(job.kind, job.input)) is not None:
         payloads.append((_("Arguments"), Payload(line=sanitize(call["args"]))))
