@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import functools
 import inspect
+import threading
 import uuid
 from collections.abc import Callable, Collection, Sequence
+from datetime import timedelta
 from typing import Any, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
@@ -17,10 +19,14 @@ from django_belay.engine.context.async_context import AsyncJobContext, get_async
 from django_belay.engine.context.attempt import Attempt, current_attempt
 from django_belay.engine.context.fingerprints import fingerprint_argument
 from django_belay.engine.context.frames import Frame, RunningStep, StepInfo, current_frame
+from django_belay.engine.context.pools import join_submitter
 from django_belay.engine.context.steps import CostOption, check_step_name
 from django_belay.engine.context.sync_context import JobContext, get_context
 from django_belay.engine.execution.step_call import StepCall, StepDefinition
 from django_belay.engine.options import Backoff
+from django_belay.engine.run import current_run
+from django_belay.engine.telemetry import worker_log
+from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import JobOptions
 
@@ -37,10 +43,12 @@ __all__ = [
 F = TypeVar("F", bound=Callable[..., Any])
 _Errors = type[Exception] | Sequence[type[Exception]]
 
-_RETRY_OPTIONS = ("max_attempts", "backoff", "retry_on", "give_up_on")
+_JOB_OPTIONS = ("timeout", "max_attempts", "backoff", "retry_on", "give_up_on")
 
 #: The steps that are defined at module or class level, for the system checks.
 definitions: list[StepDefinition] = []
+#: Whether this process exists to run jobs, so that an unknown thread was probably started by one.
+is_worker = False
 
 
 @overload
@@ -52,6 +60,7 @@ def step(
     cost: CostOption = None,
     atomic: bool = False,
     ignore_args: Collection[str] = (),
+    timeout: float | timedelta | None = None,
     max_attempts: int = 1,
     backoff: Backoff | None = None,
     retry_on: _Errors | None = None,
@@ -70,6 +79,7 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
       PostgreSQL backend and a synchronous function.
     - ``ignore_args``: The parameters whose values may differ between runs. A difference in any other
       argument raises ``StepMismatch``.
+    - ``timeout``: Seconds or a timedelta after which an attempt is interrupted and raises ``StepTimeout``.
     - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 1.
     - ``backoff``, ``retry_on``, ``give_up_on``: As for ``@job``, but for the step's own attempts.
 
@@ -105,7 +115,7 @@ def _decorate(
         raise ConfigurationError(f"{where}: ignore_args names the unknown parameter {min(unknown)!r}.")
     name = function.__name__ if name is None else name
     check_step_name(name)
-    allowed = (*_RETRY_OPTIONS, "name", "cost", "atomic", "ignore_args")
+    allowed = (*_JOB_OPTIONS, "name", "cost", "atomic", "ignore_args")
     retries = merge_options(JobOptions(), options, where=where, allowed=allowed)
     definition = StepDefinition(
         function=function, name=name, cost=cost, atomic=atomic, ignored=ignored, retries=retries
@@ -118,7 +128,9 @@ def _decorate(
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         body = functools.partial(function, *args, **kwargs)
-        if (attempt := current_attempt.get()) is None:
+        if (attempt := current_attempt.get() or join_submitter()) is None:
+            if is_worker and current_run.get() is None:
+                _report_unknown_thread(name, has_cost=cost is not None)
             random_key = f"belay-{uuid.uuid4().hex}"
             frame = Frame(step=RunningStep(name, 1, lambda: random_key))
             return _await_in(frame, body) if is_async else frame.call(body)
@@ -134,9 +146,31 @@ def _decorate(
             definition,
             {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
         )
+        if retries.timeout is not None:
+            limit = await_with_timeout if is_async else functools.partial(call_with_timeout, attempt)
+            body = functools.partial(limit, body, retries.timeout, call.get_waited_s)
         return call.run_async(body) if is_async else call.run(body)
 
     return markcoroutinefunction(wrapper) if is_async else wrapper
+
+
+def _report_unknown_thread(name: str, *, has_cost: bool) -> None:
+    """Reject or warn of a step in a thread that a job may have started without passing on its context."""
+    thread = threading.current_thread()
+    if thread is threading.main_thread() or thread.name.startswith("belay-"):
+        return
+    problem = (
+        f"Step {name!r} was called in a thread that belongs to no running job, so it cannot be recorded or "
+        "charged. Use a ThreadPoolExecutor, or call it with contextvars.copy_context().run."
+    )
+    if has_cost:
+        raise ConfigurationError(problem)
+    _warn_once(problem)
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    worker_log.warning("%s", message)
 
 
 async def _await_in(frame: Frame, function: Callable[[], Any]) -> Any:

@@ -13,7 +13,7 @@ from django_belay.contract.outcome import Succeeded
 from django_belay.contract.settlement import DOOMED
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
-from django_belay.db.transactions import find_callers_transaction
+from django_belay.db.step_transactions import watch_transactions
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.telemetry import Hooks, StoredOutcome, call_hook, outcome_name
 from django_belay.storage.base import JobFilter, Storage
@@ -34,7 +34,7 @@ def signal_hooks() -> Hooks:
         wants_outcome=lambda kind: kind in task_listeners or has_receivers(signals.job_finished),
         lease_lost=_lease_lost,
         jobs_enqueued=send_job_enqueued,
-        find_transaction=find_callers_transaction,
+        watch_transactions=watch_transactions,
     )
 
 

@@ -54,13 +54,16 @@ def read_environment() -> dict[str, str]:
     return {name: value for name, equals, value in pairs if name and equals}
 
 
-def patch_program_starters(*, popen_init: Any, process_start: Any, executor_submit: Any, system: Any) -> None:
-    """Replace the functions through which a job starts a program, directly or from another thread."""
+def patch_program_starters(*, popen_init: Any, process_start: Any, system: Any) -> None:
+    """Replace the functions through which a job starts a program."""
     system.__module__ = "os"  # Where pickle finds it.
     subprocess.Popen.__init__ = popen_init  # type: ignore[method-assign]
     BaseProcess.start = process_start  # type: ignore[method-assign]
-    ThreadPoolExecutor.submit = executor_submit  # type: ignore[method-assign]
     os.system = system
+
+
+def patch_executor_submit(submit: Any) -> None:
+    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
 
 
 def is_executor_process(process: BaseProcess) -> bool:

@@ -23,8 +23,11 @@ NESTED: Final = "$nested:"
 FAILED: Final = "$failed:"
 #: A failed attempt of a ``@step`` call, with its ``error`` and the end of its backoff (``until``).
 RETRY: Final = "$retry:"
-#: The cost of a step whose value could not be stored.
+#: A cost that is not stored with its step's value. The suffix is a number, or ``pending`` if the cost function
+#: failed and ``late`` once that is made up for.
 COST: Final = "$cost:"
+#: Stands in for a zero cost of a step whose record depends on a transaction, so that every such call leaves a trace.
+TRANSACTION: Final = "$transaction:"
 #: The result of ``patched()``.
 PATCH: Final = "$patch:"
 #: A fork's copy of the outcome of one of the original job's children.
@@ -38,7 +41,7 @@ EMITTED: Final = "$emit:"
 #: A marker that only earlier releases wrote, for a signal wait beside a concurrent sleep.
 EARLY_WAKE: Final = "$wake:"
 #: The prefixes of the records that ``handle.steps()`` and the admin omit.
-HIDDEN: Final = (STARTED, NESTED, CHILD, CHILD_FAILURES, WOKE, EMITTED, EARLY_WAKE)
+HIDDEN: Final = (STARTED, NESTED, TRANSACTION, CHILD, CHILD_FAILURES, WOKE, EMITTED, EARLY_WAKE)
 
 _MAX_PATH_LENGTH: Final = 255
 

@@ -6,7 +6,7 @@ Each backend's module is imported on first use, so the journal backend works wit
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
@@ -100,6 +100,13 @@ def storage_for_client() -> ClientStorage:
         Unavailable: The journal has no owner, and none could be started.
     """
     return provider().storage_for_client()
+
+
+def shared_storage() -> AbstractContextManager[Storage]:
+    """Open a storage that sees the calling thread's uncommitted jobs from any thread, for ``drain()``."""
+    if conf.get().backend != conf.POSTGRES:
+        return nullcontext(storage_for_client().storage)
+    return _load("postgres").shared_storage()  # type: ignore[no-any-return]
 
 
 def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -> Storage:

@@ -186,7 +186,7 @@ class DjangoSession(CallersTransaction):
             raise ConfigurationError(
                 f"An atomic step cannot run inside an open transaction on database {self.alias!r}, because "
                 "the job's row would stay locked and its lease could not be renewed. "
-                "Call ctx.step(..., atomic=True) outside the atomic() block."
+                "Remove atomic=True: a step that writes inside an atomic() block is committed with it."
             )
         in_transaction = self.is_joined()
         with transaction.atomic(using=self.alias, durable=True):
@@ -204,6 +204,18 @@ class _UncountedSession(DjangoSession):
             register_adapters(cursor)
             cursor.execute(statement(name), params)
             return _fetch(cursor)
+
+
+class _SharedSession(DjangoSession):
+    """A session that uses one connection in every thread."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        super().__init__(connection.alias)
+        self._connection = connection
+
+    @property
+    def connection(self) -> BaseDatabaseWrapper:
+        return self._connection
 
 
 def _open(connection: BaseDatabaseWrapper) -> None:
@@ -365,6 +377,16 @@ def storage_for_client() -> PostgresClient:
     client = _client_storage()
     _check_schema_once(client.session.alias)
     return client
+
+
+@contextmanager
+def shared_storage() -> Iterator[Storage]:
+    connection = storage_for_client().session.connection
+    connection.inc_thread_sharing()
+    try:
+        yield _postgres_store(_SharedSession(connection))
+    finally:
+        connection.dec_thread_sharing()
 
 
 def rollup_store(storage: PostgresStore) -> PostgresRollups:

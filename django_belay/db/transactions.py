@@ -8,15 +8,6 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_belay._compat.django import is_test_block
 
 
-def find_callers_transaction() -> str | None:
-    """Return the alias of a database on which this thread has an open transaction, or ``None``."""
-    for connection in connections.all(initialized_only=True):
-        is_connected = connection.connection is not None
-        if is_connected and CallersTransaction(connection.alias).is_in_callers_transaction():
-            return connection.alias
-    return None
-
-
 class CallersTransaction:
     """The transaction state of the calling thread's connection to a database. Instances are thread-safe."""
 

@@ -12,15 +12,14 @@ import secrets
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import wraps
 from multiprocessing.process import BaseProcess
 from typing import TYPE_CHECKING, Any, cast
 
 from django_belay._compat import cpython
-from django_belay.engine.run import Resource, Run, active_run, current_run
+from django_belay.engine.run import Resource, Run, active_run
 
 if TYPE_CHECKING:  # Imported on first use to save memory, because most jobs start no programs.
     import psutil
@@ -79,7 +78,6 @@ class Programs(Resource):
 def track_programs() -> None:
     """Attribute programs started with ``subprocess``, ``multiprocessing`` or ``os.system()`` to their job."""
     popen_init, process_start, os_system = subprocess.Popen.__init__, BaseProcess.start, os.system
-    executor_submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
     @wraps(popen_init)
     def init(self: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -103,12 +101,6 @@ def track_programs() -> None:
         if programs := _current_programs():
             programs.add(self.pid, in_executor=in_executor)
 
-    @wraps(executor_submit)
-    def submit(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if (run := active_run()) and cpython.runs_in_this_interpreter(self):
-            function = partial(_call_in_run, run, function)
-        return executor_submit(self, function, *args, **kwargs)
-
     @wraps(os_system)
     def system(command: Any) -> int:
         if active_run() is None:
@@ -120,17 +112,7 @@ def track_programs() -> None:
         with shell:
             return os.waitpid(shell.pid, 0)[1]
 
-    cpython.patch_program_starters(
-        popen_init=init, process_start=start, executor_submit=submit, system=system
-    )
-
-
-def _call_in_run(run: Run, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    token = current_run.set(run)
-    try:
-        return function(*args, **kwargs)
-    finally:
-        current_run.reset(token)
+    cpython.patch_program_starters(popen_init=init, process_start=start, system=system)
 
 
 def _current_programs() -> Programs | None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed, Succeeded
 from django_belay.storage.base import Ack, AckResult, Applied, Inserted
+from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.utils.log import get_logger
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class Hooks:
         around_attempt: Entered around an attempt, including its log records and signals.
         around_async: Entered in the task of an async job, around its code.
         around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
-        find_transaction: Returns the alias of a database on which the caller has a transaction open.
+        watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
     """
 
     before_job: Callable[[], None] | None = None
@@ -82,7 +83,7 @@ class Hooks:
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None
     around_process: Callable[[Run, float], AbstractContextManager[bool]] = lambda *_: nullcontext(True)
-    find_transaction: Callable[[], str | None] | None = None
+    watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
 
 
 def call_hook(hook: Callable[..., None] | None, *args: Any) -> None:

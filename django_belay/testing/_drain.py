@@ -17,10 +17,10 @@ from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried
 from django_belay.contract.state import State
-from django_belay.db import after_insert_hooks, storage_for_client
+from django_belay.db import after_insert_hooks, shared_storage
 from django_belay.engine.clock import Clock
 from django_belay.engine.context.steps import find_foreign_step
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
 from django_belay.engine.run import Run
@@ -31,7 +31,7 @@ from django_belay.engine.worker.process import new_incarnation
 from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, Unavailable
 from django_belay.queues import QueueInfo
 from django_belay.registry import registry
-from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand, JobFilter
+from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand, JobFilter, Storage
 from django_belay.testing._isolation import emulate_autocommit
 from django_belay.testing.clock import SimClock
 
@@ -102,7 +102,7 @@ def drain(
 
     The jobs use the test's database connection, so they see its uncommitted data. Jobs that they enqueue
     also run if they are due. As in a worker, expired leases are reclaimed, missed wake-ups are reconciled,
-    and priorities, limits and pauses apply. Queues take turns. Timeouts are not enforced.
+    and priorities, limits and pauses apply. Queues take turns. Only the timeouts of steps are enforced.
 
     Args:
         queue: Run only the jobs in this queue.
@@ -120,7 +120,9 @@ def drain(
         raise ConfigurationError("drain() cannot be called from a job. Call it from the test instead.")
     _thread.is_draining = True
     try:
-        return _Drain(queue, limit=limit, raise_failures=raise_failures).run(with_scheduled=with_scheduled)
+        with shared_storage() as storage:  # A job can call steps in a thread pool.
+            draining = _Drain(storage, queue, limit=limit, raise_failures=raise_failures)
+            return draining.run(with_scheduled=with_scheduled)
     finally:
         _thread.is_draining = False
 
@@ -171,12 +173,14 @@ _thread = _ThreadState()
 class _Drain:
     """The state of a single ``drain()`` call."""
 
-    def __init__(self, queue: str | None, *, limit: int | None, raise_failures: bool) -> None:
+    def __init__(
+        self, storage: Storage, queue: str | None, *, limit: int | None, raise_failures: bool
+    ) -> None:
         self._queue = queue
         self._limit = limit
         self._raise_failures = raise_failures
         self._clock = _OffsetClock(conf.clock())
-        self._storage = storage_for_client().storage
+        self._storage = storage
         self._runs: list[DrainedRun] = []
         self._rounds = 0
         self._error: BaseException | None = None
@@ -356,8 +360,12 @@ class _OffsetClock:
 
 
 def _savepoint_middleware(context: JobContext, call_next: Callable[[JobContext], Any]) -> Any:
-    with emulate_autocommit():
-        return call_next(context)
+    try:
+        with emulate_autocommit():
+            return call_next(context)
+    finally:
+        if isinstance(context, JobContext):  # A chunk has no steps.
+            get_attempt(context).steps.restore()
 
 
 def _error_from_entry(job: Job, entry: dict[str, Any]) -> JobFailed:

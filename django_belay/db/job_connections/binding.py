@@ -28,6 +28,8 @@ class Binding:
             if run is not self.run:
                 self.run = run
                 run.resources[self] = _ConnectionResource(self, run)
+            for step in run.list_timed_steps():
+                step.resources[self] = run.resources[self]
         self._ensure_connection()
 
     def release(self) -> None:
@@ -54,6 +56,9 @@ class _ConnectionResource(Resource):
     binding: Binding
     run: Run
     cursors_before_stop: int = 0
+
+    def is_in_transaction(self) -> bool:
+        return self.binding.run is self.run and self.binding.connection.in_atomic_block
 
     def prepare_to_stop(self) -> None:
         self.cursors_before_stop = self.binding.cursors

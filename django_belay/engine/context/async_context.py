@@ -85,18 +85,23 @@ class AsyncJobContext:
         spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
         call = partial(function, *args, **kwargs)
 
+        async def await_function() -> Any:
+            value = call() if _is_async(function) else await call_sync(lambda: frame.call(call))
+            with frame.entered():
+                while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
+                    value = await value
+            return value
+
         async def body() -> Any:
             look_up = partial(calls.look_up, frame)
             if recorded := look_up() if steps.is_read_only else await scheduler.call(look_up):
+                if steps.is_uncharged(spec.name):
+                    await scheduler.call(partial(steps.charge_late, spec, recorded.value))
                 return recorded.value
             with attempt.in_step(frame):
                 if atomic:
                     return await call_sync(lambda: frame.call(steps.perform, spec, call))
-                value = call() if _is_async(function) else await call_sync(lambda: frame.call(call))
-                with frame.entered():
-                    while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
-                        value = await value
-                return await scheduler.call(lambda: steps.record_result(spec, value))
+                return await attempt.perform_async(spec, await_function)
 
         calls.begin_call()
         return await scheduler.run_step(frame.path, body)

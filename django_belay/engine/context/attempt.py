@@ -18,7 +18,7 @@ from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import Calls, called_from_task
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
 from django_belay.engine.context.scheduler import Scheduler
-from django_belay.engine.context.steps import Steps
+from django_belay.engine.context.steps import Steps, StepSpec
 from django_belay.engine.context.tasks import track_tasks
 from django_belay.engine.context.waits import (
     Blocked,
@@ -30,6 +30,7 @@ from django_belay.engine.context.waits import (
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import BudgetStop, Park, Snooze
+from django_belay.storage.base.job_transaction import WatchedTransaction
 
 T = TypeVar("T")
 
@@ -177,6 +178,21 @@ class Attempt:
         """Call ``body``, which runs or replays a step, and return when it is the step's turn."""
         scheduler = self._find_thread_scheduler()
         return body() if scheduler is None else scheduler.run_step_in_thread(name, body)
+
+    async def perform_async(self, spec: StepSpec, body: Callable[[], Awaitable[Any]]) -> Any:
+        """Like ``Steps.perform()``. Any transaction, such as a middleware's, is in the thread of the ORM calls."""
+        call, steps, resources = self.scheduler.call, self.steps, list(self.run.resources.values())
+        transactions: Sequence[WatchedTransaction] = ()
+        if (watch := self.services.hooks.watch_transactions) and (
+            self.caller is call_sync or any(resource.is_in_transaction() for resource in resources)
+        ):
+            transactions = await call(watch, in_job_thread=True)
+        record = partial(steps.record_result, spec, await body(), transactions)
+        return await call(record, in_job_thread=bool(transactions))
+
+    def get_waited_s(self, step: str) -> float:
+        """Return how long a running step has been blocked in durable calls while other tasks continued."""
+        return sum(scheduler.get_waited_s(step) for scheduler in list(self._schedulers.values()))
 
     @block
     def in_step(self, frame: Frame) -> Generator[None, None, None]:

@@ -7,8 +7,9 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Generator
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
+from time import monotonic
 from typing import Any, Literal
 
 from django_belay.contract.step_history import (
@@ -49,6 +50,7 @@ class DeferredRecord:
     value: Any
     frame: Frame
     other_tasks: Collection[object]
+    observed_at: float = field(default_factory=monotonic)
 
     def precedes(self, frame: Frame) -> bool:
         """Return whether the caller, in ``frame``, continues from the outcome instead of running beside it."""
@@ -57,9 +59,16 @@ class DeferredRecord:
         for outer in frame.chain():
             if outer in self.frame.chain():
                 return True
-            if not outer.is_task or outer.owner in self.other_tasks:
+            if not outer.is_task or outer.owner in self.other_tasks or self._is_in_batch(outer):
                 break
         return False
+
+    def _is_in_batch(self, frame: Frame) -> bool:
+        """Return whether a call in a thread pool was submitted before the outcome, or by the same loop."""
+        if frame.submitted_at is None:
+            return False
+        prefix = frame.path.rpartition("[")[0]
+        return frame.submitted_at < self.observed_at or self.frame.path.startswith(f"{prefix}[")
 
     def get_task_outcome(self) -> Literal["running", "handled", "raised"]:
         """Return whether the observing task has ended, and if so, whether it has dealt with the outcome."""

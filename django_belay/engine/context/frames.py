@@ -52,6 +52,7 @@ class Frame:
         step: The innermost ``@step`` call.
         header: What to record before the first call, for a ``@step`` call or a task.
         owner: The asyncio task or the thread that runs the frame.
+        submitted_at: The monotonic time at which the frame's call was submitted to a thread pool, if it was.
         steps: The number of ``@step`` calls so far.
         counts: The number of other calls so far, by name.
         tasks: The paths of the tasks that the frame has created.
@@ -66,6 +67,7 @@ class Frame:
     header: Header | None = None
     is_task: bool = False
     owner: object = None
+    submitted_at: float | None = None
     steps: int = 0
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)

@@ -73,6 +73,7 @@ class Turn:
     record: str | None = None
     waits: Sequence[Wait[object]] = ()
     value: Wait[object] | None = None
+    since: float = field(default_factory=monotonic)
 
     @property
     def is_thread(self) -> bool:
@@ -101,6 +102,7 @@ class Scheduler:
         self._steps: dict[str, Task | None] = {}
         self._claims: Counter[str] = Counter()
         self._blocked_steps: Counter[str] = Counter()
+        self._waited_s: dict[str, float] = {}
         # All turns, those that have an outcome by its position in the history, and those that have none yet.
         self._turns: dict[Turn, None] = {}
         self._queue: list[tuple[int, int, Turn]] = []
@@ -312,6 +314,8 @@ class Scheduler:
         if turn in self._turns:
             del self._turns[turn]
             self._release(self._blocked_steps, turn.parents)
+            for step in turn.parents:
+                self._waited_s[step] = self._waited_s.get(step, 0) + monotonic() - turn.since
             self._release(self._claims, [turn.record] if turn.record else [])
             self._waiting.pop(turn, None)
             self._note_progress()
@@ -484,6 +488,11 @@ class Scheduler:
 
     def _new_poller(self) -> Poller:
         return Poller(self._attempt.run, self._attempt.services, self._calls.steps)
+
+    def get_waited_s(self, step: str) -> float:
+        """Return the total duration of the turns that have blocked a step. Any thread may call this."""
+        current = (monotonic() - turn.since for turn in list(self._turns) if step in turn.parents)
+        return self._waited_s.get(step, 0) + max(current, default=0)
 
     def _is_running(self, step: str) -> bool:
         return step in self._steps and step not in self._blocked_steps

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import Enum
+from functools import partial
 from itertools import count
 from time import monotonic
 from typing import Any, TypeAlias, TypeVar
@@ -18,7 +19,7 @@ from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
-from django_belay.contract.step_history import COST, Header, read_header, unwrap
+from django_belay.contract.step_history import COST, TRANSACTION, Header, read_header, read_value, unwrap
 from django_belay.engine.context import budgets
 from django_belay.engine.context.history import History
 from django_belay.engine.context.outage import retry_during_outage
@@ -28,6 +29,7 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     BudgetStop,
     Cancel,
+    Fail,
     ForeignReservedStep,
     JobNotFound,
     LeaseLost,
@@ -35,6 +37,7 @@ from django_belay.exceptions import (
     StepReused,
 )
 from django_belay.storage.base import NewStep, StepWritten, Storage
+from django_belay.storage.base.job_transaction import WatchedTransaction
 
 T = TypeVar("T")
 CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
@@ -74,7 +77,7 @@ class Steps:
     """The step history of one run.
 
     A resumed job loads its history in one query, and a first run skips that query. Methods other than
-    ``perform()`` and ``record_result()`` must be called inside ``run.engine()``.
+    ``perform()``, ``record_result()``, ``charge_late()`` and ``restore()`` must be called inside ``run.engine()``.
 
     Attributes:
         is_read_only: Whether this is a replay, whose lookups never block on storage.
@@ -91,16 +94,26 @@ class Steps:
         self.write_lock = threading.RLock()
         self._used: dict[str, object] = {}
         self._budget_stop: BudgetStop | None = None
+        self._cost_error: Fail | None = None
         self._warned_of_transaction = False
+        # For each record that depends on a transaction, functions that return whether that has rolled back.
+        self._rollbacks: dict[str, list[Callable[[], bool]]] = {}
+        # The records that were written during a transaction and must outlast it.
+        self._independent: list[NewStep] = []
         # When the last unused status was requested, and the monotonic time at which the job then continued.
         self._checked: tuple[datetime, float] | None = None if started is None else (run.claimed_at, started)
 
     def perform(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
         """Call ``body``, record its result and return the value as later runs will read it."""
-        return self._perform_atomically(spec, body) if spec.atomic else self.record_result(spec, body())
+        if spec.atomic:
+            return self._perform_atomically(spec, body)
+        watch = self._services.hooks.watch_transactions
+        transactions = watch() if watch else ()
+        return self.record_result(spec, body(), transactions)
 
     def look_up(self, name: str) -> RecordedValue | None:
         """Return a step's recorded value. If there is none, check that the run may continue."""
+        self.forget_if_rolled_back(name)
         self.track_name(name)
         recorded = self.find(name)
         if recorded is None:
@@ -130,21 +143,96 @@ class Steps:
             if nested in history.linked and nested in history.steps:
                 self.track_name(nested)
 
-    def record_result(self, spec: StepSpec, value: Any) -> Any:
+    def record_result(self, spec: StepSpec, value: Any, transactions: Sequence[WatchedTransaction]) -> Any:
         """Record a step's result and cost, and return the value as later runs will read it."""
         price = _resolve_cost(spec.cost, value)
         with self._run.engine():
-            self._warn_of_transaction(spec.name)
             try:
                 step, decoded = self._encode(spec, value, price)
             except Exception:
                 self._record_cost(spec.name, price)
                 raise
+            if changed := [one for one in transactions if self._has_changed(one, spec.name)]:
+                self._record_with(changed, step, spec.header)
+                return decoded
+            if transactions:
+                self._independent.append(step)
             requested_at = self._services.clock.now()
             with self.write_lock:
                 stored = self._after_write(step, self._write(step), decoded, spec.header)
             self._checked = (requested_at, monotonic())
             return stored
+
+    def _record_with(
+        self, transactions: Sequence[WatchedTransaction], step: NewStep, header: Header | None
+    ) -> None:
+        """Charge a step now, but record it only if the transactions that it wrote in commit.
+
+        The record is written in the transaction if that is possible, and otherwise right after the commit.
+        The charge uses another connection, so that the job's row does not stay locked.
+        """
+        price, uncommitted = step, set(transactions)
+        step = replace(step, usd_micros=0, tokens=0)
+
+        def commit(transaction: WatchedTransaction) -> None:
+            uncommitted.discard(transaction)
+            if not uncommitted and storage is None:
+                with self._run.uninterrupted(), self.write_lock:
+                    self._write(step)
+
+        with self.write_lock:
+            status = self._write_marker(self._name_marker(step.name, price), step.name, price)
+            if storage := transactions[0].storage if len(transactions) == 1 else None:
+                with self._services.gate:
+                    if not self._put(storage.pinned_to([self._run.job]), step).inserted:
+                        # Another run has committed this step. Roll back, and start again with its record.
+                        transactions[0].set_rollback()
+                        raise Snooze(self._services.clock.now())
+            self._remember(step, step.value, header)
+        self._rollbacks[step.name] = [one.on_commit(partial(commit, one)) for one in transactions]
+        self._raise_if_stopped(status)  # A cost error waits for the next step, so that the block can commit.
+
+    def forget_if_rolled_back(self, name: str) -> None:
+        """Let a step run again in this run if a rollback has undone it."""
+        if any(is_rolled_back() for is_rolled_back in self._rollbacks.get(name, ())):
+            del self._rollbacks[name], self.history.steps[name]
+            self.untrack_name(name)
+
+    def has_run_before(self, name: str) -> bool:
+        """Return whether an unrecorded step has returned before, as in a transaction that rolled back."""
+        return any(f"{prefix}{name}:1" in self.history.steps for prefix in (COST, TRANSACTION))
+
+    def restore(self) -> None:
+        """Write again what a rollback has removed, if the storage shares the job's connection, as in tests."""
+        for step in self._independent:
+            if self._services.storage.find_step(self._run.job.id, step.name) is None:
+                self._write(step)
+
+    def is_uncharged(self, name: str) -> bool:
+        """Return whether a step was recorded without its cost, because its cost function failed."""
+        steps = self.history.steps
+        return (
+            f"{COST}{name}:pending" in steps and f"{COST}{name}:late" not in steps and not self.is_read_only
+        )
+
+    def charge_late(self, spec: StepSpec, value: Any) -> None:
+        """Charge for a recorded value if its cost function failed in an earlier run."""
+        if not self.is_uncharged(spec.name):
+            return
+        price = _resolve_cost(spec.cost, value)
+        with self._run.engine():
+            if isinstance(price, Exception):
+                if read_value(self.history.steps[f"{COST}{spec.name}:pending"])["is_exact"]:
+                    self._cost_error = _cost_error(spec.name, price)
+                    raise self._cost_error
+                worker_log.warning(
+                    "Step %r of job %s stays uncharged: its cost function does not accept its value's JSON form.",
+                    spec.name,
+                    self._run.job.id,
+                    extra=job_log_fields(self._run.job),
+                )
+                price = _FREE
+            self._raise_if_stopped(self._write_marker(f"{COST}{spec.name}:late", spec.name, price))
 
     def find(self, name: str) -> Step | None:
         """Return the recorded step with this name, if any, and mark it as used."""
@@ -179,11 +267,18 @@ class Steps:
     def check_status(self) -> None:
         """Raise ``Interrupt`` if the job has lost its lease, exceeded its budget or been cancelled."""
         self._raise_if_stopped(self.retry(self._read_status))
+        self._check_costs()
 
     def check_budget(self) -> None:
         """Raise ``BudgetStop`` again if the job's code caught it and continued (§8.2)."""
         if self._budget_stop is not None:
             raise self._budget_stop
+        self._check_costs()
+
+    def _check_costs(self) -> None:
+        """Fail the job once a step has gone uncharged, because its budget could no longer stop it."""
+        if self._cost_error is not None:
+            raise self._cost_error
 
     def untrack_name(self, name: str) -> None:
         """Allow a failed step to be retried under the same name in this run."""
@@ -269,8 +364,8 @@ class Steps:
         if status.cancel_requested:
             raise Cancel(CANCEL_REQUESTED)
 
-    def _encode(self, spec: StepSpec, value: Any, price: Cost) -> tuple[NewStep, Any]:
-        """Return the step to write and its value as later runs will read it."""
+    def _encode(self, spec: StepSpec, value: Any, price: Cost | Exception) -> tuple[NewStep, Any]:
+        """Return the step to write and its value as later runs will read it. Note a cost that is missing."""
         value = spec.convert(value)
         try:
             data = envelope.encode(value, limit=self._services.options.max_step_bytes)
@@ -282,17 +377,32 @@ class Steps:
             ) from None
         decoded = envelope.decode(data)
         self._warn_of_type_change(spec.name, unwrap(value), unwrap(decoded))
+        if isinstance(price, Exception):
+            is_exact = spec.header is not None or decoded == value
+            self._write_marker(f"{COST}{spec.name}:pending", spec.name, _FREE, {"is_exact": bool(is_exact)})
+            self._cost_error, price = _cost_error(spec.name, price), _FREE
         return NewStep(name=spec.name, value=data, usd_micros=price.usd_micros, tokens=price.tokens), decoded
 
-    def _record_cost(self, name: str, price: Cost) -> None:
+    def _record_cost(self, name: str, price: Cost | Exception) -> None:
         """Charge for a step whose value cannot be stored. The step itself stays unrecorded."""
-        if price.usd_micros or price.tokens:
-            number = next(n for n in count(1) if self.find(f"{COST}{name}:{n}") is None)
-            value = envelope.encode(Header(parents=(name,)).wrap(None))
-            step = NewStep(
-                name=f"{COST}{name}:{number}", value=value, usd_micros=price.usd_micros, tokens=price.tokens
-            )
-            self._after_write(step, self._write(step))
+        if isinstance(price, Cost) and (price.usd_micros or price.tokens):
+            self._raise_if_stopped(self._write_marker(self._name_marker(name, price), name, price))
+
+    def _name_marker(self, name: str, price: Cost | NewStep) -> str:
+        prefix = COST if price.usd_micros or price.tokens else TRANSACTION
+        return next(marker for n in count(1) if self.find(marker := f"{prefix}{name}:{n}") is None)
+
+    def _write_marker(self, marker: str, name: str, price: Cost | NewStep, value: Any = None) -> RunStatus:
+        """Record and charge a reserved step that belongs to the step ``name``."""
+        data = envelope.encode(Header(parents=(name,)).wrap(value))
+        step = NewStep(name=marker, value=data, usd_micros=price.usd_micros, tokens=price.tokens)
+        with self.write_lock:
+            written = self._write(step)
+            self._remember(step, written.value)
+        if written.inserted:
+            self._services.rollups.count_cost(self._run.job, step)
+        self._independent.append(step)
+        return written.status
 
     def _warn_of_type_change(self, name: str, value: Any, decoded: Any) -> None:
         job = self._run.job
@@ -309,22 +419,20 @@ class Steps:
             extra=job_log_fields(job),
         )
 
-    def _warn_of_transaction(self, name: str) -> None:
-        """Warn once per run that a rollback would undo a step's writes but leave the step recorded."""
-        find = self._services.hooks.find_transaction
-        if self._warned_of_transaction or find is None or (database := find()) is None:
-            return
-        self._warned_of_transaction = True
-        worker_log.warning(
-            "Job %s recorded step %r inside an atomic() block on database %r. If the block rolls back, the "
-            "step's writes are lost and the step does not run again. Move the block into the step's "
-            "function%s.",
-            self._run.job.id,
-            name,
-            database,
-            ", or use atomic=True" if self._services.storage.capabilities.transactional_enqueue else "",
-            extra=job_log_fields(self._run.job),
-        )
+    def _has_changed(self, transaction: WatchedTransaction, name: str) -> bool:
+        """Return whether a step wrote in a transaction. Warn once per run if that cannot be followed."""
+        has_changed = transaction.has_changed()
+        if has_changed is None and not self._warned_of_transaction:
+            self._warned_of_transaction = True
+            worker_log.warning(
+                "Job %s recorded step %r inside a transaction on database %r. If that rolls back, the step's "
+                "writes are lost and the step does not run again. Move the transaction into the step's function.",
+                self._run.job.id,
+                name,
+                transaction.alias,
+                extra=job_log_fields(self._run.job),
+            )
+        return bool(has_changed)
 
     def _write(self, step: NewStep) -> StepWritten:
         tries = 0
@@ -363,6 +471,7 @@ class Steps:
             self._services.rollups.count_cost(self._run.job, step)
         self._remember(step, written.value, header if written.inserted else None)
         self._raise_if_stopped(written.status)
+        self._check_costs()
         return decoded if written.inserted else envelope.decode(written.value)
 
     def _remember(self, step: NewStep, value: bytes | None, header: Header | None = None) -> None:
@@ -381,7 +490,7 @@ class Steps:
     def _perform_atomically(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
         """Commit the step function's database writes and the step's record in one transaction."""
         run, services = self._run, self._services
-        unrecorded_cost = _FREE
+        unrecorded_cost: Cost | Exception = _FREE
         try:
             with run.uninterrupted(), ExitStack() as after_commit, services.storage.atomic_step() as storage:
                 with run.user_code():
@@ -444,13 +553,28 @@ def find_foreign_step(steps: Iterable[Step]) -> Step | None:
     )
 
 
-def _resolve_cost(cost: CostOption, value: Any) -> Cost:
-    price = cost(value) if callable(cost) else cost
+def _resolve_cost(cost: CostOption, value: Any) -> Cost | Exception:
+    """Return a step's cost, or the error in computing it. The step has been paid for and must be recorded."""
+    try:
+        price = cost(value) if callable(cost) else cost
+    except Exception as error:
+        return error
     if price is None:
         return _FREE
     if not isinstance(price, Cost):
-        raise TypeError(f"cost must be a Cost or a callable that returns a Cost, got {price!r}.")
+        return TypeError(
+            f"cost must be a Cost or a callable that returns a Cost, got {type(price).__name__}."
+        )
     return price
+
+
+def _cost_error(name: str, cause: Exception) -> Fail:
+    error = Fail(
+        f"The cost of step {name!r} could not be computed ({type(cause).__name__}: {cause}). Its value is "
+        "recorded. Fix the cost and retry the job, which charges the step without calling it again."
+    )
+    error.__cause__ = cause
+    return error
 
 
 _FREE = Cost()

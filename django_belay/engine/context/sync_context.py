@@ -98,9 +98,10 @@ class JobContext:
         frame = attempt.calls.named_frame(name)
 
         def body() -> Any:
-            if recorded := attempt.calls.look_up(frame):
-                return recorded.value
             spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
+            if recorded := attempt.calls.look_up(frame):
+                attempt.steps.charge_late(spec, recorded.value)
+                return recorded.value
             with attempt.in_step(frame):
                 return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
 

@@ -25,6 +25,7 @@ from django_belay.engine.context.async_context import get_async_context
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.child_waits import park_again
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
+from django_belay.engine.context.pools import track_pools
 from django_belay.engine.context.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
@@ -68,6 +69,8 @@ class Runner:
 
     def __init__(self, services: Services, submit: Submit = lambda acks, wait: ()) -> None:
         self._services = services
+        if services.options.patch_stdlib:
+            track_pools()
         self.finisher = Finisher(services, submit)
         self._call = with_middleware(self._call_function, services.options.middleware)
 

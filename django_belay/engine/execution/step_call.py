@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from django_belay.contract import envelope
 from django_belay.contract.inputs import return_codec
 from django_belay.contract.inputs.scalars import TypeCodec
+from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.contract.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
@@ -26,7 +27,7 @@ from django_belay.engine.context.stored_exceptions import decode_exception, enco
 from django_belay.engine.context.tasks import find_frame, is_caller
 from django_belay.engine.context.timers import Timer
 from django_belay.engine.context.waits import in_branch
-from django_belay.engine.execution.outcomes import backoff_delay, is_final
+from django_belay.engine.execution.outcomes import delay_after, is_final
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
 from django_belay.registry import JobOptions
@@ -83,6 +84,10 @@ class StepCall:
         self._history.unreached.get(self._header.position, set()).discard(name)
         self._check_history()
 
+    def get_waited_s(self) -> float:
+        """Return the time that does not count toward the step's timeout."""
+        return self._run.waited_s + self._job.get_waited_s(self._name)
+
     @property
     def _spec(self) -> StepSpec:  # Storing this would create a reference cycle.
         cost, atomic = self._definition.cost, self._definition.atomic
@@ -134,13 +139,16 @@ class StepCall:
                 await self._job.wait_async(create_timer)
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        async def body() -> Any:
+            value = await function()
+            self._has_returned = True
+            return value
+
         call = self._job.scheduler.call
         await call(self._prepare)
         try:
             with self._job.in_step(self._new_frame()):
-                value = await function()
-                self._has_returned = True
-                return self._decode(await call(lambda: self._steps.record_result(self._spec, value)))
+                return self._decode(await self._job.perform_async(self._spec, body))
         except Exception as error:
             await call(partial(self._retry, error))
             raise
@@ -215,7 +223,23 @@ class StepCall:
         raise self._calls.stop
 
     def _is_recorded(self) -> bool:
-        return self._name in self._history.steps or FAILED + self._name in self._history.steps
+        self._steps.forget_if_rolled_back(self._name)
+        steps = self._history.steps
+        return self._name in steps or FAILED + self._name in steps or self._find_repeat() is not None
+
+    def _find_repeat(self) -> Step | None:
+        """If this call was rolled back and the job then committed an equal one, return that one's record.
+
+        The job retried its transaction, so running the first try again would duplicate the writes.
+        """
+        if self._steps.has_run_before(self._name):
+            prefix, _, number = self._name.rpartition("#")
+            for header in self._history.calls.values():
+                other, _, later = header.call.rpartition("#")
+                is_equal = (other, header.arguments) == (prefix, self._header.arguments)
+                if is_equal and int(later) > int(number) and header.call in self._history.steps:
+                    return self._history.steps[header.call]
+        return None
 
     async def _replay_async(self) -> Any:
         """If the job cancelled this call, as ``asyncio.timeout()`` does, wait for it to do so again."""
@@ -223,6 +247,8 @@ class StepCall:
         if failure and (seconds := read_value(failure).get("cancelled_after")) is not None:
             self._skip_failed()
             await asyncio.sleep(seconds + TASK_DELAY_S)
+        if self._steps.is_uncharged(self._name):
+            return await self._job.scheduler.call(self._replay)
         return self._replay()
 
     def _skip_failed(self) -> None:
@@ -237,9 +263,12 @@ class StepCall:
             self._skip_failed()
             self._calls.recorded_errors.append(error := decode_exception(value["error"]))
             raise error
+        if self._name not in self._history.steps and (repeat := self._find_repeat()):
+            return self._decode(envelope.decode(repeat.value))
         recorded = self._steps.look_up(self._name)
         assert recorded is not None
-        return self._decode(recorded.value)
+        self._steps.charge_late(self._spec, value := self._decode(recorded.value))
+        return value
 
     def _prepare(self) -> None:
         """Check that the function may run now."""
@@ -281,8 +310,9 @@ class StepCall:
             or is_final(error, job, options)
         ):
             return
-        delay = backoff_delay(options.backoff or services.options.backoff, job)
-        until = services.clock.now() + delay
+        now = services.clock.now()
+        delay = delay_after(error, options.backoff or services.options.backoff, job, now=now)
+        until = now + delay
         with self._run.engine():
             value = self._inner_header.wrap({"error": encode_exception(error), "until": iso(until)})
             self._steps.record(f"{RETRY}{self._name}:{self._attempt}", value)

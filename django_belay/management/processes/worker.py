@@ -92,12 +92,13 @@ def main(arguments: list[str]) -> int:
 
 def load_project(overrides: Overrides) -> None:
     """Prepare this process to run the project's jobs."""
-    from django_belay import conf
+    from django_belay import conf, steps
 
     reuse_metric_files()
     setup_django()
     start_celery_worker()
     configure_logging(overrides.verbosity)
+    steps.is_worker = True
     if conf.get().patch_stdlib:
         track_programs()
 

@@ -1,10 +1,13 @@
-"""Tells a storage call whether the job that makes it holds one of a pooler's server connections."""
+"""The transactions that job code has open, as the engine and the storage backends see them."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, Protocol
+
+from django_belay.storage.base import Storage
 
 
 class JobTransaction(Protocol):
@@ -29,3 +32,24 @@ def find_job_transaction() -> JobTransaction | None:
     """
     transaction = job_transaction.get()
     return transaction if transaction is not None and transaction.is_active() else None
+
+
+class WatchedTransaction(Protocol):
+    """A transaction that job code had open on the database ``alias`` when it called a step."""
+
+    alias: str
+
+    @property
+    def storage(self) -> Storage | None:
+        """A storage that writes in the transaction, if its database holds the jobs and it can still commit."""
+        ...
+
+    def has_changed(self) -> bool | None:
+        """Return whether a rollback would undo some of the step's work, or ``None`` if it cannot be followed."""
+        ...
+
+    def set_rollback(self) -> None: ...
+
+    def on_commit(self, callback: Callable[[], None]) -> Callable[[], bool]:
+        """Register a callback, and return a function that tells any thread whether a rollback discarded it."""
+        ...

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
@@ -16,7 +17,7 @@ from django.db import IntegrityError, connection, transaction
 from django.db.transaction import TransactionManagementError
 from django.test import TestCase, TransactionTestCase
 
-from django_belay import client, queues
+from django_belay import Cost, client, queues, step
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.outcome import Awaiting
 from django_belay.db import storage_for_client
@@ -117,6 +118,12 @@ def calls_back(ctx, error: str = "") -> None:
 def makes_group_in_step(ctx, in_block: bool) -> None:
     with transaction.atomic() if in_block else nullcontext():
         ctx.step("make", lambda: Group.objects.create(name="made").pk)
+
+
+@job(kind="drain.maps_steps")
+def maps_steps() -> list[int]:
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(step(name="double", cost=Cost(tokens=1))(lambda n: 2 * n), range(3)))
 
 
 @job(kind="drain.fails_the_test")
@@ -237,14 +244,17 @@ def test_callbacks_wait_for_enclosing_atomic_block() -> None:
 
 
 @pytest.mark.parametrize("in_block", [True, False])
-def test_step_in_atomic_block_warning_ignores_test_transaction(
-    caplog: pytest.LogCaptureFixture, in_block: bool
-) -> None:
-    makes_group_in_step.enqueue(in_block)
+def test_step_depends_on_the_jobs_block_but_not_on_the_test_transaction(in_block: bool) -> None:
+    handle = makes_group_in_step.enqueue(in_block)
     assert drain(raise_failures=True).counts["succeeded"] == 1
-    assert ("inside an atomic() block" in caplog.text) is in_block
-    supports_atomic = storage_for_client().storage.capabilities.transactional_enqueue
-    assert ("or use atomic=True" in caplog.text) is (in_block and supports_atomic)
+    names = [record.name for record in storage_for_client().storage.get_steps(handle.id)]
+    assert names == (["$transaction:make:1", "make"] if in_block else ["make"])
+
+
+def test_steps_in_a_thread_pool_are_recorded() -> None:
+    handle = maps_steps.enqueue()
+    assert drain(raise_failures=True).counts == {"succeeded": 1}
+    assert (handle.result(), handle.refresh().job.spent_tokens) == ([0, 2, 4], 3)
 
 
 def test_async_job_uses_test_connection() -> None:

@@ -11,7 +11,6 @@ from django.contrib.auth.models import Group
 from django.db import connection, transaction
 
 from django_belay import current_step, db, step
-from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Lease
 from django_belay.contract.money import Cost
 from django_belay.engine.context.sync_context import JobContext
@@ -120,23 +119,6 @@ def test_cancel_during_the_step_takes_effect_after_the_commit(bench: Workbench) 
 
     row = bench.run_once(lambda ctx: ctx.step("a", body, ctx, atomic=True))
     assert (row.state, groups()) == ("cancelled", ["x"])
-
-
-def test_non_atomic_step_inside_a_transaction_warns_once(
-    bench: Workbench, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A rollback would undo the step's writes but leave the step recorded."""
-
-    def job(ctx: JobContext) -> None:
-        ctx.step("outside", create, "x")
-        with transaction.atomic():
-            ctx.step("a", create, "y")
-            ctx.step("b", create, "z")
-
-    bench.hook(find_transaction=signal_hooks().find_transaction)
-    assert bench.run_once(job).state == "succeeded"
-    [warning] = [record.getMessage() for record in caplog.records if "atomic() block" in record.getMessage()]
-    assert "step 'a' inside an atomic() block on database 'default'" in warning
 
 
 def test_step_function_rolls_back_each_failed_attempt(bench: Workbench) -> None:

@@ -1,0 +1,93 @@
+"""Watches the transactions that are open around a step, so that its record can share their fate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from django.db import connections
+
+from django_belay import conf
+from django_belay._compat.django import count_commit_callbacks, list_commit_callbacks
+from django_belay.db import storage_for_client
+from django_belay.db.transactions import CallersTransaction
+from django_belay.storage.base import Storage
+from django_belay.storage.base.job_transaction import WatchedTransaction
+from django_belay.storage.postgres.statements import statement
+
+# libpq's transaction statuses. A project without PostgreSQL may have no driver to import them from.
+_IDLE, _IN_TRANSACTION = 0, 2
+
+
+def watch_transactions() -> list[WatchedTransaction]:
+    """Start to watch the transactions that application code has open in this thread."""
+    return [
+        _Transaction(connection)
+        for connection in connections.all(initialized_only=True)
+        if connection.connection is not None
+        and CallersTransaction(connection.alias).is_in_callers_transaction()
+    ]
+
+
+class _Transaction:
+    """Asks the database for changes, because a ``SELECT`` can write and ``COPY`` bypasses Django's wrappers."""
+
+    def __init__(self, connection: Any) -> None:
+        self.alias: str = connection.alias
+        self._connection = connection
+        self._callbacks = count_commit_callbacks(connection)
+        _, self._changes = self._count_changes()
+
+    def has_changed(self) -> bool | None:
+        connection = self._connection
+        if count_commit_callbacks(connection) > self._callbacks:
+            return True
+        if connection.vendor not in ("postgresql", "sqlite"):
+            return None
+        has_written, changes = self._count_changes()
+        if not has_written or (changes is not None and changes == self._changes):
+            return False
+        return True if connection.in_atomic_block or self.storage else None
+
+    def _count_changes(self) -> tuple[bool, int | None]:
+        """Return whether the transaction may have written, and a counter that moves when it does."""
+        connection, raw = self._connection, self._connection.connection
+        try:
+            if raw and connection.vendor == "sqlite":
+                return True, raw.total_changes
+            if raw and connection.vendor == "postgresql":
+                if raw.info.transaction_status == _IDLE:  # A query would begin the transaction early.
+                    return False, None
+                if raw.info.transaction_status == _IN_TRANSACTION:
+                    with raw.cursor() as cursor:
+                        cursor.execute(statement("count_changes"))
+                        return cursor.fetchone()  # type: ignore[no-any-return]
+        except connection.Database.Error:
+            pass
+        return True, -1  # The transaction has failed, and cannot change any further.
+
+    @property
+    def storage(self) -> Storage | None:
+        config, connection = conf.get(), self._connection
+        if config.backend != conf.POSTGRES or config.postgres.database != self.alias:
+            return None
+        is_doomed = connection.in_atomic_block and connection.get_rollback()
+        if is_doomed or connection.connection.info.transaction_status > _IN_TRANSACTION:
+            return None
+        return storage_for_client().storage
+
+    def set_rollback(self) -> None:
+        if self._connection.in_atomic_block:
+            self._connection.set_rollback(True)
+
+    def on_commit(self, callback: Callable[[], None]) -> Callable[[], bool]:
+        connection, committed = self._connection, []
+
+        def commit() -> None:
+            committed.append(True)
+            callback()
+
+        if not connection.in_atomic_block:  # Django reports nothing about a manual transaction.
+            return lambda: False
+        connection.on_commit(commit)
+        return lambda: not committed and commit not in list_commit_callbacks(connection)

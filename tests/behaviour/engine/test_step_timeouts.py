@@ -1,0 +1,152 @@
+"""``@step(timeout=...)``."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+import pytest
+from asgiref.sync import sync_to_async
+
+from django_belay import current_async_context, current_context, current_step, step
+from django_belay.exceptions import ConfigurationError, StepTimeout
+
+
+def hang():
+    deadline = time.monotonic() + 20
+    while time.monotonic() < deadline:
+        with suppress(Exception):  # A library's own retry loop must not hide the timeout.
+            time.sleep(0.005)
+
+
+@pytest.mark.parametrize("style", ["sync", "async", "sync in async"])
+def test_timeout_is_retried_then_caught_and_recorded(driver, style):
+    attempts = []
+    options = {"timeout": 0.05, "max_attempts": 2, "backoff": [1]}
+
+    @step(**options)
+    def fetch() -> None:
+        attempts.append(current_step().attempt)
+        hang()
+
+    @step(**options)
+    async def afetch() -> None:
+        attempts.append(current_step().attempt)
+        await asyncio.sleep(20)
+
+    def sync(ctx):
+        try:
+            fetch()
+        except StepTimeout as error:
+            ctx.sleep("pause", 1)
+            return str(error)
+
+    async def asynchronous(ctx):
+        try:
+            await (afetch() if style == "async" else sync_to_async(fetch)())
+        except TimeoutError as error:
+            await ctx.sleep("pause", 1)
+            return str(error)
+
+    result = driver.deploy(sync if style == "sync" else asynchronous).finish()
+    assert (result, attempts, driver.row.attempt) == ("The step exceeded its timeout of 0.05 s.", [1, 2], 1)
+
+
+def test_timeout_of_an_outer_step_is_not_raised_by_an_inner_one(driver):
+    @step(timeout=20)
+    def inner() -> None:
+        hang()
+
+    @step(timeout=0.2)
+    def outer() -> None:
+        with suppress(StepTimeout):
+            inner()
+
+    assert "timeout of 0.2 s" in driver.deploy(lambda: outer()).run().errors[0]["error"]
+
+
+def test_timeout_waits_for_a_storage_call_to_finish(driver, monkeypatch):
+    append_event, finished = type(driver.store).append_event, []
+
+    def slow_append(*args, **kwargs):
+        for _ in range(30):
+            time.sleep(0.01)
+        finished.append(append_event(*args, **kwargs))
+
+    @step(timeout=0.2)
+    def report() -> None:
+        current_context().emit("first")
+        hang()
+
+    monkeypatch.setattr(type(driver.store), "append_event", slow_append)
+    assert "timeout of 0.2 s" in driver.deploy(lambda: report()).run().errors[0]["error"]
+    assert finished == [1]
+
+
+def test_finished_step_does_not_interrupt_the_job_later(driver):
+    def job():
+        with suppress(StepTimeout):
+            step(name="quick", timeout=0.05)(lambda: None)()
+        for _ in range(20):
+            time.sleep(0.01)
+        return "done"
+
+    assert (driver.deploy(job).finish(), driver.row.errors) == ("done", [])
+
+
+def test_timeout_error_of_the_function_is_unchanged(driver):
+    @step(timeout=20)
+    async def fetch() -> None:
+        raise TimeoutError("from the client")
+
+    async def job():
+        await fetch()
+
+    assert driver.deploy(job).run().errors[0]["error"] == "from the client"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_parked_time_does_not_count(driver, is_async):
+    @step(timeout=20)
+    def pause() -> str:
+        current_context().sleep("pause", 3600)
+        return "rested"
+
+    @step(timeout=20)
+    async def apause() -> str:
+        await current_async_context().sleep("pause", 3600)
+        return "rested"
+
+    async def job():
+        return await apause()
+
+    assert (driver.deploy(job if is_async else lambda: pause()).finish(), driver.row.errors) == ("rested", [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+def test_wait_beside_a_running_task_does_not_count(driver, is_async):
+    @step(timeout=2)
+    def wait() -> str:
+        return current_context().wait_signal("go")
+
+    @step(timeout=2)
+    async def await_signal() -> str:
+        return await current_async_context().wait_signal("go")
+
+    @step
+    async def work() -> None:
+        await asyncio.sleep(2.3)
+        await asyncio.to_thread(driver.signal, "go", "received")
+
+    async def job():
+        return await asyncio.gather(work(), await_signal() if is_async else sync_to_async(wait)())
+
+    assert (driver.deploy(job).finish(), driver.row.errors) == ([None, "received"], [])
+
+
+@pytest.mark.parametrize("timeout", [0, -1, "5"])
+def test_invalid_timeout_is_rejected(timeout):
+    with pytest.raises(ConfigurationError, match="timeout"):
+        step(timeout=timeout)(hang)

@@ -1,0 +1,121 @@
+"""Steps that a job calls in the threads of a ``ThreadPoolExecutor``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from django_belay import Cost, current_step, step
+from tests.behaviour.workbench import Workbench
+
+
+@pytest.mark.parametrize("style", ["map", "run_in_executor"])
+def test_equal_calls_are_each_recorded_and_charged(driver, style):
+    numbers, seen = itertools.count(), []
+
+    @step(cost=Cost(tokens=1))
+    def draw(size: int) -> int:
+        return next(numbers)
+
+    def sync(ctx):
+        with ThreadPoolExecutor(3) as pool:
+            seen.append(list(pool.map(draw, [1] * 6)))
+        ctx.sleep("pause", 1)
+
+    async def asynchronous(ctx):
+        loop = asyncio.get_running_loop()
+        seen.append(await asyncio.gather(*(loop.run_in_executor(None, draw, 1) for _ in range(6))))
+        await ctx.sleep("pause", 1)
+
+    driver.deploy(sync if style == "map" else asynchronous).finish()
+    assert (sorted(seen[0]), seen[1], driver.row.spent_tokens) == (list(range(6)), seen[0], 6)
+
+
+@pytest.mark.parametrize("reads_results", [True, False])
+def test_budget_stop_reaches_the_job(store, one_owner, clock, reads_results):
+    calls = []
+    resize = step(name="resize", cost=Cost(tokens=1))(lambda number: calls.append(number))
+
+    def job():
+        with ThreadPoolExecutor(1) as pool:
+            results = pool.map(resize, range(8))
+            if reads_results:
+                list(results)
+
+    row = Workbench(store, clock).run_once(job, budget_tokens=2)
+    assert (row.errors[0]["error"], calls) == ("budget_exceeded", [0, 1, 2])
+
+
+def test_retry_repeats_only_the_call_that_failed(driver):
+    calls = []
+
+    @step
+    def double(number: int) -> int:
+        calls.append(number)
+        if calls == [0]:
+            raise ConnectionError
+        return 2 * number
+
+    def job():
+        with ThreadPoolExecutor(1) as pool:
+            futures = [pool.submit(lambda n: double(double(n)), number) for number in (0, 1, 3)]
+        return [future.result() for future in futures]
+
+    assert (driver.deploy(job).finish(), calls) == ([0, 4, 12], [0, 1, 2, 3, 6, 0, 0])
+
+
+def test_failure_that_the_job_moves_past_is_recorded(driver):
+    calls = []
+
+    @step
+    def charge() -> None:
+        calls.append("charge")
+        raise ConnectionError
+
+    def job(ctx):
+        with ThreadPoolExecutor(1) as pool:
+            error = pool.submit(charge).exception()
+        ctx.sleep("pause", 1)
+        return type(error).__name__
+
+    assert (driver.deploy(job).finish(), calls) == ("ConnectionError", ["charge"])
+
+
+def test_step_in_a_pool_has_its_own_attempts(driver):
+    @step(max_attempts=2, backoff=[1])
+    def fetch(number: int) -> float:
+        return number / (current_step().attempt - 1)
+
+    def job():
+        with ThreadPoolExecutor(2) as pool:
+            return list(pool.map(fetch, range(3)))
+
+    assert (driver.deploy(job).finish(), driver.row.attempt) == ([0, 1, 2], 1)
+
+
+def test_shared_pool_serves_each_job_and_other_callers(store, one_owner, clock):
+    paid, bench = step(name="paid", cost=Cost(tokens=1))(lambda: current_step().name), Workbench(store, clock)
+    with ThreadPoolExecutor(1) as pool:
+        first = bench.run_once(lambda: pool.submit(paid).result())
+        bench.add()
+        assert (first.spent_tokens, bench.run().spent_tokens, pool.submit(paid).result()) == (1, 1, "paid")
+
+
+def test_job_resumes_whose_earlier_runs_did_not_record_its_pool(driver):
+    one, two = step(name="one")(lambda: 1), step(name="two")(lambda: 2)
+
+    def build(context):
+        def job(ctx):
+            with ThreadPoolExecutor(1) as pool:
+                total = context().run(pool.submit, one).result() + two()
+            ctx.sleep("pause", 1)
+            return total
+
+        return job
+
+    driver.deploy(build(contextvars.Context)).run()
+    assert (driver.deploy(build(contextvars.copy_context)).finish(), driver.row.errors) == (3, [])

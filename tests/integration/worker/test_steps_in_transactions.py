@@ -1,0 +1,280 @@
+"""Steps inside a job's ``atomic()`` block, with a worker's storage and with ``drain()``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import pytest
+from django.contrib.auth.models import Group
+from django.db import IntegrityError, connection, transaction
+
+from django_belay import Cost, db, job, step
+from django_belay._api.run_signals import signal_hooks
+from django_belay.contract.job import Lease
+from django_belay.storage.base import JobFilter, NewStep
+from django_belay.testing import drain
+from django_belay.testing.clock import SimClock
+from tests.behaviour.workbench import Workbench
+
+committed = pytest.mark.django_db(transaction=True)
+calls: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def clear_calls() -> None:
+    calls.clear()
+
+
+@pytest.fixture
+def bench(transactional_db) -> Iterator[Workbench]:
+    storage = db.storage_for_worker(pool_size=3)
+    bench = Workbench(storage, SimClock(), backoff=[0])
+    bench.hook(watch_transactions=signal_hooks().watch_transactions)
+    yield bench
+    storage.close()
+
+
+def groups() -> list[str]:
+    return sorted(Group.objects.values_list("name", flat=True))
+
+
+@step(cost=Cost(tokens=1))
+def create(name: str) -> str:
+    calls.append(name)
+    return Group.objects.create(name=name).name
+
+
+@step(cost=Cost(tokens=10))
+def call_api() -> int:
+    calls.append("api")
+    return Group.objects.count()
+
+
+@contextmanager
+def rolled_back() -> Iterator[None]:
+    with transaction.atomic():
+        yield
+        transaction.set_rollback(True)
+
+
+def checkout(ctx) -> None:
+    with transaction.atomic():
+        create("order")
+        call_api()
+        1 / (ctx.attempt - 1)
+    1 / (ctx.attempt - 2)
+
+
+checkout_job = job(kind="transactions.checkout", backoff=[0])(checkout)
+
+
+def test_rollback_repeats_only_the_step_that_wrote_and_keeps_its_cost(bench: Workbench) -> None:
+    assert (bench.run_once(checkout).spent_tokens, groups()) == (11, [])
+    assert (bench.run().spent_tokens, groups()) == (12, ["order"])
+    row = bench.run()
+    assert (row.state, row.spent_tokens, calls) == ("succeeded", 12, ["order", "api", "order"])
+
+
+@pytest.mark.parametrize(
+    "_", [pytest.param(0, marks=pytest.mark.django_db), pytest.param(1, marks=committed)]
+)
+def test_drain_behaves_like_a_worker(_: int, caplog: pytest.LogCaptureFixture) -> None:
+    handle = checkout_job.enqueue()
+    assert drain().counts == {"retry": 2, "succeeded": 1}
+    assert (handle.refresh().job.spent_tokens, calls, groups()) == (12, ["order", "api", "order"], ["order"])
+    assert "inside a transaction" not in caplog.text
+
+
+def test_named_step_runs_again_after_a_rollback_to_a_savepoint(bench: Workbench, caplog) -> None:
+    def run(ctx) -> None:
+        with transaction.atomic():
+            ctx.step("kept", create.__wrapped__, "kept")
+            with rolled_back():
+                ctx.step("undone", create.__wrapped__, "undone")
+            ctx.step("undone", create.__wrapped__, "undone")
+            assert "twice" not in caplog.text
+            ctx.step("kept", create.__wrapped__, "kept")
+        ctx.step("undone", create.__wrapped__, "undone")
+
+    assert bench.run_once(run).state == "succeeded"
+    assert (calls, groups()) == (["kept", "undone", "undone"], ["kept", "undone"])
+
+
+def test_transaction_that_the_job_retried_is_not_repeated_by_a_resume(bench: Workbench) -> None:
+    conflicts = [IntegrityError, IntegrityError]
+
+    def run(ctx) -> None:
+        while True:
+            with suppress(IntegrityError), transaction.atomic():
+                create("order")
+                if conflicts:
+                    raise conflicts.pop()
+                break
+        ctx.sleep("pause", 1)
+
+    bench.run_once(run)
+    bench.clock.advance(2)
+    assert (bench.run().state, calls, groups()) == ("succeeded", ["order"] * 3, ["order"])
+
+
+def test_step_runs_again_when_the_job_parks_inside_the_block(bench: Workbench) -> None:
+    def run(ctx) -> None:
+        with transaction.atomic():
+            create("order")
+            ctx.sleep("pause", 1)
+
+    bench.run_once(run)
+    bench.clock.advance(2)
+    assert (bench.run().state, calls, groups()) == ("succeeded", ["order"] * 2, ["order"])
+
+
+def test_commit_callback_of_a_step_is_not_lost(bench: Workbench) -> None:
+    def run(ctx) -> None:
+        with transaction.atomic():
+            ctx.step("send", transaction.on_commit, lambda: calls.append("sent"))
+            1 / (ctx.attempt - 1)
+
+    bench.run_once(run)
+    assert (bench.run().state, calls) == ("succeeded", ["sent"])
+
+
+def test_step_that_breaks_the_transaction_is_not_recorded(bench: Workbench) -> None:
+    def break_block() -> None:
+        Group.objects.create(name="twice")
+        with suppress(IntegrityError):
+            Group.objects.create(name="twice")
+
+    def run(ctx) -> None:
+        with transaction.atomic():
+            ctx.step("write", break_block)
+            ctx.step("report", int)
+
+    row = bench.run_once(run)
+    names = {record.name for record in bench.storage.get_steps(row.id)}
+    assert (row.state, names & {"write", "report"}) == ("succeeded", {"report"})
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_middleware_transaction(bench: Workbench, is_async: bool) -> None:
+    @step
+    async def acreate() -> None:
+        await Group.objects.acreate(name="a")
+
+    async def asynchronous(ctx) -> None:
+        await acreate()
+        await ctx.step("b", create.__wrapped__, "b")
+        1 / (ctx.attempt - 1)
+
+    def sync(ctx) -> None:
+        create("a")
+        ctx.step("b", create.__wrapped__, "b")
+        1 / (ctx.attempt - 1)
+
+    def middleware(context, call_next):
+        with transaction.atomic():
+            return call_next(context)
+
+    bench = Workbench(bench.storage, bench.clock, backoff=[0], middleware=(middleware,))
+    bench.hook(watch_transactions=signal_hooks().watch_transactions)
+    bench.run_once(asynchronous if is_async else sync)
+    assert (bench.run().state, groups()) == ("succeeded", ["a", "b"])
+
+
+@pytest.mark.postgres
+def test_step_inside_an_atomic_step(bench: Workbench) -> None:
+    def run(ctx) -> None:
+        ctx.step("outer", lambda: [create("order"), call_api(), 1 / (ctx.attempt - 1)], atomic=True)
+
+    bench.run_once(run)
+    assert (bench.run().spent_tokens, calls, groups()) == (12, ["order", "api", "order"], ["order"])
+
+
+@pytest.mark.postgres
+def test_copy_counts_as_a_write(bench: Workbench) -> None:
+    def load() -> None:
+        with connection.cursor() as cursor, cursor.copy("COPY auth_group (name) FROM STDIN") as copy:
+            copy.write_row(["copied"])
+
+    def run(ctx) -> None:
+        with transaction.atomic():
+            Group.objects.create(name="before")
+            ctx.step("load", load)
+            1 / (ctx.attempt - 1)
+
+    bench.run_once(run)
+    assert (bench.run().state, groups()) == ("succeeded", ["before", "copied"])
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_open_block_delays_neither_renewal_nor_cancellation(bench: Workbench, level: str) -> None:
+    def run(ctx) -> None:
+        with transaction.atomic():
+            connection.cursor().execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
+            create("a")
+            lease = Lease.from_job(ctx.job)
+            until = bench.clock.now() + bench.services.options.lease_ttl
+            assert lease.key in bench.storage.renew_leases([lease], until=until).renewed
+            create("b")
+            bench.storage.request_cancel(ctx.id, reason="operator", now=bench.clock.now())
+            create("c")
+
+    row = bench.run_once(run)
+    assert (row.state, row.spent_tokens, calls, groups()) == ("cancelled", 2, ["a", "b"], [])
+
+
+@pytest.mark.postgres
+def test_block_rolls_back_if_another_attempt_recorded_the_step(bench: Workbench) -> None:
+    def body(ctx) -> str:
+        bench.storage.put_step(ctx.id, NewStep(name="a", value=b'"theirs"'), now=bench.clock.now())
+        return Group.objects.create(name="ours").name
+
+    def run(ctx) -> str:
+        with transaction.atomic():
+            return ctx.step("a", body, ctx)
+
+    assert bench.run_once(run).state == "ready"
+    assert (bench.run().result, groups()) == (b'"theirs"', [])
+
+
+@pytest.mark.postgres
+def test_history_keeps_the_order_of_the_calls(bench: Workbench) -> None:
+    def run(ctx) -> None:
+        with transaction.atomic():
+            for name in "abc":
+                ctx.step(name, create.__wrapped__, name)
+            bench.clock.advance(1)
+            ctx.step("d", int)
+
+    names = [record.name for record in bench.storage.get_steps(bench.run_once(run).id)]
+    assert [name for name in names if len(name) == 1] == list("abcd")
+
+
+@pytest.mark.postgres
+def test_cost_error_keeps_the_writes_and_value_of_an_atomic_step(bench: Workbench) -> None:
+    prices = {}
+    bench.run_once(lambda ctx: ctx.step("a", create.__wrapped__, "a", atomic=True, cost=lambda v: prices[v]))
+    assert groups() == ["a"]
+    prices["a"] = Cost(tokens=3)
+    bench.storage.retry(job_id := bench.storage.list_jobs(JobFilter(), limit=1)[0].id, now=bench.clock.now())
+    row = bench.run()
+    assert (row.id, row.state, row.spent_tokens, calls) == (job_id, "succeeded", 3, ["a"])
+
+
+def test_manual_transaction_warns_once_unless_its_database_holds_the_jobs(bench: Workbench, caplog) -> None:
+    def run() -> None:
+        transaction.set_autocommit(False)
+        try:
+            call_api()
+            create("a")
+            create("b")
+        finally:
+            transaction.rollback()
+            transaction.set_autocommit(True)
+
+    row = bench.run_once(run)
+    is_recorded = bench.storage.find_step(row.id, "create#2") is not None
+    assert (row.state, is_recorded) == ("succeeded", not bench.storage.capabilities.transactional_enqueue)
+    assert caplog.text.count("inside a transaction") == is_recorded
+    assert ("step 'create#2' inside a transaction on database 'default'" in caplog.text) is is_recorded
