@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from django_belay.deferred import Deferred
     from django_belay.engine.context.async_context import AsyncJobContext
     from django_belay.engine.context.chunk_context import ChunkContext
+    from django_belay.engine.context.messages import Message
     from django_belay.engine.context.sync_context import JobContext
     from django_belay.jobs import JobFunction, job
     from django_belay.steps import (
@@ -53,6 +54,7 @@ __all__ = [
     "JobContext",
     "JobFunction",
     "JobHandle",
+    "Message",
     "Unique",
     "Workflow",
     "__version__",
@@ -84,6 +86,7 @@ _LAZY = {
     "JobContext": ("django_belay.engine.context.sync_context", "JobContext"),
     "JobFunction": ("django_belay.jobs", "JobFunction"),
     "JobHandle": ("django_belay.client", "JobHandle"),
+    "Message": ("django_belay.engine.context.messages", "Message"),
     "Workflow": ("django_belay.workflows", "Workflow"),
     "aenqueue_job": ("django_belay.client", "aenqueue_job"),
     "aget_job": ("django_belay.client", "aget"),

@@ -230,6 +230,10 @@ class RetryAfter(BelayError):
         super().__init__(message or ("Retry later." if delay is None else f"Retry after {delay!s:.60}."))
 
 
+class NoRecipient(BelayError, LookupError):
+    """No unfinished job can receive a message or reply to it."""
+
+
 class ApprovalNotPending(BelayError, LookupError):
     """An approval request is already answered, has timed out or does not exist."""
 

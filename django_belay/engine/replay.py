@@ -341,6 +341,9 @@ class _ReadOnlyStorage:
         if not step.name.startswith(ATTEMPT_STEP):
             self._stopper.stop(Blocked(on="step", name=step.name, detail="it is not in the journal"))
 
+    def find_message(self, inbox: object) -> None:
+        """Hide unread messages, which only the job itself may take."""
+
     def debit_rate(self, bucket: str, **_: object) -> None:
         """Discard the debit, which the original run has already made."""
 

@@ -11,7 +11,7 @@ from types import NoneType
 from typing import Final, TypeAlias, TypeVar
 
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import Cancelled, Failed, Outcome, Retried, Succeeded
+from django_belay.contract.outcome import Cancelled, Continued, Failed, Outcome, Retried, Succeeded
 from django_belay.engine.clock import Clock
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
 from django_belay.engine.run import Run
@@ -29,7 +29,12 @@ RETRY_S: Final = HOUR
 MAX_SERIES = 500
 OTHER: Final = "(other)"
 
-_OUTCOMES: Final[dict[type, str]] = {Succeeded: "succeeded", Retried: "retried", Failed: "failed"}
+_OUTCOMES: Final[dict[type, str]] = {
+    Succeeded: "succeeded",
+    Continued: "succeeded",
+    Retried: "retried",
+    Failed: "failed",
+}
 
 #: Counters by the Unix time of their minute, their queue and their kind.
 Minutes: TypeAlias = Mapping[tuple[int, str, str], Mapping[str, int]]

@@ -11,7 +11,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from django_belay.contract.job import Job, NewJob
-from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed, Succeeded
+from django_belay.contract.outcome import (
+    Awaiting,
+    Cancelled,
+    Continued,
+    Failed,
+    Outcome,
+    Retried,
+    Snoozed,
+    Succeeded,
+)
 from django_belay.storage.base import Ack, AckResult, Applied, Inserted
 from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.utils.log import get_logger
@@ -29,6 +38,7 @@ notify_log = get_logger("django_belay.notify")
 
 _OUTCOME_NAMES: dict[type[Any], str] = {
     Succeeded: "succeeded",
+    Continued: "succeeded",
     Retried: "retry",
     Failed: "failed",
     Cancelled: "cancelled",

@@ -13,6 +13,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.blocking import call_sync
 from django_belay.engine.context.child_waits import ChildrenWait
+from django_belay.engine.context.messages import Message, MessageWait
 from django_belay.engine.context.races import race_tasks
 from django_belay.engine.context.signal_waits import SignalWait
 from django_belay.engine.context.steps import CostOption, StepSpec
@@ -116,6 +117,14 @@ class AsyncJobContext:
         """Wait for a signal and return its payload. See ``JobContext.wait_signal()``."""
         return await self._attempt.wait_async(partial(SignalWait, self._attempt, name, timeout, scope, newer))
 
+    async def receive(self, timeout: float | timedelta | None = None) -> Message:
+        """Wait for the job's next message and return it. See ``JobContext.receive()``."""
+        return await self._attempt.wait_async(partial(MessageWait, self._attempt, timeout))  # type: ignore[no-any-return]
+
+    async def reply(self, message: Message, value: JSON = None) -> None:
+        """Reply to the sender of a message. See ``JobContext.reply()``."""
+        await self._attempt.scheduler.call(lambda: self._context.reply(message, value))
+
     async def clear_signal(self, name: str, scope: str | None = None) -> bool:
         """Delete a signal and return whether one was deleted. See ``JobContext.clear_signal()``."""
         return await self._attempt.call_durable(lambda: self._context.clear_signal(name, scope=scope))
@@ -167,6 +176,11 @@ class AsyncJobContext:
     async def debit(self, amount: int, *, resource: str | None = None) -> bool:
         """Count actual usage against a rate limit. See ``JobContext.debit()``."""
         return await self._attempt.scheduler.call(lambda: self._context.debit(amount, resource=resource))
+
+    async def continue_as_new(self, /, **arguments: Any) -> NoReturn:
+        """Finish the job and enqueue it with an empty history. See ``JobContext.continue_as_new()``."""
+        await self._attempt.call_durable(lambda: self._context.continue_as_new(**arguments))
+        raise AssertionError("unreachable")
 
     async def cancel(self, reason: str) -> NoReturn:
         """Stop the job and mark it as cancelled, recording ``reason``."""

@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeVar
 
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import STEER_SIGNAL
-from django_belay.engine.context import events, signal_waits
+from django_belay.engine.context import continuation, events, messages, signal_waits
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.child_jobs import ChildJobs
 from django_belay.engine.context.child_waits import ChildrenWait
@@ -137,6 +137,23 @@ class JobContext:
         return self._attempt.wait(
             partial(signal_waits.SignalWait, self._attempt, name, timeout, scope, newer)
         )
+
+    def receive(self, timeout: float | timedelta | None = None) -> messages.Message:
+        """Return the job's next message, and park the job until there is one. Later runs get the same message.
+
+        Raises:
+            SignalTimeout: No message arrived within ``timeout`` (seconds or a timedelta).
+        """
+        return self._attempt.wait(partial(messages.MessageWait, self._attempt, timeout))  # type: ignore[no-any-return]
+
+    def reply(self, message: messages.Message, value: JSON = None) -> None:
+        """Make ``value`` the result of ``reply()`` on the sender's receipt.
+
+        Raises:
+            InvalidInput: The value cannot be stored as JSON.
+            PayloadTooLarge: The value exceeds ``MAX_SIGNAL_BYTES``.
+        """
+        messages.reply(self._attempt, message, value)
 
     def clear_signal(self, name: str, scope: str | None = None) -> bool:
         """Delete a signal and return whether one was deleted.
@@ -287,6 +304,18 @@ class JobContext:
         if self._debits is None:
             self._debits = Debits(self._attempt.run, self._attempt.services)
         return self._debits.debit(amount, resource=resource)
+
+    def continue_as_new(self, /, **arguments: Any) -> NoReturn:
+        """Finish the job and enqueue it again with these arguments and an empty step history.
+
+        The new job has the same options, unique key and messages, and what is left of the budget.
+
+        Raises:
+            InvalidInput: The arguments do not match the job's signature.
+            ConfigurationError: The job has a parent or a workflow, keeps its unique key after finishing, is
+                inside ``atomic()``, or shares its budget with unfinished child jobs.
+        """
+        continuation.continue_as_new(self._attempt, arguments)
 
     def cancel(self, reason: str) -> NoReturn:
         """Stop the job and mark it as cancelled, recording ``reason``."""
