@@ -15,6 +15,7 @@ nav:
       - how-to/budgets.md
       - how-to/approvals.md
       - how-to/pydantic-ai.md
+      - how-to/model-clients.md
       - how-to/signals.md
       - how-to/progress.md
       - how-to/workflows.md

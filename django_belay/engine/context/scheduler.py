@@ -593,11 +593,18 @@ class Scheduler:
         if must_cancel and isinstance(root, asyncio.Task):
             root.cancel()
 
-    async def wait_for_steps(self) -> None:
-        """Let the running steps of a job that has failed finish, unless none does for a while."""
+    async def wait_for_steps(self, prefixes: tuple[str, ...] = ("",)) -> None:
+        """After a failure, let the running steps with these prefixes finish, unless none does for a while."""
+
+        def can_continue() -> bool:
+            # A step whose nested call has an outcome is blocked only until its turn.
+            queued = [name for _, _, turn in self._queue if turn in self._turns for name in turn.parents[:-1]]
+            running = filter(self._is_running, list(self._steps))
+            return any(name.startswith(prefixes) for name in (*queued, *running))
+
         await asyncio.sleep(0)  # Let tasks start that were created together with the one that failed.
         self._note_progress()
-        while any(map(self._is_running, list(self._steps))) and monotonic() < self._progressed + GRACE_S:
+        while can_continue() and monotonic() < self._progressed + GRACE_S:
             await asyncio.sleep(2 * TICK_S)
 
     async def end(self) -> None:
