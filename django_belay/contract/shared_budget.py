@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from django_belay.contract.cleanup import CLEANUP
 from django_belay.contract.job import JSON, Job, RunStatus
 
 #: Set to true on a job whose budget includes its descendants.
@@ -26,7 +27,8 @@ def shares_budget(job: Job) -> bool:
 
 def get_ancestors(job: Job) -> list[int]:
     """Return the IDs of the ancestors whose budgets include the job."""
-    ids = job.meta.get(ANCESTORS_KEY) if job.parent_id is not None and isinstance(job.meta, dict) else None
+    is_descendant = job.parent_id is not None or job.kind.startswith(CLEANUP)
+    ids = job.meta.get(ANCESTORS_KEY) if is_descendant and isinstance(job.meta, dict) else None
     return [job_id for job_id in ids if type(job_id) is int] if isinstance(ids, list) else []
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from django_belay.contract import envelope
+from django_belay.contract.cleanup import CLEANUP
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.masking import mask_secrets
 
@@ -41,7 +42,7 @@ EMITTED: Final = "$emit:"
 #: A marker that only earlier releases wrote, for a signal wait beside a concurrent sleep.
 EARLY_WAKE: Final = "$wake:"
 #: The prefixes of the records that ``handle.steps()`` and the admin omit.
-HIDDEN: Final = (STARTED, NESTED, TRANSACTION, CHILD, CHILD_FAILURES, WOKE, EMITTED, EARLY_WAKE)
+HIDDEN: Final = (CLEANUP, STARTED, NESTED, TRANSACTION, CHILD, CHILD_FAILURES, WOKE, EMITTED, EARLY_WAKE)
 
 _MAX_PATH_LENGTH: Final = 255
 

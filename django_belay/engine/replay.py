@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, Literal, NoReturn, TypeAlias, cast
 
 from django_belay.contract import envelope
+from django_belay.contract.cleanup import CLEANUP
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Job, Lease, Step
 from django_belay.contract.masking import mask_secrets
@@ -131,7 +132,7 @@ def replay(job: Job, services: Services) -> Replay:
 
     Raises:
         UnknownKind: The job's kind is not registered.
-        NotReplayable: The job is a chunk job or a Celery task.
+        NotReplayable: The job is a chunk job, a cleanup job or a Celery task.
         ForeignReservedStep: Another SDK started the job.
     """
     definition = services.registry.get(job.kind)
@@ -141,6 +142,8 @@ def replay(job: Job, services: Services) -> Replay:
         )
     if definition.is_celery_task:
         raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a Celery task.")
+    if job.kind.startswith(CLEANUP):
+        raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a cleanup job.")
     stopper = _Stopper()
     storage = _ReadOnlyStorage(services.storage, stopper)
     read_only = replace(services, storage=cast(Storage, storage))

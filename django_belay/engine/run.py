@@ -19,6 +19,7 @@ from datetime import datetime
 from typing import Any
 
 from django_belay._compat.cpython import discard_sent_exception, raise_in_thread
+from django_belay.contract.cleanup import CLEANUP
 from django_belay.contract.job import Job, Lease, Step
 from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import LeaseLost, Shutdown, Timeout
@@ -126,6 +127,7 @@ class Run:
             job.started_at == self.claimed_at
             and job.attempt == 1
             and not job.errors
+            and not job.kind.startswith(CLEANUP)  # It continues another job's history.
             and (job.ready_at is None or job.ready_at < self.claimed_at)
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
 from contextvars import ContextVar
@@ -13,6 +14,7 @@ from weakref import ref
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.step_history import Header, join_path
 from django_belay.engine.context.blocks import block
+from django_belay.exceptions import Cancel
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +58,7 @@ class Frame:
         steps: The number of ``@step`` calls so far.
         counts: The number of other calls so far, by name.
         tasks: The paths of the tasks that the frame has created.
+        handles_cancel: Whether the frame is a task that was started while handling ``Cancel``.
         live_frames: The frames of the run that still exist.
         live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
     """
@@ -71,10 +74,12 @@ class Frame:
     steps: int = 0
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
+    handles_cancel: bool = field(init=False)
     live_frames: set[ref[Frame]] = field(init=False, repr=False)
     live_tasks: set[asyncio.Task[Any]] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
+        self.handles_cancel = self.is_task and is_handling(Cancel)
         self.live_tasks = set() if self.outer is None else self.outer.live_tasks
         self.live_frames = set() if self.outer is None else self.outer.live_frames
         self.live_frames.add(ref(self, self.live_frames.discard))
@@ -130,6 +135,17 @@ class Frame:
 
 
 current_frame: ContextVar[Frame | None] = ContextVar("belay_frame", default=None)
+
+
+def is_handling(kinds: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
+    """Return whether the caller is handling such an exception, or one that was raised while handling it."""
+    error, seen = sys.exception(), set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, kinds) or (isinstance(error, BaseExceptionGroup) and error.subgroup(kinds)):
+            return True
+        seen.add(id(error))
+        error = error.__context__
+    return False
 
 
 def get_caller() -> object:

@@ -81,10 +81,11 @@ class Steps:
 
     Attributes:
         is_read_only: Whether this is a replay, whose lookups never block on storage.
+        defers_cancel: Whether a status check only sets ``is_cancel_requested``, because the job has cleanup code.
         write_lock: Held while a step is written, so that ``history`` has the same order as the storage.
     """
 
-    is_read_only = False
+    is_read_only = is_cancel_requested = defers_cancel = False
 
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         self._run = run
@@ -362,7 +363,9 @@ class Steps:
             self._budget_stop = stop
             raise stop
         if status.cancel_requested:
-            raise Cancel(CANCEL_REQUESTED)
+            self.is_cancel_requested = True
+            if not self.defers_cancel:
+                raise Cancel(CANCEL_REQUESTED)
 
     def _encode(self, spec: StepSpec, value: Any, price: Cost | Exception) -> tuple[NewStep, Any]:
         """Return the step to write and its value as later runs will read it. Note a cost that is missing."""

@@ -38,6 +38,7 @@ class Wait(ABC, Generic[T_co]):
         is_contested: Whether the job could observe another outcome first.
         is_implied: Whether a history may show only through its later records that the wait has ended.
         is_exclusive: Whether ``record()`` consumes something, so that the job must then receive the result.
+        is_cancelled: Whether the wait ends with ``Cancel`` once the job waits for nothing else.
     """
 
     name: str = ""
@@ -47,6 +48,7 @@ class Wait(ABC, Generic[T_co]):
     is_contested = False
     is_implied = False
     is_exclusive = False
+    is_cancelled = False
 
     @abstractmethod
     def has_ended(self) -> bool:
@@ -82,6 +84,7 @@ class Blocked(Interrupt):
 
 def prepare_to_park(waits: Sequence[Wait[object]]) -> bool:
     """Return whether the job can park. Clear before polling again, so that no wake-up is lost (§8.4)."""
+    waits = [wait for wait in waits if not wait.is_cancelled] or waits
     cleared = [wait for wait in waits if wait.prepare_to_park(is_alone=len(waits) == 1)]
     return not any(wait.poll() for wait in cleared)
 
