@@ -21,7 +21,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django_belay import conf
-from django_belay._api import control, enqueue
+from django_belay._api import control, enqueue, messages
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.control import (
     check_id,
@@ -34,6 +34,7 @@ from django_belay._api.control import (
     steer,
 )
 from django_belay._api.fork import insert_fork
+from django_belay._api.messages import Receipt, send
 from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
@@ -58,6 +59,7 @@ __all__ = [
     "JobFilter",
     "JobHandle",
     "QueueStats",
+    "Receipt",
     "Replay",
     "StepRecord",
     "aawait_result",
@@ -65,6 +67,7 @@ __all__ = [
     "aclear_signal",
     "aenqueue_job",
     "aerase_payload",
+    "afind",
     "afork",
     "afreeze",
     "aget",
@@ -76,6 +79,7 @@ __all__ = [
     "areplay",
     "areschedule",
     "aretry",
+    "asend",
     "asignal",
     "asignals",
     "astats",
@@ -86,6 +90,7 @@ __all__ = [
     "clear_signal",
     "enqueue_job",
     "erase_payload",
+    "find",
     "fork",
     "freeze",
     "get",
@@ -97,6 +102,7 @@ __all__ = [
     "replay",
     "reschedule",
     "retry",
+    "send",
     "signal",
     "signals",
     "stats",
@@ -162,7 +168,7 @@ def fork(job_id: int, from_step: str | None = None, *, budget: Budget | None = N
 def cancel(
     job_id: int, reason: str = "", *, tree: bool = False, join: bool = False
 ) -> Controlled | Deferred[Controlled]:
-    """Cancel an unfinished job. A running job stops at its next step.
+    """Cancel an unfinished job, or its latest continuation. A running job stops at its next step.
 
     Args:
         job_id: The job's ID.
@@ -228,6 +234,16 @@ def erase_payload(job_id: int, *, join: bool = False) -> Controlled | Deferred[C
 def get(job_id: int) -> JobHandle:
     """Return the handle of an existing job, or raise ``JobNotFound``."""
     return JobHandle.of_job(get_row(job_id))
+
+
+def find(address: int | str) -> JobHandle | None:
+    """Return the handle of the current job for an ID or a unique key, or ``None`` if there is none.
+
+    An ID leads to the job's latest continuation. If all jobs with a key have finished, return the newest.
+    """
+    messages.check_address(address)
+    job = messages.find_job(address)
+    return None if job is None else JobHandle.of_job(job)
 
 
 def list_jobs(
@@ -297,6 +313,7 @@ acancel = make_async(cancel)
 aclear_signal = make_async(clear_signal)
 aenqueue_job = make_async(enqueue_job)
 aerase_payload = make_async(erase_payload)
+afind = make_async(find)
 afork = make_async(fork)
 afreeze = make_async(freeze)
 aget = make_async(get)
@@ -308,6 +325,7 @@ amove = make_async(move)
 areplay = make_async(replay)
 areschedule = make_async(reschedule)
 aretry = make_async(retry)
+asend = make_async(send)
 asignal = make_async(signal)
 asignals = make_async(signals)
 astats = make_async(stats)

@@ -16,10 +16,13 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay import conf
-from django_belay._api.enqueue import JobBuilder, insert_many, insert_one
+from django_belay._api.async_wrappers import make_async_method
+from django_belay._api.enqueue import JobBuilder, check_mapping, insert_many, insert_one
+from django_belay._api.messages import Receipt, send_message
 from django_belay._options import OF_THE_CODE, OF_THE_ROW, merge_options
 from django_belay.contract.inputs import InputCodec, ModelInputCodec
 from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
+from django_belay.contract.job import JSON
 from django_belay.contract.pydantic_models import is_model
 from django_belay.contract.validation import check_name
 from django_belay.db import CallersTransaction
@@ -42,7 +45,6 @@ CONTEXT = "ctx"
 #: The methods of other task queues and their equivalents, for AttributeError hints.
 _EQUIVALENT_METHODS = {
     "delay": "enqueue(…)",
-    "send": "enqueue(…)",
     "defer": "enqueue(…)",
     "apply_async": "using(queue=…, run_after=…).enqueue(…)",
 }
@@ -164,6 +166,27 @@ class JobFunction(Generic[P, R_co]):
         return Deferred.until_commit(
             insert, using=_transaction_alias(), description=f"enqueueing {self.kind}"
         )
+
+    def send(
+        self, payload: JSON = None, *, key: str | None = None, input: Mapping[str, Any] | None = None
+    ) -> Receipt:
+        """Send a message to the job that has this function's unique key, and start one if there is none.
+
+        ``input`` holds the keyword arguments of a new job. Otherwise the same as ``client.send()``.
+
+        Raises:
+            ConfigurationError: The job has no unique key, or one that it keeps after finishing.
+        """
+        has_key = self.options.unique is not None
+        job = self._builder(conf.clock().now()).make((), check_mapping(input or {})) if has_key else None
+        if job is None or job.unique_mode != "incomplete":
+            raise ConfigurationError(
+                f"{self.kind}.send() needs a unique key that is released when the job finishes, as in "
+                'using(unique="chat:7").send(…). To start a job without a message, use enqueue().'
+            )
+        return send_message(job, payload, key)
+
+    asend = make_async_method(send)
 
     @overload
     async def aenqueue(

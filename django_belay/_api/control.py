@@ -12,7 +12,7 @@ from django_belay._api.timezones import to_aware
 from django_belay.contract.actions import Action, Cancel, Retry
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.messages import Inbox, has_continued
+from django_belay.contract.messages import INBOX_SCOPE, RECEIPT_SCOPE, Inbox, has_continued
 from django_belay.contract.names import STATE_SIGNAL, STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.shared_budget import shares_budget
 from django_belay.contract.validation import check_number
@@ -174,6 +174,8 @@ def _check_key(label: str, value: str) -> str:
 
 def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list[int] | Deferred[list[int]]:
     scope = _resolve_scope(target)
+    if scope in (INBOX_SCOPE, RECEIPT_SCOPE):
+        raise InvalidInput(f"{scope!r} is reserved for messages.", path="scope")
     _check_key("name", name)
     check_payload(payload)
     to_job = not isinstance(target, str)

@@ -9,6 +9,7 @@ sync with ``_last_job.sql``, ``_may_receive.sql`` and ``erase_payload.sql``.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -80,17 +81,17 @@ class Continuation(dict[str, bool]):
 
 
 class Continue(Interrupt):
-    """Ends a job's function with a ``Continuation``."""
+    """Ends a job's function. ``get_result`` is called once the function has exited."""
 
-    def __init__(self, job: NewJob) -> None:
-        self.result = Continuation(job)
+    def __init__(self, get_result: Callable[[], Continuation]) -> None:
+        self.get_result = get_result
 
 
 def find_continuation(error: BaseException) -> Continuation | None:
     """Return the result of a function that raised ``error``, if that holds nothing but ``Continue``."""
     if isinstance(error, BaseExceptionGroup) and all(map(find_continuation, error.exceptions)):
         return find_continuation(error.exceptions[0])
-    return error.result if isinstance(error, Continue) else None
+    return error.get_result() if isinstance(error, Continue) else None
 
 
 def digest(text: str) -> str:

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.fork import ORIGIN_KEY
 from django_belay.contract.job import NewJob
-from django_belay.contract.messages import FIRST_KEY, Continue, Inbox
+from django_belay.contract.messages import FIRST_KEY, Continuation, Continue, Inbox
 from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.contract.shared_budget import shares_budget
 from django_belay.contract.state import is_terminal
@@ -25,7 +25,17 @@ def continue_as_new(attempt: Attempt, arguments: Mapping[str, Any]) -> NoReturn:
     with attempt.calls.durable(), attempt.run.engine():
         if obstacle := _find_obstacle(attempt):
             raise ConfigurationError(f"Job {attempt.run.job.id} cannot continue as a new job {obstacle}.")
-        raise Continue(_build_row(attempt, arguments))
+        row, watch = _build_row(attempt, arguments), attempt.services.hooks.watch_transactions
+        rollbacks = [transaction.on_commit(lambda: None) for transaction in (watch() if watch else ())]
+
+    def get_result() -> Continuation:
+        if any(has_rolled_back() for has_rolled_back in rollbacks):
+            raise ConfigurationError(
+                "ctx.continue_as_new() rolled back an atomic() block. Call it after the block."
+            )
+        return Continuation(row)
+
+    raise Continue(get_result)
 
 
 def _find_obstacle(attempt: Attempt) -> str | None:
@@ -34,8 +44,6 @@ def _find_obstacle(attempt: Attempt) -> str | None:
         return "because its parent or workflow would treat it as finished"
     if job.unique_key is not None and job.unique_mode != "incomplete":
         return "because it keeps its unique key after it has finished"
-    if (find := services.hooks.find_transaction) and find():
-        return "inside atomic(), which would roll back"
     if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):
         return "while child jobs still spend its budget"
     return None

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
+from threading import Event
 from typing import TypeVar
 
 import orjson
@@ -41,10 +44,16 @@ class MessageWait(SignalWait):
 
     is_exclusive = is_internal = True
 
-    def __init__(self, attempt: Attempt, timeout: float | timedelta | None) -> None:
-        self._inbox = Inbox.of(attempt.run.job)
+    def __init__(
+        self, attempt: Attempt, timeout: float | timedelta | None, cancelled: Event | None = None
+    ) -> None:
+        self._inbox, self._cancelled = Inbox.of(attempt.run.job), cancelled
         self._message: Signal | None = None
+        self._taken: Signal | None = None
         super().__init__(attempt, MESSAGE_SIGNAL, timeout, self._inbox.scope)
+        while self._steps.find(EMITTED + self.name):  # An earlier run gave this record's message back.
+            self._steps.find(self.name)
+            self.name += ":1"
 
     def find(self) -> WaitOutcome | None:
         services = self._attempt.services
@@ -67,16 +76,65 @@ class MessageWait(SignalWait):
             return None if recorded is None else recorded.value
 
         with self._steps.write_lock:
+            if self._cancelled and self._cancelled.is_set():
+                return None
             if (stored := self._steps.retry(take)) is None:
                 self._steps.check_status()
                 raise Snooze(services.clock.now())  # Another thread of the job took the message.
+            self._taken = message
             return self._steps.remember(step.name, stored)
+
+    def give_back(self) -> None:
+        """Put the message that this run took, if any, back at the front of the queue."""
+        services, step = self._attempt.services, NewStep(name=EMITTED + self.name, value=b"null")
+
+        def put(record: JSON) -> None:
+            name = f"{self._inbox.prefix}{0:019}:{record['id']}"
+            with services.gate:
+                services.storage.return_message(
+                    self._attempt.run.lease, name, record, step, now=services.clock.now()
+                )
+
+        with self._attempt.run.engine(), self._steps.write_lock:
+            if self._taken is not None:
+                self._steps.retry(partial(put, self._taken.payload))
+                self._steps.remember(step.name, b"null")
 
     def result(self) -> Message:
         try:
             return Message(**super().result())
         except SignalTimeout:
             raise SignalTimeout(f"Job {self._attempt.run.job.id} timed out waiting for a message.") from None
+
+
+async def receive(attempt: Attempt, timeout: float | timedelta | None) -> Message:
+    """Wait for a message. A timer can cancel the task while one is being taken, and that must not lose it."""
+    waits: list[MessageWait] = []
+    cancelled = Event()
+
+    def create() -> MessageWait:
+        waits.append(MessageWait(attempt, timeout, cancelled))
+        return waits[0]
+
+    def give_back() -> None:
+        cancelled.set()
+        for wait in waits:
+            wait.give_back()
+
+    attempt.calls.on_return.append(give_back)
+    try:
+        message: Message = await attempt.wait_async(create)
+        if attempt.has_returned:
+            raise CancelledError
+        return message
+    except CancelledError:
+        cancelled.set()
+        if waits and not attempt.has_returned and attempt.calls.stop is None:
+            async with attempt.scheduler.in_order():
+                await attempt.scheduler.call(give_back)
+        raise
+    finally:
+        attempt.calls.on_return.remove(give_back)
 
 
 def reply(attempt: Attempt, message: Message, value: JSON) -> None:

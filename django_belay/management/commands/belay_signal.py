@@ -16,7 +16,7 @@ COLUMNS = ("name", "sent", "payload")
 
 
 class Command(output.PrintingCommand):
-    help = "Sends, lists and clears the signals of a job, a workflow or a custom scope."
+    help = "Sends, lists and clears the signals of a job, a workflow or a custom scope, and sends messages."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
@@ -31,7 +31,11 @@ class Command(output.PrintingCommand):
             action.add_argument("name", type=arguments.name, help="The name of the signal.")
         add_payload(send_parser)
         output.add_dry_run(clear_parser)
-        for action in (send_parser, list_parser, clear_parser):
+        message_parser = actions.add_parser("message", help="Queue a message for ctx.receive().")
+        message_parser.add_argument("target", metavar="JOB", help="A job ID or a unique key.")
+        add_payload(message_parser)
+        message_parser.add_argument("--key", help="An idempotency key.")
+        for action in (send_parser, list_parser, clear_parser, message_parser):
             output.add_format(action)
 
     def run(self, options: dict[str, Any]) -> None:
@@ -39,6 +43,11 @@ class Command(output.PrintingCommand):
 
     def _send(self, target: int | str, options: dict[str, Any]) -> None:
         deliver(self, options, lambda payload: client.signal(target, options["name"], payload))
+
+    def _message(self, target: int | str, options: dict[str, Any]) -> None:
+        payload = arguments.get_json("payload", options["payload"], max_bytes=conf.get().max_signal_bytes)
+        duplicate = client.send(target, payload, key=options["key"]).duplicate
+        self.write("The key was already used." if duplicate else "Message sent.", {"duplicate": duplicate})
 
     def _list(self, target: int | str, options: dict[str, Any]) -> None:
         self.write_items(

@@ -43,6 +43,9 @@ class MessageStorage(Protocol):
         Do nothing and return false if the lease is lost, the message is gone or the step is already recorded.
         """
 
+    def return_message(self, lease: Lease, name: str, record: JSON, step: NewStep, *, now: datetime) -> None:
+        """Store a taken message again and record a step, unless the lease is lost or the step is recorded."""
+
     @read()
     def find_last_job(self, inbox: Inbox) -> Job | None:
         """Return the inbox's unfinished job, or else the newest job that held its address as a unique key."""

@@ -56,6 +56,15 @@ class MessageMixin(SignalMixin):
         params = {"job_id": lease.job_id, "leased_by": lease.leased_by, "name": name, "now": now}
         return bool(self.session.run("take_message", {**params, "step": step.name, "value": step.value}))
 
+    def return_message(self, lease: Lease, name: str, record: JSON, step: NewStep, *, now: datetime) -> None:
+        params = {
+            "job_id": lease.job_id,
+            "leased_by": lease.leased_by,
+            "step": step.name,
+            "value": step.value,
+        }
+        self.session.run("return_message", {**params, "name": name, "record": json_text(record), "now": now})
+
     def find_last_job(self, inbox: Inbox) -> Job | None:
         rows = self.session.run("find_last_job", {"address": inbox.address, "first_id": inbox.first_id})
         return from_row(Job, rows[0]) if rows else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -24,6 +25,7 @@ from django_belay.storage.base import Applied, NewStep, Stale, Storage
 from django_belay.storage.journal.rpc import dispatcher
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running, claim, claim_one, make_ack
+from tests.integration.workers import eventually
 
 KEY: dict[str, Any] = {"unique_key": "chat", "unique_mode": "incomplete"}
 START = NewJob(kind="k", input={"room": 7}, **KEY)
@@ -92,6 +94,21 @@ def test_wake_up_signal_lasts_until_the_inbox_is_empty(store: Storage, clock: Si
     assert park(store, clock, job).state == "awaiting"
     put(store, clock, Inbox.of(job), 2)
     assert store.get_job(job.id).state == "ready"
+
+
+def test_reader_keeps_the_wake_up_of_a_message_that_it_cannot_see(
+    store: Storage, clock: SimClock, connection: Any
+) -> None:
+    inbox = Inbox.of_id(1)
+    store.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=clock.now())
+    blocked = "SELECT 1 FROM pg_locks WHERE NOT granted"
+    with ThreadPoolExecutor(1) as pool:
+        with connection.transaction():
+            connection.execute("UPDATE belay_signals SET inserted_at = inserted_at + interval '1 ms'")
+            found = pool.submit(store.find_message, inbox)
+            eventually(lambda: connection.execute(blocked).fetchall())
+        assert found.result() is None
+    assert store.find_signal([inbox.scope], MESSAGE_SIGNAL)
 
 
 def test_sweeper_sends_a_lost_wake_up(store: Storage, clock: SimClock, connection: Any) -> None:

@@ -61,12 +61,21 @@ class MessageOperations(SignalOperations):
     def take_message(
         self, txn: Transaction, lease: Lease, name: str, step: NewStep, *, now: datetime
     ) -> bool:
-        row = txn.indexes.open.get(lease.job_id)
-        if row is None or not is_lease_held(row, lease) or self.find_step(lease.job_id, step.name):
-            return False
-        if is_taken := delete_signal(txn, INBOX_SCOPE, name):
+        if is_taken := self._may_record(txn, lease, step) and delete_signal(txn, INBOX_SCOPE, name):
             add_steps(txn, lease.job_id, [step])
         return is_taken
+
+    @atomic("put_message")
+    def return_message(
+        self, txn: Transaction, lease: Lease, name: str, record: JSON, step: NewStep, *, now: datetime
+    ) -> None:
+        if self._may_record(txn, lease, step):
+            write_signal(txn, INBOX_SCOPE, name, record)
+            add_steps(txn, lease.job_id, [step])
+
+    def _may_record(self, txn: Transaction, lease: Lease, step: NewStep) -> bool:
+        row = txn.indexes.open.get(lease.job_id)
+        return row is not None and is_lease_held(row, lease) and not self.find_step(lease.job_id, step.name)
 
     @locked
     def find_last_job(self, txn: Transaction, inbox: Inbox) -> Job | None:

@@ -12,4 +12,4 @@ WITH oldest AS MATERIALIZED (
      AND s.inserted_at = (SELECT w.inserted_at FROM belay_signals AS w
                            WHERE w.scope = %(scope)s::text AND w.name = '$message')
 )
-SELECT oldest.scope, oldest.name, oldest.payload - 'start', oldest.inserted_at FROM oldest
+SELECT oldest.scope, oldest.name, oldest.payload, oldest.inserted_at FROM oldest
