@@ -51,11 +51,6 @@ def get_activity(task: asyncio.Task[Any]) -> Activity:
     return "blocked" if is_blocked else "busy"
 
 
-def waits_for_lock(task: asyncio.Task[Any]) -> bool:
-    """Return whether a task is waiting for a lock or a semaphore."""
-    return any(frame.f_code.co_name == "acquire" for frame in _walk(task.get_coro()))
-
-
 def _walk(awaitable: Any) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine, outermost first."""
     while awaitable is not None:

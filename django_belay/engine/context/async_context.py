@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
@@ -133,7 +133,7 @@ class AsyncJobContext:
         """Return the latest payload sent with ``steer()``, or ``None``. See ``JobContext.steering()``."""
         return await self._attempt.scheduler.call(self._context.steering)
 
-    async def sleep(self, name: str, seconds: float | timedelta) -> None:
+    async def sleep(self, name: str, seconds: float | timedelta | datetime) -> None:
         """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
         await self._attempt.wait_async(partial(Sleep, self._attempt, name, seconds))
 

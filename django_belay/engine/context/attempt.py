@@ -192,7 +192,7 @@ class Attempt:
 
     def get_waited_s(self, step: str) -> float:
         """Return how long a running step has been blocked in durable calls while other tasks continued."""
-        return sum(scheduler.get_waited_s(step) for scheduler in list(self._schedulers.values()))
+        return sum(scheduler.activity.get_waited_s(step) for scheduler in list(self._schedulers.values()))
 
     @block
     def in_step(self, frame: Frame) -> Generator[None, None, None]:

@@ -11,83 +11,37 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
-from dataclasses import dataclass, field
-from datetime import datetime
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from django_belay._compat.event_loop import Activity, get_activity, get_awaited, waits_for_lock
 from django_belay.contract.step_history import FAILED
 from django_belay.engine.context import tasks
+from django_belay.engine.context.activity import TASK_DELAY_S, JobActivity, Turn, release
 from django_belay.engine.context.blocking import SharedThread, call_sync
 from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import called_from_task
 from django_belay.engine.context.polling import POLL_S, Poller
 from django_belay.engine.context.waits import Wait, build_suspension, prepare_to_park
-from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, LeaseLost, Park, Snooze
 
 if TYPE_CHECKING:
     from django_belay.engine.context.attempt import Attempt
 
 T = TypeVar("T")
-Task = asyncio.Task[Any]
 
 #: How often to look again at a task that is doing something other than a durable call.
 TICK_S = 0.005
-#: How long a call in a thread, such as a query, counts as part of the reaction to the preceding outcome.
-REACTION_S = 0.25
-#: How much later than in an earlier run a concurrent task may reach a call or be cancelled.
-TASK_DELAY_S = 10.0
-#: How long work outside steps, or a step that waits for a lock, keeps the job from suspending or failing.
-GRACE_S = 120.0
-#: The same for a task that nothing awaits, such as a heartbeat.
-BACKGROUND_GRACE_S = 1.0
 
 TIMEOUT_REFUSED = (
     "An asyncio timeout, such as asyncio.wait_for(), cannot fire while the job is suspended. Use the wait's own "
     "timeout argument, or race the wait against ctx.sleep() with ctx.first()."
 )
-
-
-@dataclass(eq=False, slots=True)
-class Turn:
-    """A task or thread that is blocked until it may observe an outcome.
-
-    Attributes:
-        owners: The calling task, followed by the tasks that created it.
-        parents: The steps that cannot finish in the meantime.
-        record: The name of the outcome's record, if it has one.
-        waits: The waits of which one must end first.
-    """
-
-    future: asyncio.Future[Any] | Future[Any]
-    owners: list[Task]
-    parents: tuple[str, ...]
-    record: str | None = None
-    waits: Sequence[Wait[object]] = ()
-    value: Wait[object] | None = None
-    since: float = field(default_factory=monotonic)
-
-    @property
-    def is_thread(self) -> bool:
-        return isinstance(self.future, Future)
-
-
-@dataclass(slots=True)
-class Reaction:
-    """A task that has had a turn and has not made another durable call. It was waiting for ``awaited``."""
-
-    task: Task
-    awaited: object
-    recorded_at: datetime | None
-    since: float = field(default_factory=monotonic)
 
 
 class Scheduler:
@@ -98,25 +52,19 @@ class Scheduler:
         self._thread = SharedThread()
         self._order = asyncio.Lock()
         self._short_calls: set[object] = set()
-        # The open steps with their tasks, the records that open calls will observe, and the blocked steps.
-        self._steps: dict[str, Task | None] = {}
+        self.activity = JobActivity(attempt.run.job, attempt.root, loop)
+        # The records that open calls will observe.
         self._claims: Counter[str] = Counter()
-        self._blocked_steps: Counter[str] = Counter()
-        self._waited_s: dict[str, float] = {}
-        # All turns, those that have an outcome by its position in the history, and those that have none yet.
-        self._turns: dict[Turn, None] = {}
+        # The turns that have an outcome, by its position in the history, and those that have none yet.
         self._queue: list[tuple[int, int, Turn]] = []
         self._waiting: dict[Turn, None] = {}
         self._poller = self._new_poller()
         self._numbers = itertools.count()
-        self._reactions: deque[Reaction] = deque(maxlen=8)
         self._finishing: tuple[tuple[str, ...], float] = ((), 0.0)
-        self._progressed = monotonic()
-        self._patience_s = TASK_DELAY_S
         self._is_stopping = self._has_ended = False
         self._stopped_by: BaseException | None = None
         self._changed = asyncio.Event()
-        self._task: Task | None = None
+        self._task: asyncio.Task[Any] | None = None
 
     def is_alone(self) -> bool:
         """Return whether the caller is the job's only task, so that there is nothing to order or wait for."""
@@ -186,14 +134,14 @@ class Scheduler:
         return record not in history.steps and not history.is_replayed and not history.nested_in(name)
 
     @block
-    def _open(self, name: str, record: str, task: Task | None) -> Generator[None, None, None]:
-        self._steps[name] = task
+    def _open(self, name: str, record: str, task: asyncio.Task[Any] | None) -> Generator[None, None, None]:
+        self.activity.steps[name] = task
         self._claims[record] += 1
         try:
             yield
         finally:
-            self._steps.pop(name, None)
-            self._release(self._claims, [record])
+            self.activity.steps.pop(name, None)
+            release(self._claims, [record])
             if task is not None:
                 self._note_progress()
             else:
@@ -274,7 +222,7 @@ class Scheduler:
             while not self._thread.serve_until(turn.future, POLL_S):
                 self._attempt.run.check()
                 # The job's code may block the event loop until this thread has finished.
-                if not turn.waits and turn not in self._turns and monotonic() > deadline:
+                if not turn.waits and turn not in self.activity.turns and monotonic() > deadline:
                     return
                 if self._loop.is_closed():
                     raise LeaseLost
@@ -290,9 +238,7 @@ class Scheduler:
 
     def _add(self, turn: Turn, is_queued: bool = True) -> None:
         self._short_calls.discard(turn)
-        self._turns[turn] = None
-        self._blocked_steps.update(turn.parents)
-        self._reactions = deque((one for one in self._reactions if one.task not in turn.owners[:1]), 8)
+        self.activity.add(turn)
         if turn.waits:
             self._waiting[turn] = None
         elif is_queued:
@@ -311,39 +257,29 @@ class Scheduler:
         heapq.heappush(self._queue, (position, next(self._numbers), turn))
 
     def _remove(self, turn: Turn) -> None:
-        if turn in self._turns:
-            del self._turns[turn]
-            self._release(self._blocked_steps, turn.parents)
-            for step in turn.parents:
-                self._waited_s[step] = self._waited_s.get(step, 0) + monotonic() - turn.since
-            self._release(self._claims, [turn.record] if turn.record else [])
+        if turn in self.activity.turns:
+            self.activity.remove(turn)
+            release(self._claims, [turn.record] if turn.record else [])
             self._waiting.pop(turn, None)
             self._note_progress()
 
-    @staticmethod
-    def _release(counts: Counter[str], names: Sequence[str]) -> None:
-        for name in names:
-            counts[name] -= 1
-            if counts[name] <= 0:
-                del counts[name]
-
     def _note_progress(self) -> None:
-        self._progressed = monotonic()
+        self.activity.progressed_at = monotonic()
         self._changed.set()
-        if self._is_stopping and not self._has_running_step():
+        if self._is_stopping and not self.activity.has_running_step():
             self._stop()
 
     async def _serve(self) -> None:
         try:
-            while self._turns:
+            while self.activity.turns:
                 await tasks.let_run(self._attempt.root)
                 self._changed.clear()
-                if self._turns and (delay_s := await self._advance()):
+                if self.activity.turns and (delay_s := await self._advance()):
                     timer = self._loop.call_later(delay_s, self._changed.set)
                     await self._changed.wait()
                     timer.cancel()
         except BaseException as error:
-            for turn in list(self._turns):
+            for turn in list(self.activity.turns):
                 self._fail(turn, error)
         finally:
             self._task = None
@@ -354,9 +290,9 @@ class Scheduler:
         if self._short_calls:
             return POLL_S
         history.advance(self._claims)
-        while self._queue and self._queue[0][2] not in self._turns:
+        while self._queue and self._queue[0][2] not in self.activity.turns:
             heapq.heappop(self._queue)
-        if self._is_reacting():
+        if self.activity.is_reacting(self._queue[0][2] if self._queue else None, history.get_next_step()):
             return TICK_S
         has_outcome = bool(self._queue) and self._queue[0][0] <= history.position
         turns: dict[Wait[object], Turn] = {}
@@ -370,13 +306,14 @@ class Scheduler:
             return 0
         if not history.is_replayed:
             return await self._handle_unreached()
+        is_starving = self.activity.is_starving()
         if (
             self._queue
             or self._attempt.has_returned
-            or (self._has_running_step() and not self._is_starving())
+            or (self.activity.has_running_step() and not is_starving)
         ):
             return max(self._poller.delay_s, 4 * TICK_S) if is_live and self._waiting else POLL_S
-        if not self._is_starving() and self._is_busy():
+        if not is_starving and self.activity.is_busy():
             return 4 * TICK_S
         await self._park()
         return 0
@@ -386,9 +323,7 @@ class Scheduler:
         step = history.steps.get(turn.record or "")
         if step is not None and history.get_position(step.name) == history.position:
             history.position += 1
-        if turn.owners:
-            task = turn.owners[0]
-            self._reactions.append(Reaction(task, get_awaited(task), step.inserted_at if step else None))
+        self.activity.expect_reaction(turn, step)
         if not turn.future.done():
             turn.future.set_result(None)
         self._remove(turn)
@@ -399,29 +334,6 @@ class Scheduler:
             turn.future.cancel()
         elif not turn.future.done():
             turn.future.set_exception(error)
-
-    def _is_reacting(self) -> bool:
-        """Return whether a task needs time to handle its last outcome before the job observes another.
-
-        A replay allows as much time as passed between the two outcomes in the run that recorded them.
-        """
-        upcoming = self._calls.history.get_next_step()
-        is_thread_held = any(turn.is_thread for _, _, turn in self._queue[:1])
-        for reaction in list(self._reactions):
-            task, limit_s = reaction.task, 0.0
-            if not task.done() and task not in self._steps.values():
-                activity = get_activity(task)
-                if activity in ("sync", "thread"):
-                    # A later call of the task would be queued behind the thread that is waiting for its turn.
-                    is_queued = is_thread_held and get_awaited(task) is not reaction.awaited
-                    activity, limit_s = ("blocked", 0.0) if is_queued else (activity, REACTION_S)
-                if activity != "blocked" and upcoming and upcoming.inserted_at and reaction.recorded_at:
-                    gap_s = (upcoming.inserted_at - reaction.recorded_at).total_seconds()
-                    limit_s = max(limit_s, min(gap_s, self._patience_s))
-            if monotonic() < reaction.since + limit_s:
-                return True
-            self._reactions.remove(reaction)
-        return False
 
     async def _end_wait(
         self, turns: dict[Wait[object], Turn], poller: Poller, *, is_next: bool = False
@@ -448,7 +360,7 @@ class Scheduler:
     def _is_finishing(self) -> bool:
         """Return whether a step whose wait has just ended, such as an approval, is about to win a race."""
         parents, deadline = self._finishing
-        return monotonic() < deadline and any(map(self._is_running, parents))
+        return monotonic() < deadline and any(map(self.activity.is_running, parents))
 
     async def _handle_unreached(self) -> float:
         """Wait for the job to reach the next record. If it cannot, make progress without that record."""
@@ -457,10 +369,8 @@ class Scheduler:
         is_claimed = name in self._claims
         if is_claimed and (not name.startswith(FAILED) or name in history.placed):
             return POLL_S
-        if not is_claimed and (self._has_running_step() or self._find_busy() or self._has_timeout()):
-            if monotonic() < self._progressed + self._patience_s:
-                return TICK_S
-            self._patience_s = 0
+        if not is_claimed and self.activity.may_continue(has_timeout=self._has_timeout()):
+            return TICK_S
         # An outcome that has no record may lead to this one: a sleep in an older history, or a failed ctx.step().
         implied = {
             wait: turn
@@ -479,7 +389,7 @@ class Scheduler:
         if is_claimed:
             return POLL_S
         if unrecorded := [
-            entry for entry in self._queue if entry[2].record is None and entry[2] in self._turns
+            entry for entry in self._queue if entry[2].record is None and entry[2] in self.activity.turns
         ]:
             self._give(min(unrecorded)[2])
         else:
@@ -488,58 +398,6 @@ class Scheduler:
 
     def _new_poller(self) -> Poller:
         return Poller(self._attempt.run, self._attempt.services, self._calls.steps)
-
-    def get_waited_s(self, step: str) -> float:
-        """Return the total duration of the turns that have blocked a step. Any thread may call this."""
-        current = (monotonic() - turn.since for turn in list(self._turns) if step in turn.parents)
-        return self._waited_s.get(step, 0) + max(current, default=0)
-
-    def _is_running(self, step: str) -> bool:
-        return step in self._steps and step not in self._blocked_steps
-
-    def _has_running_step(self) -> bool:
-        """Return whether a step can make progress. It may need a lock that a blocked task holds."""
-        is_overdue = monotonic() > self._progressed + GRACE_S
-        return any(
-            self._is_running(name) and not (is_overdue and task and waits_for_lock(task))
-            for name, task in list(self._steps.items())
-        )
-
-    def _find_busy(self) -> list[Task]:
-        """Return the tasks that can continue without a turn."""
-        blocked = {task for turn in self._turns for task in turn.owners[:1]}
-        callers = {task for turn in self._turns for task in turn.owners}
-        activities = self._list_activities()
-        # Synchronous code that is blocked holds the thread that other tasks may be queued for.
-        is_held = any(turn.is_thread for turn in self._turns) or "sync" in map(activities.get, callers)
-        idle = ("blocked", "sync") if is_held else ("blocked",)
-        return [task for task, activity in activities.items() if activity not in idle and task not in blocked]
-
-    def _list_activities(self) -> dict[Task, Activity]:
-        return {task: get_activity(task) for task in tasks.list_tasks(self._attempt.root, self._loop)}
-
-    def _is_starving(self) -> bool:
-        """Return whether a wait in synchronous code holds the job's thread while another task needs it."""
-        is_held = any(turn.is_thread for turn in self._waiting)
-        return is_held and list(self._list_activities().values()).count("sync") > 1
-
-    def _is_busy(self) -> bool:
-        """Return whether work outside steps keeps the job from suspending."""
-        root, idle_s = self._attempt.root.owner, monotonic() - self._progressed
-        busy = self._find_busy()
-        awaited = [task for task in busy if task is root or tasks.is_awaited(task)]
-        if idle_s < (GRACE_S if awaited else BACKGROUND_GRACE_S):
-            return bool(busy)
-        if awaited:
-            worker_log.warning(
-                "Job %s is suspending although %s has been busy outside a step for %.0f s. It will start again "
-                "when the job resumes. Put long work in a step, and use ctx.sleep() for long delays.",
-                self._attempt.run.job.id,
-                getattr(awaited[0].get_coro(), "__qualname__", "a task"),
-                idle_s,
-                extra=job_log_fields(self._attempt.run.job),
-            )
-        return False
 
     def _has_timeout(self) -> bool:
         """Return whether an asyncio timeout is pending around a wait. A step's backoff does not count."""
@@ -572,9 +430,9 @@ class Scheduler:
             if self._changed.is_set() or not waits:
                 return
             calls.stop, self._attempt.parked_on = build_suspension(waits), waits
-        if self._has_running_step():
+        if self.activity.has_running_step():
             self._is_stopping = True
-            for turn in [turn for turn in self._turns if turn.is_thread]:
+            for turn in [turn for turn in self.activity.turns if turn.is_thread]:
                 self._fail(turn, calls.stop)
         else:
             self._stop()
@@ -585,7 +443,7 @@ class Scheduler:
         assert stop is not None
         self._is_stopping, self._stopped_by = False, stop
         must_cancel = isinstance(root, asyncio.Task) and root.get_loop() is self._loop
-        for turn in list(self._turns):
+        for turn in list(self.activity.turns):
             is_root = turn.owners[:1] == [root]
             is_raised = is_root or turn.is_thread or not isinstance(root, asyncio.Task)
             self._fail(turn, stop if is_raised else asyncio.CancelledError())
@@ -595,25 +453,18 @@ class Scheduler:
 
     async def wait_for_steps(self, prefixes: tuple[str, ...] = ("",)) -> None:
         """After a failure, let the running steps with these prefixes finish, unless none does for a while."""
-
-        def can_continue() -> bool:
-            # A step whose nested call has an outcome is blocked only until its turn.
-            queued = [name for _, _, turn in self._queue if turn in self._turns for name in turn.parents[:-1]]
-            running = filter(self._is_running, list(self._steps))
-            return any(name.startswith(prefixes) for name in (*queued, *running))
-
         await asyncio.sleep(0)  # Let tasks start that were created together with the one that failed.
         self._note_progress()
-        while can_continue() and monotonic() < self._progressed + GRACE_S:
+        while self.activity.has_unfinished_step(prefixes) and not self.activity.is_overdue():
             await asyncio.sleep(2 * TICK_S)
 
     async def end(self) -> None:
         """Cancel the remaining waits and steps, and wait for the steps and the storage calls to stop."""
         self._has_ended = True
-        for turn in list(self._turns):
+        for turn in list(self.activity.turns):
             self._fail(turn, LeaseLost() if turn.is_thread else asyncio.CancelledError())
-        for task in set(self._steps.values()):
+        for task in set(self.activity.steps.values()):
             if task is not None:
                 task.cancel()
-        while self._task is not None or any(self._steps.values()):
+        while self._task is not None or any(self.activity.steps.values()):
             await asyncio.sleep(TICK_S if self._task is None else 0)

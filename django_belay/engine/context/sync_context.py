@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
@@ -179,14 +179,14 @@ class JobContext:
         """
         return signal_waits.read_signal(self._attempt, STEER_SIGNAL)
 
-    def sleep(self, name: str, seconds: float | timedelta) -> None:
+    def sleep(self, name: str, seconds: float | timedelta | datetime) -> None:
         """Suspend the job without holding a thread or consuming an attempt.
 
         The job records its wake-up time and stops. It then runs again from the start and this call returns.
 
         Args:
             name: A name for the step history. Calls with the same name are numbered, so each one sleeps.
-            seconds: The duration, in seconds or as a timedelta.
+            seconds: The duration, in seconds or as a timedelta, or an aware datetime at which to wake up.
 
         Raises:
             ValueError: The name is not a valid step name, or the duration is invalid.

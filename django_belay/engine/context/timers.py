@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 from django_belay.contract import envelope, names
@@ -42,20 +42,20 @@ class Timer(Wait[None]):
 class Sleep(Timer):
     """One ``ctx.sleep()`` call."""
 
-    def __init__(self, attempt: Attempt, name: str, seconds: float | timedelta) -> None:
+    def __init__(self, attempt: Attempt, name: str, seconds: float | timedelta | datetime) -> None:
         check_step_name(name)
-        if (duration := as_timeout(seconds)) is None:
-            raise ValueError("ctx.sleep() requires a number of seconds or a timedelta, got None.")
+        until = attempt.services.clock.now()
+        wake_time = _get_wake_time(seconds, until)
         steps = self._steps = attempt.steps
         occurrence = attempt.calls.number(partial(names.sleep_step, name))
         self.start = names.sleep_step(name, occurrence)
         self.name = WOKE + self.start
         self._header = Header(parents=attempt.calls.frame.parents)
-        until, step = attempt.services.clock.now(), steps.find(self.start)
+        step = steps.find(self.start)
         # The job may have got past this call under a version that did not repeat sleeps.
         may_be_old = occurrence > 1 and not attempt.run.definition.is_async
         if step is None and not (may_be_old and steps.history.has_later_calls()):
-            step = steps.record_step(self.start, iso(until + duration))
+            step = steps.record_step(self.start, iso(wake_time))
         if step is not None:
             if (recorded := parse_utc_timestamp(envelope.decode_or_opaque(step.value))) is None:
                 raise foreign_step_error(step)
@@ -68,3 +68,14 @@ class Sleep(Timer):
     def record(self) -> None:
         if self.is_contested:
             self._steps.record(self.name, self._header.wrap(None))
+
+
+def _get_wake_time(value: float | timedelta | datetime, now: datetime) -> datetime:
+    if isinstance(value, datetime):
+        if value.utcoffset() is None:
+            raise ValueError(f"ctx.sleep() requires a datetime with a time zone, got {value}.")
+        as_timeout(value - now)
+        return value.astimezone(UTC)
+    if (duration := as_timeout(value)) is None:
+        raise ValueError("ctx.sleep() requires a number of seconds, a timedelta or a datetime, got None.")
+    return now + duration

@@ -110,7 +110,10 @@ def build_suspension(waits: Sequence[Wait[object]]) -> Interrupt:
 
 
 def as_timeout(value: float | timedelta | None) -> timedelta | None:
-    """Convert seconds to a timedelta. Raise ``ValueError`` if the duration is invalid or out of range."""
+    """Convert seconds to a timedelta. Raise ``ValueError`` if the duration is invalid or out of range.
+
+    A negative duration counts as 0, because ``deadline - now()`` is negative when the job resumes.
+    """
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float | timedelta):
@@ -119,6 +122,6 @@ def as_timeout(value: float | timedelta | None) -> timedelta | None:
         duration = value if isinstance(value, timedelta) else timedelta(seconds=value)
     except (OverflowError, ValueError):
         duration = MAX_WAIT + timedelta(1)
-    if not timedelta(0) <= duration <= MAX_WAIT:
-        raise ValueError(f"The duration must be between 0 and {MAX_WAIT.days:,} days, got {value!r:.60}.")
-    return duration
+    if duration > MAX_WAIT:
+        raise ValueError(f"The duration must be at most {MAX_WAIT.days:,} days, got {value!r:.60}.")
+    return max(duration, timedelta(0))

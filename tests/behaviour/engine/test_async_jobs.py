@@ -111,7 +111,7 @@ def test_unfinished_step_is_cancelled_before_next_run(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """``gather()`` leaves its other tasks running when one of them raises."""
-    monkeypatch.setattr("django_belay.engine.context.scheduler.GRACE_S", 0)
+    monkeypatch.setattr("django_belay.engine.context.activity.GRACE_S", 0)
     started: list[int] = []
     finished: list[int] = []
 

@@ -1,4 +1,6 @@
-"""Generated jobs return the result of plain Python, whichever write they are interrupted at."""
+"""Generated jobs return the result of plain Python, and never contradict an earlier run, whichever write they
+are interrupted at.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +17,17 @@ import pytest
 
 from django_belay import step
 from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel, Retry
 from django_belay.engine.context import steps
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.replay import replay
-from django_belay.exceptions import LeaseLost, SignalTimeout
+from django_belay.exceptions import ChildrenFailed, LeaseLost, SignalTimeout
 from tests.behaviour.workbench import Workbench
 
 # The default programs contain every kind of leaf and block. Set BELAY_TEST_PROGRAMS to a number to run more.
 SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (0, 1, 5, 7)
-LEAVES = ["work", "caught", "retried", "wait", "wait", "timeout", "sleep", "spawn"]
-BLOCKS = ["loop", "step", "named", "caught block", "gather"]
+LEAVES = ["work", "caught", "retried", "wait", "wait", "timeout", "sleep", "spawn", "failed child", "fail"]
+BLOCKS = ["loop", "step", "named", "caught block", "gather", "race", "race"]
 
 
 def generate(rng, depth=2):
@@ -35,9 +38,11 @@ def generate(rng, depth=2):
     return kind, [first, first if kind == "loop" else generate(rng, depth - 1)]
 
 
-def expected(node, path="0"):
+def expected(node, observed, path="0"):
     kind, children = node
-    return [expected(child, f"{path}.{n}") for n, child in enumerate(children)] or f"{kind} {path}"
+    if kind == "race":
+        return [observed[path], expected(children[observed[path]], observed, f"{path}.{observed[path]}")]
+    return [expected(child, observed, f"{path}.{n}") for n, child in enumerate(children)] or f"{kind} {path}"
 
 
 class Declined(Exception):
@@ -69,6 +74,28 @@ class Interpreter:
         self.effects = Counter()
         self.waiting = {}
         self.reached = {}
+        self.observed = {}
+        self.orders = []
+        self.problems = []
+        self.has_failed = set()
+
+    def observe(self, path, value):
+        """Check an outcome, and its place among the others, against those of earlier runs."""
+        if self.observed.setdefault(path, value) != value:
+            self.problems.append(f"{path} was {self.observed[path]!r} and is now {value!r}")
+        *earlier, order = self.orders
+        if not self.is_async:  # The branches of a synchronous race run in the order written.
+            return value
+        for other in (other for other in earlier if path in other):
+            if later := set(other[other.index(path) + 1 :]).intersection(order):
+                self.problems.append(f"{path} preceded {later} and now follows them")
+        order.append(path)
+        return value
+
+    async def start(self, ctx, program):
+        self.orders.append([])
+        self.waiting.clear()
+        return await self.run(ctx, program)
 
     async def resolve(self, value):
         return await value if self.is_async else value
@@ -83,7 +110,7 @@ class Interpreter:
             self.effects[path] += 1
             return value
 
-        return await self.step(path, body)
+        return self.observe(f"effect {path}", await self.step(path, body))
 
     async def run(self, ctx, node, path="0", signal="go"):
         kind, children = node
@@ -93,10 +120,15 @@ class Interpreter:
             return [await self.run(ctx, child, f"{path}.{n}", signal) for n, child in enumerate(children)]
 
         async def branch(n):
-            for _ in range(self.rng.randrange(4)):
+            for _ in range(self.rng.randrange(4) if self.is_async else 0):
                 await asyncio.sleep(0)
             await self.effect(f"{path}:{n}", None)
-            return await self.run(ctx, children[n], f"{path}.{n}", f"{signal}{n}")
+            return await self.run(ctx, children[n], f"{path}.{n}", f"{signal}/{path}.{n}")
+
+        async def race():
+            if self.is_async:
+                return await ctx.first(**{str(n): branch(n) for n in (0, 1)})
+            return ctx.first(**{str(n): lambda n=n: finish(branch(n)) for n in (0, 1)})
 
         async def decline():
             if self.effects[path]:
@@ -121,10 +153,11 @@ class Interpreter:
             case "wait":
                 self.waiting[signal] = label
                 payload = await self.resolve(ctx.wait_signal(signal))
+                self.waiting.pop(signal, None)
                 await self.resolve(ctx.clear_signal(signal))
                 return payload
             case "timeout":
-                self.waiting[signal] = None
+                self.waiting.pop(signal, None)
                 with pytest.raises(SignalTimeout):
                     await self.resolve(ctx.wait_signal(signal, timeout=5))
                 return label
@@ -134,6 +167,18 @@ class Interpreter:
                 return label if self.clock.now() - start >= timedelta(hours=1) else "did not sleep"
             case "spawn":
                 return (await self.resolve(ctx.map_children(path, "echo", [{"value": label}])))[0]
+            case "failed child":
+                with pytest.raises(ChildrenFailed):
+                    await self.resolve(ctx.map_children(path, "fail", [{}]))
+                return await self.effect(path, label)
+            case "fail":
+                if path not in self.has_failed:
+                    self.has_failed.add(path)
+                    await self.resolve(ctx.fail("for an operator to retry"))
+                return label
+            case "race":
+                name, value = await race()
+                return [self.observe(path, int(name)), value]
             case "step":
                 return await self.step(path, block)
             case "named":
@@ -172,39 +217,81 @@ class CrashingStorage:
         return write
 
 
+class World:
+    """Sends signals, lets time pass and acts as an operator, in a random order."""
+
+    def __init__(self, store, clock, interpreter, job_id):
+        self.store, self.clock, self.interpreter, self.job_id = store, clock, interpreter, job_id
+        self.rng, self.sent, self.has_cancelled = interpreter.rng, set(), False
+
+    def act(self):
+        job, now = self.store.get_job(self.job_id), self.clock.now()
+        if job.state == "awaiting" and not self.has_cancelled and self.rng.random() < 0.2:
+            self.has_cancelled = True
+            self.store.control(Cancel(reason="by an operator"), [job.id], now=now)
+        self.store.control(Retry(), [job.id], now=now)
+        for child in self.store.children(job.id):
+            # Until the job has moved past a child's failure, a retry is meant to change the outcome.
+            if f"effect {child.unique_key.split(':')[2].rpartition('/')[2]}" in self.interpreter.observed:
+                self.store.control(Retry(), [child.id], now=now)
+        for signal, label in self.interpreter.waiting.items():
+            if label not in self.sent and self.rng.random() < 0.5:
+                self.sent.add(label)
+                self.store.put_signal(f"job:{job.id}", signal, label, now=now)
+        if job.ready_at and job.ready_at > now and self.rng.random() < 0.5:
+            self.clock.advance(job.ready_at - now)
+
+    def has_due_job(self):
+        jobs = [self.store.get_job(self.job_id), *self.store.children(self.job_id)]
+        due = [job for job in jobs if job.state in ("ready", "awaiting") and job.ready_at]
+        return any(job.ready_at <= self.clock.now() for job in due)
+
+
 def run_program(store, clock, program, is_async, crash_at):
     """Check one execution of a program, and return whether it reached the crash."""
     storage = CrashingStorage(store, crash_at)
     bench, interpreter = Workbench(storage, clock), Interpreter(is_async, clock, random.Random(crash_at))
     bench.runner = Runner(replace(bench.services, reuses_status=bool(crash_at % 2)))
+    failed_children = set()
 
     async def async_job(ctx):
-        return await interpreter.run(ctx, program)
+        return await interpreter.start(ctx, program)
+
+    def fail_once(ctx):
+        if ctx.id not in failed_children:
+            failed_children.add(ctx.id)
+            ctx.fail("out of stock")
 
     bench.define(async_job if is_async else lambda ctx: finish(async_job(ctx)))
     bench.define(lambda value: value, "echo")
-    job_id = Workbench(store, clock).add(max_attempts=2)
-    for _ in range(100):
+    bench.define(fail_once, "fail")
+    world = World(store, clock, interpreter, Workbench(store, clock).add(max_attempts=20))
+    for _ in range(300):
+        job = store.get_job(world.job_id)
+        if not world.has_due_job():
+            if job.state == "succeeded":
+                break
+            world.act()
+            continue
         ack = bench.execute()
         if storage.is_dead:
             storage.is_dead = False
             clock.advance(bench.services.options.lease_ttl)
             store.reclaim_expired(now=clock.now(), backoff=lambda n: timedelta(0))
-            continue
-        bench.write(ack)
-        job = store.get_job(job_id)
-        if job.finished_at:
-            break
-        if payload := job.state == "awaiting" and interpreter.waiting.get(job.await_name):
-            store.put_signal(f"job:{job_id}", job.await_name, payload, now=clock.now())
-        elif job.ready_at and job.ready_at > clock.now():
-            clock.advance(job.ready_at - clock.now())
+        else:
+            bench.write(ack)
     where = f"crash at boundary {crash_at} of {program}: {job.errors}"
-    assert envelope.decode(job.result) == expected(program), where
+    assert job.state == "succeeded", where
+    assert not [entry for entry in job.errors if "type" in entry], where
+    assert not interpreter.problems, where
+    assert envelope.decode(job.result) == expected(program, interpreter.observed), where
     repeats = sum(interpreter.effects.values()) - len(interpreter.effects)
-    # Only the steps that were running at the crash may run twice.
-    assert repeats <= (0 if storage.remaining > 0 else 1 + is_async * str(program).count("gather")), where
-    assert len(store.children(job_id)) == str(program).count("spawn"), where
+    # Only the steps that were running when a run ended abruptly may run twice.
+    tasks = 1 + is_async * (str(program).count("gather") + str(program).count("race"))
+    assert repeats <= (storage.remaining <= 0) * tasks + len(interpreter.has_failed) * (tasks - 1), where
+    keys = [child.unique_key for child in store.children(job.id)]
+    spawns = str(program).count("spawn") + str(program).count("failed child")
+    assert len(keys) <= spawns if "race" in str(program) else len(keys) == spawns, where
     assert replay(job, bench.services).agrees, where
     return storage.remaining <= 0
 

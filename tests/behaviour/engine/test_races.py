@@ -12,7 +12,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay import current_context, step
 from django_belay.contract.actions import Retry
-from django_belay.engine.context import polling, scheduler
+from django_belay.engine.context import activity, polling
 from django_belay.exceptions import ChildrenFailed, SignalTimeout
 
 calls = []
@@ -110,6 +110,15 @@ def test_child_races_a_timer(driver, clock, style, delay, winner):
     clock.advance(timedelta(seconds=9))
     driver.run()
     assert close(driver) == winner
+
+
+@pytest.mark.parametrize("is_relative", [False, True])
+def test_sleep_until_a_time_that_has_passed_on_resuming(driver, clock, is_relative):
+    due = clock.now() + timedelta(hours=1)
+    driver.deploy(lambda ctx: ctx.sleep("renewal", due - clock.now() if is_relative else due))
+    assert driver.run().ready_at == due
+    clock.advance(timedelta(hours=2))
+    assert driver.run().state == "succeeded"
 
 
 def test_losing_children_do_not_hold_the_job(driver, store):
@@ -263,7 +272,7 @@ def test_job_parks_only_when_all_tasks_are_blocked(driver):
 
 
 def test_background_task_does_not_keep_the_job_running(driver, monkeypatch):
-    monkeypatch.setattr(scheduler, "BACKGROUND_GRACE_S", 0.01)
+    monkeypatch.setattr(activity, "BACKGROUND_GRACE_S", 0.01)
 
     async def job(ctx):
         heartbeat = asyncio.create_task(asyncio.sleep(3600))

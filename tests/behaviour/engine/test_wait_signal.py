@@ -334,7 +334,7 @@ def test_malformed_reserved_step_is_rejected(
         {"name": "n" * 1001},
         {"name": 7},
         {"name": "a\x00b"},
-        {"name": "go", "timeout": -1},
+        {"name": "go", "timeout": 1e12},
         {"name": "go", "timeout": float("nan")},
         {"name": "go", "timeout": float("inf")},
         {"name": "go", "timeout": "soon"},
@@ -418,7 +418,7 @@ def test_differently_named_sleeps_run_in_sequence(bench: Workbench, clock: SimCl
 
 def test_invalid_sleep_arguments_are_rejected(bench: Workbench) -> None:
     def job(ctx: Any) -> None:
-        for name, seconds in [("", 1), ("$x", 1), ("a", -1), ("a", None), ("a", "1")]:
+        for name, seconds in [("", 1), ("$x", 1), ("a", 1e12), ("a", None), ("a", "1")]:
             with pytest.raises(ValueError, match=r"step name|duration|number of seconds"):
                 ctx.sleep(name, seconds)
 
