@@ -185,6 +185,21 @@ def test_steps_in_an_as_completed_loop_replay(driver):
     assert len(calls) == 6
 
 
+def test_consumers_of_a_queue_take_the_same_items(driver):
+    async def job(ctx):
+        items = [("a", 0.06), ("b", 0.01), ("c", 0), ("d", 0.02), ("e", 0)]
+
+        async def consume():
+            return [await work(*items.pop(0)) for _ in iter(lambda: bool(items), False)]
+
+        taken = await asyncio.gather(consume(), consume())
+        await ctx.sleep("later", 5)
+        return taken
+
+    first, second = driver.deploy(job).finish()
+    assert sorted(first + second) == sorted(calls) == list("abcde")
+
+
 def test_parallel_saga_undoes_its_bookings_after_a_resume(driver):
     async def job(ctx):
         booked = []
