@@ -56,6 +56,7 @@ nav:
           - reference/api/integrations.md
       - reference/settings.md
       - reference/commands.md
+      - reference/concurrency.md
       - reference/input.md
       - reference/errors.md
       - reference/signals.md
