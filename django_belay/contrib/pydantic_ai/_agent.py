@@ -92,7 +92,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         options["capabilities"] = [
             *(options.get("capabilities") or ()),
             self._model_steps(frame),
-            ToolSteps(frame, self._approval_timeout, Turn(calls.history, frame)),
+            ToolSteps(self._approval_timeout, Turn(calls.history, frame)),
             UseThreadExecutor(JobThreadExecutor()),
         ]
 

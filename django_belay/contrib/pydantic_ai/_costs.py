@@ -27,7 +27,8 @@ def set_prices(response: ModelResponse, price: Price | None) -> None:
 def calculate_cost(response: ModelResponse, suspended: ModelResponse | None) -> Cost:
     """Return the cost of a response that continues ``suspended``, whose usage a poll reports again."""
     usages = [billed.usage for billed in _billed_responses(response)]
-    usd, tokens = sum(usage.cost or 0 for usage in usages), sum(usage.total_tokens for usage in usages)
+    usd = Decimal(sum(usage.cost or 0 for usage in usages))
+    tokens = sum(usage.total_tokens for usage in usages)
     if suspended and is_same_response(response, suspended):
         usd, tokens = usd - (suspended.usage.cost or 0), tokens - suspended.usage.total_tokens
     return Cost(usd=max(usd, 0), tokens=max(tokens, 0))

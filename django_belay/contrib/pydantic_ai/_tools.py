@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from copy import copy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
@@ -38,10 +35,8 @@ from pydantic_ai.toolsets import (
 from django_belay import approvals
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai._turns import Turn, get_prompt
-from django_belay.engine.context.frames import Frame
-from django_belay.engine.context.scheduler import GRACE_S
 from django_belay.exceptions import Interrupt
-from django_belay.steps import step
+from django_belay.steps import current_step, require_attempt, step
 
 # Pydantic accepts a configuration for a list of dataclasses, but not for a single one.
 _RESULTS = TypeAdapter(list[ToolReturn], config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"))
@@ -54,7 +49,6 @@ _DELEGATED = "_belay_usage"
 class ToolSteps(AbstractCapability[Any]):
     """Records the tool calls and approvals of one agent run. Its history overrides changes to the tools."""
 
-    frame: Frame
     approval_timeout: float | timedelta | None
     turn: Turn
 
@@ -78,7 +72,7 @@ class ToolSteps(AbstractCapability[Any]):
 
     async def wrap_tool_validate(
         self, ctx: RunContext[Any], *, call: ToolCallPart, args: Any, handler: Any, **_: Any
-    ) -> dict[str, Any]:
+    ) -> Any:
         """Accept the arguments of a call that an earlier run accepted."""
         try:
             return await handler(args)
@@ -101,7 +95,7 @@ class ToolSteps(AbstractCapability[Any]):
             if not turn.needed_approval(call) and (turn.has_started(call) or turn.is_over):
                 results.approvals[call.tool_call_id] = turn.has_started(call)  # The requirement is new.
                 continue
-            with self.frame.entered():
+            with turn.frame.entered():
                 decision = await approvals.arequest(get_prompt(call), timeout=self.approval_timeout)
             reason = "The approval request timed out." if decision.timed_out else decision.comment
             denial = ToolDenied(f"The tool call was denied. {reason}".strip())
@@ -112,13 +106,13 @@ class ToolSteps(AbstractCapability[Any]):
 @dataclass
 class _RecordedToolset(WrapperToolset[Any]):
     turn: Turn
-    running: set[asyncio.Future[None]] = field(default_factory=set)
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
         @step(name=name)
         async def call() -> JSON:
+            turn.running.append(current_step().name)  # A long name loses the agent run's prefix.
             # Parallel calls share the run's usage, so count this call's part in a copy.
             before, usage = copy(ctx.usage), copy(ctx.usage)
             try:
@@ -138,33 +132,21 @@ class _RecordedToolset(WrapperToolset[Any]):
                 turn.check_finished(part)
             if (name in turn.missing or (is_durable and turn.is_over)) and not turn.has_started(part):
                 raise ToolFailed("The tool call was rejected and did not run.")
-        async with self._finishing_others():
+        try:
             with turn.get_frame(str(ctx.tool_call_id)).entered():
                 if not is_durable:
                     return await self.wrapped.call_tool(name, tool_args, ctx, tool)
-                try:
-                    data = await call()
-                except Exception as error:
-                    ctx.usage.incr(_USAGE.validate_python(getattr(error, _DELEGATED, {})))
-                    raise
+                data = await call()
+        except (Exception, Interrupt) as error:
+            if is_durable:
+                ctx.usage.incr(_USAGE.validate_python(getattr(error, _DELEGATED, {})))
+            if not isinstance(error, ModelRetry | ToolFailed | ApprovalRequired):
+                # Pydantic AI is about to cancel the parallel calls, so let them be recorded first.
+                await require_attempt().scheduler.wait_for_steps((f"{turn.frame.path}/", *turn.running))
+            raise
         ctx.usage.incr(_USAGE.validate_python(data.get(_DELEGATED, {})))
         [result] = _RESULTS.validate_python([data])
         return result.return_value if data["is_plain"] else result
-
-    @asynccontextmanager
-    async def _finishing_others(self) -> AsyncIterator[None]:
-        """Hold an exception until parallel calls are recorded, because Pydantic AI would cancel them."""
-        self.running.add(finished := asyncio.get_running_loop().create_future())
-        try:
-            try:
-                yield
-            finally:
-                self.running.remove(finished)
-                finished.set_result(None)
-        except (Exception, Interrupt) as error:
-            if self.running and not isinstance(error, ModelRetry | ToolFailed | ApprovalRequired):
-                await asyncio.wait(self.running, timeout=GRACE_S)
-            raise
 
 
 def _dump_usage(usage: RunUsage) -> JSON:

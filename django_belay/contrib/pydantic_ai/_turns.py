@@ -25,23 +25,26 @@ class Turn:
     """The records between the latest model response of an agent run and its next request.
 
     Attributes:
+        frame: The frame of the agent run.
         calls: The response's tool calls by ID.
         missing: The names of the tools that an earlier run called and that the agent no longer has.
+        running: The names of the steps that this run has started for the calls.
         is_over: Whether an earlier run made the next request, so that no further tool call may start.
     """
 
     def __init__(self, history: History, frame: Frame) -> None:
-        self._history, self._frame = history, frame
+        self._history, self.frame = history, frame
         self._call_frames: dict[str, Frame] = {}
         self.start([])
 
     def start(self, calls: list[ToolCallPart]) -> None:
         self.calls = {call.tool_call_id: call for call in calls}
         self.missing: set[str] = set()
+        self.running: list[str] = []
         self.is_over, self._end = False, math.inf
         self._approvals: dict[str, float] = {}
-        for number in count(self._frame.steps + 1):
-            if not calls or (header := self._history.calls.get(f"{self._frame.path}#{number}")) is None:
+        for number in count(self.frame.steps + 1):
+            if not calls or (header := self._history.calls.get(f"{self.frame.path}#{number}")) is None:
                 break
             if (prompt := (header.arguments or {}).get("prompt")) is None:
                 self.is_over, self._end = True, self._get_order(header.call)
@@ -50,7 +53,7 @@ class Turn:
 
     def get_frame(self, call_id: str) -> Frame:
         """Return a call's frame. Parallel calls start in any order, but their IDs are recorded."""
-        outer, path = self._frame, join_path(self._frame.path, call_id)
+        outer, path = self.frame, join_path(self.frame.path, call_id)
         frame = replace(outer, outer=outer, path=path, steps=0, counts={}, tasks=set())
         return self._call_frames.setdefault(path, frame)
 

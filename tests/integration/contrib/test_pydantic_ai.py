@@ -519,6 +519,7 @@ CHANGED_TOOLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGED_TOOLS)
 @pytest.mark.parametrize("turns", [[["create"], ["pause"]], [["create", "pause"]]], ids=["earlier", "latest"])
 def test_recorded_call_is_replayed_after_its_tool_changes(change: str, turns) -> None:
@@ -527,6 +528,7 @@ def test_recorded_call_is_replayed_after_its_tool_changes(change: str, turns) ->
     assert (sorted(finish(handle)), Group.objects.count()) == (["1", "paused"], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["removed", "rejected", "needs_no_approval"])
 @pytest.mark.parametrize("is_conditional", [False, True])
 def test_approvals_are_replayed_after_their_tool_changes(change: str, is_conditional: bool) -> None:
@@ -847,3 +849,44 @@ def test_other_agents_continue_while_one_waits() -> None:
     handle = start(program)
     assert (busy.requests, other.requests) == (1, 4)
     assert (finish(handle), busy.requests, other.requests) == (["hi", "3"], 2, 4)
+
+
+def test_error_in_one_tool_is_not_held_up_by_another_that_waits(ask) -> None:
+    async def wait() -> None:
+        await current_async_context().wait_signal("never")
+
+    async def fail() -> None:
+        raise KeyError("broken")
+
+    with pytest.raises(JobFailed, match="broken"):
+        ask(Script([["wait", "fail"]]).agent(wait, fail)).result(timeout=0)
+
+
+def test_errors_in_parallel_delegates_do_not_wait_for_each_other(ask, monkeypatch) -> None:
+    monkeypatch.setattr("django_belay.engine.context.scheduler.GRACE_S", 3600)
+    inner = Script([["fail"]]).agent(Tool(lambda: 1 / 0, name="fail"))
+
+    async def delegate() -> None:
+        await inner.run("hi")
+
+    with pytest.raises(JobFailed, match="division by zero"):
+        ask(Script([["delegate", "delegate"]]).agent(delegate)).result(timeout=0)
+
+
+@pytest.mark.parametrize("id_length", [1, 300])
+def test_tool_with_nested_steps_finishes_after_another_fails(ask, id_length: int) -> None:
+    started = asyncio.Event()
+
+    async def slow() -> None:
+        started.set()
+        for _ in range(20):
+            await step(acreate)()
+
+    async def fail() -> None:
+        await started.wait()
+        raise KeyError("broken")
+
+    calls = [ToolCallPart(name, {}, name * id_length) for name in ("slow", "fail")]
+    model = FunctionModel(lambda messages, info: ModelResponse(calls))
+    handle = ask(DurableAgent(Agent(model, tools=[slow, fail])))
+    assert (handle.refresh().state, step_names(handle)[-1].endswith("/slow#1")) == ("failed", True)
