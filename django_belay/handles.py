@@ -13,12 +13,13 @@ from asgiref.sync import sync_to_async
 from django_belay._api import control, results
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.fork import insert_fork
+from django_belay._api.messages import Receipt, send_message
 from django_belay._api.replay import replay
 from django_belay.contract import envelope
 from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.money import Budget, to_dollars
-from django_belay.contract.names import STATE_SIGNAL, is_reserved, job_scope
+from django_belay.contract.names import is_reserved
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.step_history import HIDDEN, plain_value
 from django_belay.db import Insertion, storage_for_client
@@ -222,6 +223,10 @@ class JobHandle(Generic[R_co]):
         """Send a signal to the job. See ``client.signal()``."""
         return self._apply(lambda job_id: control.signal(job_id, name, payload, join=join))
 
+    def send(self, payload: JSON = None, *, key: str | None = None) -> Receipt:
+        """Queue a message for the job. See ``client.send()``."""
+        return send_message(lambda: self.id, payload, key)
+
     def steer(self, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
         """Send a payload that the job can read with ``ctx.steering()``."""
         return self._apply(lambda job_id: control.steer(job_id, payload, join=join))
@@ -236,8 +241,7 @@ class JobHandle(Generic[R_co]):
 
     def published(self) -> JSON:
         """Return the latest value that the job passed to ``ctx.publish()``, or ``None`` if there is none."""
-        signal = storage_for_client().storage.find_signal([job_scope(self.id)], STATE_SIGNAL)
-        return None if signal is None else signal.payload
+        return control.get_published(self.id)
 
     def steps(self) -> list[StepRecord]:
         """Return the job's recorded steps in order, with decoded values and without nesting markers."""
@@ -275,6 +279,7 @@ class JobHandle(Generic[R_co]):
     aunfreeze = make_async_method(unfreeze)
     aerase_payload = make_async_method(erase_payload)
     asignal = make_async_method(signal)
+    asend = make_async_method(send)
     asteer = make_async_method(steer)
     aclear_signal = make_async_method(clear_signal)
     asignals = make_async_method(signals)
