@@ -85,6 +85,17 @@ def test_failure_that_the_job_moves_past_is_recorded(driver):
     assert (driver.deploy(job).finish(), calls) == ("ConnectionError", ["charge"])
 
 
+def test_replay_does_not_run_the_steps_of_a_pool(driver):
+    calls = []
+    note = step(name="note")(lambda number: calls.append(number) or number)
+
+    def job():
+        with ThreadPoolExecutor(1) as pool:
+            return list(pool.map(note, range(2)))
+
+    assert driver.deploy(job).finish() == driver.replay().value == calls == [0, 1]
+
+
 def test_step_in_a_pool_has_its_own_attempts(driver):
     @step(max_attempts=2, backoff=[1])
     def fetch(number: int) -> float:
