@@ -26,7 +26,7 @@ from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.storage.base import Controlled
 from django_belay.workflows._calls import AnyCall, ForeignCall, as_call, foreign_rows
-from django_belay.workflows._handle import WorkflowHandle, check_text, insert_members, new_id
+from django_belay.workflows._handle import Group, WorkflowHandle, check_text
 
 __all__ = ["ON_COMPLETE", "Batch", "BatchHandle", "BatchProgress", "aget", "get"]
 
@@ -34,7 +34,7 @@ __all__ = ["ON_COMPLETE", "Batch", "BatchHandle", "BatchProgress", "aget", "get"
 ON_COMPLETE: Final = COMPLETION_NAMES[0]
 
 
-class Batch:
+class Batch(Group):
     """A group of jobs to enqueue together. Nothing is stored until you call ``enqueue()``.
 
     Args:
@@ -52,9 +52,7 @@ class Batch:
         name: str | None = None,
         id: str | None = None,
     ) -> None:
-        self.id = (
-            new_id(None if name is None else check_text("name", name)) if id is None else check_text("id", id)
-        )
+        super().__init__(name, id)
         self._now = conf.clock().now()
         self._rows: list[NewJob] = []
         self._completion_job = (
@@ -100,19 +98,18 @@ class Batch:
         ]
         if not rows:
             raise InvalidWorkflow("The batch has no jobs. Call add() before enqueue().")
-        insert_members(rows, workflow_id=self.id)
-        return BatchHandle(self.id)
+        return BatchHandle(self._insert(rows))
 
     async def aenqueue(self) -> BatchHandle:
         """Async variant of ``enqueue()``."""
         return await sync_to_async(self.enqueue)()
 
     def _append(self, row: NewJob) -> None:
-        self._rows.append(replace(row, workflow_id=self.id, wf_name=str(len(self._rows))))
+        self._rows.append(replace(row, workflow_id=self._id, wf_name=str(len(self._rows))))
 
     def _build_completion_job(self, call: AnyCall) -> NewJob:
-        row = call.with_argument(BATCH_ID, self.id).row(self._now, path="on_complete.input")
-        return replace(row, workflow_id=self.id, wf_name=ON_COMPLETE)
+        row = call.with_argument(BATCH_ID, self._id).row(self._now, path="on_complete.input")
+        return replace(row, workflow_id=self._id, wf_name=ON_COMPLETE)
 
     def _with_dependencies(self, job: NewJob) -> NewJob:
         # Keep all dependencies on one row. With intermediate jobs that each wait for a few dozen members,
@@ -124,7 +121,7 @@ class Batch:
         return len(self._rows)
 
     def __repr__(self) -> str:
-        return f"<Batch {self.id}: {len(self)} jobs>"
+        return f"<Batch {self._id}: {len(self)} jobs>"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

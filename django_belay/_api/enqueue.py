@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from django_belay import conf
+from django_belay._api.replayed_enqueues import insert_once
 from django_belay._compat.django import has_receivers
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted, keyed_digest
 from django_belay.contract.inputs.signatures import omit_defaults, read_signature
@@ -108,6 +109,13 @@ def insert_one(job: NewJob, now: datetime) -> Insertion:
 
 
 def insert_many(
+    jobs: Sequence[NewJob], now: datetime, *, is_random_id: bool = False, **options: Any
+) -> Insertion:
+    """Call ``insert_rows()``, unless the caller is a job whose earlier run has made this call."""
+    return insert_once(partial(insert_rows, now=now, **options), jobs, is_random_id=is_random_id)
+
+
+def insert_rows(
     jobs: Sequence[NewJob],
     now: datetime,
     *,

@@ -27,7 +27,7 @@ from django_belay.storage.base import NewStep
 def insert_fork(job_id: int, from_step: str | None, budget: Budget | None) -> Insertion:
     """Insert a fork in the caller's transaction. See ``client.fork()``."""
     row, history = prepare_fork(job_id, from_step, budget)
-    return enqueue.insert_many([row], conf.clock().now(), history=history)
+    return enqueue.insert_rows([row], conf.clock().now(), history=history)
 
 
 def prepare_fork(job_id: int, from_step: str | None, budget: Budget | None) -> tuple[NewJob, list[NewStep]]:

@@ -39,10 +39,25 @@ CHILD_FAILURES: Final = "$children:"
 WOKE: Final = "$woke:"
 #: An event that one of several concurrent tasks has emitted, with its ``seq``.
 EMITTED: Final = "$emit:"
+#: The results of the enqueues that the job made since its last durable call.
+ENQUEUED: Final = "$enqueue:"
+#: A link from a ``ctx.call()`` to its spawn, with a digest of the child job's ``input``.
+CALLED: Final = f"{NESTED}$call:"
 #: A marker that only earlier releases wrote, for a signal wait beside a concurrent sleep.
 EARLY_WAKE: Final = "$wake:"
 #: The prefixes of the records that ``handle.steps()`` and the admin omit.
-HIDDEN: Final = (CLEANUP, STARTED, NESTED, TRANSACTION, CHILD, CHILD_FAILURES, WOKE, EMITTED, EARLY_WAKE)
+HIDDEN: Final = (
+    CLEANUP,
+    STARTED,
+    NESTED,
+    TRANSACTION,
+    CHILD,
+    CHILD_FAILURES,
+    WOKE,
+    EMITTED,
+    ENQUEUED,
+    EARLY_WAKE,
+)
 
 _MAX_PATH_LENGTH: Final = 255
 

@@ -34,10 +34,13 @@ class Insertion:
 
     ``deferred`` is set if the insert waits for the caller's commit. Until then, the results have reserved
     ids and ``duplicate=None``. The list is updated in place after the commit.
+
+    ``workflow_id`` is set if an earlier run of the calling job inserted the jobs as that workflow.
     """
 
     results: list[Inserted]
     deferred: Deferred[list[Inserted]] | None = None
+    workflow_id: str | None = None
 
 
 class ClientStorage(Protocol):

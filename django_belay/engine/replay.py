@@ -339,6 +339,10 @@ class _ReadOnlyStorage:
         """Discard the event."""
         return 0
 
+    def put_state(self, lease: Lease, payload: JSON, *, now: object) -> bool:
+        """Discard the published value."""
+        return True
+
     def put_step(self, job_id: int, step: NewStep, **_: object) -> None:
         """Discard the step in which a Django task records its worker. Stop the replay at any other step."""
         if not step.name.startswith(ATTEMPT_STEP):

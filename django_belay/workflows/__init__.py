@@ -19,7 +19,7 @@ from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidWorkflow, WorkflowNotFound
 from django_belay.jobs import JobFunction
 from django_belay.workflows._calls import AnyCall, Call, ForeignCall, as_call, call, call_kind
-from django_belay.workflows._handle import WorkflowHandle, WorkflowStatus, check_text, insert_members, new_id
+from django_belay.workflows._handle import Group, WorkflowHandle, WorkflowStatus, check_text
 
 __all__ = [
     "Call",
@@ -48,7 +48,7 @@ class Node:
         return f"<Node {self.name}>"
 
 
-class Workflow:
+class Workflow(Group):
     """A graph of jobs to enqueue together. Nothing is stored until you call ``enqueue()``.
 
     A relative ``run_after`` and a ``unique`` time window are based on the time this object was created.
@@ -60,7 +60,7 @@ class Workflow:
 
     def __init__(self, name: str | None = None, *, id: str | None = None) -> None:
         self.name = None if name is None else check_text("name", name)
-        self.id = new_id(self.name) if id is None else check_text("id", id)
+        super().__init__(name, id)
         self._now = conf.clock().now()
         self._nodes: dict[str, Node] = {}
         self._rows: list[NewJob] = []
@@ -98,7 +98,7 @@ class Workflow:
         self._rows.append(
             replace(
                 row,
-                workflow_id=self.id,
+                workflow_id=self._id,
                 wf_name=name,
                 wf_deps=node.deps,
                 wf_ignore=node.ignore,
@@ -125,8 +125,7 @@ class Workflow:
             InvalidWorkflow: ``check()`` failed, or the ID or a member's unique key is already in use.
         """
         self.check()
-        insert_members(self._rows, workflow_id=self.id)
-        return WorkflowHandle(self.id)
+        return WorkflowHandle(self._insert(self._rows))
 
     async def aenqueue(self) -> WorkflowHandle:
         """Async variant of ``enqueue()``."""
@@ -157,7 +156,7 @@ class Workflow:
         return len(self._nodes)
 
     def __repr__(self) -> str:
-        return f"<Workflow {self.id}: {len(self)} members>"
+        return f"<Workflow {self._id}: {len(self)} members>"
 
 
 def get(workflow_id: str) -> WorkflowHandle:

@@ -29,7 +29,7 @@ from django_belay.contract.settlement import DOOMED, Member
 from django_belay.contract.state import INCOMPLETE, State, is_terminal
 from django_belay.contract.validation import check_name
 from django_belay.contract.workflow_graph import dependencies_first, retriable
-from django_belay.db import Insertion, storage_for_client
+from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.deferred import Deferred
 from django_belay.exceptions import InvalidWorkflow, ResultTimeout, WorkflowNotFound
@@ -44,21 +44,36 @@ def check_text(label: str, value: object) -> str:
     return check_name(label, value, InvalidWorkflow)
 
 
-def new_id(name: str | None) -> str:
-    """Return a random workflow ID, prefixed with ``name`` if there is one."""
-    unique = uuid4().hex
-    return unique if name is None else f"{name}-{unique}"
+class Group:
+    """The base class of workflows and batches."""
 
+    def __init__(self, name: str | None, id: str | None) -> None:
+        prefix = "" if name is None or id is not None else f"{check_text('name', name)}-"
+        self._id = prefix + uuid4().hex if id is None else check_text("id", id)
+        self._is_id_fixed = id is not None
 
-def insert_members(rows: Sequence[NewJob], *, workflow_id: str) -> Insertion:
-    """Insert all members of a workflow atomically, in the caller's transaction.
+    @property
+    def id(self) -> str:
+        """The ID that the members are enqueued under."""
+        self._is_id_fixed = True  # The caller may store it.
+        return self._id
 
-    Raises:
-        InvalidWorkflow: The ID, or a member's unique key or slot, is in use. Skipping that member would
-            leave the workflow incomplete. Nothing is written, and the transaction remains usable.
-    """
-    _check_keys(rows)
-    return enqueue.insert_many(rows, conf.clock().now(), workflow_id=workflow_id)
+    @id.setter
+    def id(self, value: str) -> None:
+        self._id, self._is_id_fixed = value, True
+
+    def _insert(self, rows: Sequence[NewJob]) -> str:
+        """Insert all members atomically, in the caller's transaction, and return the ID.
+
+        Raises:
+            InvalidWorkflow: The ID, or a member's unique key or slot, is in use. Skipping that member would
+                leave the workflow incomplete. Nothing is written, and the transaction remains usable.
+        """
+        _check_keys(rows)
+        now = conf.clock().now()
+        insertion = enqueue.insert_many(rows, now, workflow_id=self._id, is_random_id=not self._is_id_fixed)
+        self._id = insertion.workflow_id or self._id
+        return self._id
 
 
 def _check_keys(rows: Sequence[NewJob]) -> None:

@@ -1,4 +1,4 @@
-"""Step functions as a user writes them; checked by mypy and pyright, not run."""
+"""Step functions and calls of child jobs as a user writes them; checked by mypy and pyright, not run."""
 
 # mypy: warn-unused-ignores
 # pyright: reportUnnecessaryTypeIgnoreComment=error
@@ -9,7 +9,7 @@ import asyncio
 from decimal import Decimal
 from typing import assert_type
 
-from django_belay import Cost, step
+from django_belay import AsyncJobContext, Cost, JobContext, job, step
 
 
 @step
@@ -29,3 +29,24 @@ async def use() -> None:
     price("one")  # type: ignore[arg-type]
     await Translator().translate()  # type: ignore[call-arg]
     step(retries=3)  # type: ignore[call-overload]
+
+
+@job
+def quote(ctx: JobContext, order_id: int) -> Decimal:
+    return Decimal(order_id)
+
+
+@job(queue="slow")
+async def describe(order_id: int) -> str:
+    return str(order_id)
+
+
+def calls(ctx: JobContext) -> None:
+    assert_type(ctx.call(quote, 1), Decimal)
+    assert_type(ctx.call(describe.using(priority=1), order_id=1), str)
+    ctx.call(quote, "one")  # type: ignore[call-overload]
+
+
+async def async_calls(ctx: AsyncJobContext) -> None:
+    assert_type(await ctx.call(quote, 1), Decimal)
+    assert_type(await ctx.call(describe, 1), str)

@@ -21,7 +21,7 @@ from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
 from django_belay.contract.approval_record import REQUEST
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.names import job_scope, read_scopes
+from django_belay.contract.names import STATE_SIGNAL, job_scope, read_scopes
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE
 from django_belay.contract.step_history import HIDDEN, plain_value
@@ -216,14 +216,13 @@ def _between(events: Any, page: HistoryPage) -> Any:
 
 
 def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
-    """Return the most recent signals in the scopes that the job can read."""
+    """Return the job's published value and the most recent signals in the scopes that it can read."""
     scopes = read_scopes(job.pk, job.workflow_id, job.await_scope)
     rows = _with_payload(
         Signal.objects.filter(scope__in=scopes).exclude(name__in=HIDDEN_SIGNALS), with_payloads
     )
-    return list(
-        rows.order_by("-inserted_at").values("scope", "name", "inserted_at", "size", "content")[:MAX_SIGNALS]
-    )
+    rows = rows.order_by(Case(When(name=STATE_SIGNAL, then=0), default=1), "-inserted_at")
+    return list(rows.values("scope", "name", "inserted_at", "size", "content")[:MAX_SIGNALS])
 
 
 def _awaited(job: Job) -> Sequence[str]:

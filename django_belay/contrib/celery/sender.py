@@ -93,6 +93,6 @@ def _insert(job: NewJob) -> None:
             holder = storage_for_client().storage.get_job(results[0].job_id)
             if holder.input.get("sent_by") == job.input["sent_by"]:
                 return
-        enqueue.insert_many([replace(job, unique_key=None, unique_mode=None)], now)
+        enqueue.insert_rows([replace(job, unique_key=None, unique_mode=None)], now)
 
-    enqueue.insert_many([job], now, then=after_insert)
+    enqueue.insert_rows([job], now, then=after_insert)

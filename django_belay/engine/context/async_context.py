@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
 from django_belay.contract.job import JSON, Job
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.blocking import call_sync
+from django_belay.engine.context.child_calls import ChildCall
 from django_belay.engine.context.child_waits import ChildrenWait
 from django_belay.engine.context.messages import Message, MessageWait
 from django_belay.engine.context.races import race_tasks
@@ -22,6 +23,10 @@ from django_belay.engine.context.timers import Sleep
 from django_belay.engine.rows import ChildJob
 from django_belay.exceptions import Snooze
 
+if TYPE_CHECKING:
+    from django_belay.jobs import JobFunction
+
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -144,6 +149,18 @@ class AsyncJobContext:
         """
         return await race_tasks(branches)
 
+    @overload
+    async def call(
+        self, job: JobFunction[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def call(self, job: JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def call(self, job: JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a job as a child job and return its typed result. See ``JobContext.call()``."""
+        call = ChildCall(self._attempt, job, args, kwargs)
+        await self._call_enqueuing(call.spawn)
+        return await call.wait_async()
+
     async def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id. See ``JobContext.spawn()``."""
         return await self._call_enqueuing(lambda: self._context.spawn(name, job, input))
@@ -172,6 +189,11 @@ class AsyncJobContext:
     async def emit(self, payload: JSON) -> int:
         """Append an event to the job's stream and return its sequence number. See ``JobContext.emit()``."""
         return await self._attempt.scheduler.call(lambda: self._context.emit(payload))
+
+    async def publish(self, value: JSON) -> None:
+        """Replace the job's current value, such as its progress. See ``JobContext.publish()``."""
+        async with self._attempt.scheduler.in_order():  # The latest call must also be the last write.
+            await self._attempt.scheduler.call(lambda: self._context.publish(value))
 
     async def debit(self, amount: int, *, resource: str | None = None) -> bool:
         """Count actual usage against a rate limit. See ``JobContext.debit()``."""

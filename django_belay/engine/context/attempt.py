@@ -42,7 +42,7 @@ class Attempt:
         root: The frame of the job's function.
         started: The monotonic time at which the job's function was called.
         has_returned: Whether the function has returned or raised. Tasks that it started may still be running.
-        contexts: The job's ``ctx`` objects by class, while it runs.
+        contexts: The job's ``ctx`` objects and their helpers by class, while it runs.
         caller: Runs the storage calls of async code.
         parked_on: The waits for which the run was suspended.
     """
@@ -106,14 +106,18 @@ class Attempt:
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Call the job's function."""
-        with self:
-            try:
-                value = function()
-            except (Continue, BaseExceptionGroup) as error:
-                if (value := find_continuation(error)) is None:
-                    raise
+        try:
+            with self:
+                try:
+                    value = function()
+                except (Continue, BaseExceptionGroup) as error:
+                    if (value := find_continuation(error)) is None:
+                        raise
+        except Snooze as snooze:
+            self.calls.end(snooze)
+            raise
         if self._calls:
-            self.calls.record_caught()
+            self.calls.end()
         return value
 
     async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
@@ -126,15 +130,17 @@ class Attempt:
                 except (Continue, BaseExceptionGroup) as error:
                     if (value := find_continuation(error)) is None:
                         raise
-        except (Exception, BudgetStop, Park, Snooze):
+        except (Exception, BudgetStop, Park, Snooze) as error:
             self.root.owner = None
             if self._schedulers:  # Record the work in progress, so that a retry skips it.
                 await self.scheduler.wait_for_steps()
+            if isinstance(error, Snooze) and self.calls.on_end:
+                await self.scheduler.call(partial(self.calls.end, error))
             raise
         finally:
             self.root.owner = None
-        if self._calls and self.calls.caught:
-            await self.scheduler.call(self.calls.record_caught)
+        if self._calls and (self.calls.caught or self.calls.on_end):
+            await self.scheduler.call(self.calls.end)
         return value
 
     def __enter__(self) -> None:

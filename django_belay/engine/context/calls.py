@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any, Literal
 
 from django_belay.contract.step_history import (
+    ENQUEUED,
     NESTED,
     PATCH,
     STARTED,
@@ -86,6 +87,9 @@ class Calls:
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that later runs will raise again.
         spawn_of_child: The name of the spawn that returned each child job's ID.
+        before_call: Functions to call at the start of each durable call. They must not block.
+        on_end: Functions to call when the job has returned or snoozed itself, with whether it snoozed.
+        is_polling: Whether the job's own code has snoozed it.
     """
 
     def __init__(self, run: Run, steps: Steps, root: Frame) -> None:
@@ -101,6 +105,9 @@ class Calls:
         self.stop: BaseException | None = None
         self.caught: list[DeferredRecord] = []
         self.recorded_errors: list[BaseException] = []
+        self.before_call: list[Callable[[], None]] = []
+        self.on_end: list[Callable[[bool], None]] = []
+        self.is_polling = False
 
     @property
     def history(self) -> History:
@@ -125,13 +132,24 @@ class Calls:
         if error is not self.stop and (error is None or not self._run.is_interrupted):
             self.check_stop()
         if error is None:
-            self.caught.extend(self._deferred)
+            self.caught.extend(record for record in self._deferred if not record.name.startswith(ENQUEUED))
         elif self.is_recorded(error):
             vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
+
+    def end(self, snooze: Snooze | None = None) -> None:
+        """Write what is left to write for a job that has returned or has raised ``snooze``."""
+        if snooze is None:
+            self.record_caught()
+        elif snooze is self.stop and not self.is_polling:
+            return
+        for function in self.on_end:
+            with self._run.engine():
+                function(snooze is not None)
 
     def close(self) -> None:
         """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
         self._deferred, self.caught, self.recorded_errors = {}, [], []
+        self.before_call, self.on_end = [], []
         self.stop = self.stop and LeaseLost()
 
     @block
@@ -151,6 +169,8 @@ class Calls:
     def begin_call(self) -> None:
         """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
         self.check_stop()
+        for function in self.before_call:
+            function()
         if not self._deferred:
             return
         frame = find_frame(self.frame)
@@ -171,7 +191,7 @@ class Calls:
         value: Any,
         error: BaseException | None = None,
         frame: Frame | None = None,
-    ) -> None:
+    ) -> DeferredRecord:
         """Hold a record until the job moves past it. If the job fails first, its retry makes the call again."""
         frame = frame or find_frame(self.frame)
         if self.root.live_tasks:
@@ -182,6 +202,10 @@ class Calls:
             name=name, error=error, header=header, value=value, frame=frame, other_tasks=tasks
         )
         self._deferred[record] = None
+        return record
+
+    def is_deferred(self, record: DeferredRecord) -> bool:
+        return record in self._deferred
 
     def drop_deferred(self, parent: str) -> None:
         """Discard the deferred records inside a step whose function has ended."""

@@ -19,7 +19,15 @@ from django_belay.contract.job import JSON, Step
 from django_belay.contract.outcome import Awaiting
 from django_belay.contract.shared_budget import get_child_meta
 from django_belay.contract.state import is_terminal
-from django_belay.contract.step_history import CHILD, CHILD_FAILURES, WOKE, Header, join_path, read_value
+from django_belay.contract.step_history import (
+    CALLED,
+    CHILD,
+    CHILD_FAILURES,
+    WOKE,
+    Header,
+    join_path,
+    read_value,
+)
 from django_belay.contract.wait_record import wait_record
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.child_jobs import SPAWN, ChildJobs, read_ids
@@ -66,6 +74,7 @@ class ChildrenWait(Wait[list[JSON]]):
                     return [spawn]
         steps = history.nested_in(frame.step.name) if frame.step else self._steps.names()
         spawns = [step.removeprefix(SPAWN) for step in steps if self._has_spawned(step)]
+        spawns = [spawn for spawn in spawns if CALLED + spawn not in history.steps]
         if name is not None:
             known = ", ".join(map(repr, spawns)) or "none"
             raise ValueError(f"Unknown spawn {name!r} in wait_children(). Spawns so far: {known}.")

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, MutableMapping
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import STEER_SIGNAL
 from django_belay.engine.context import continuation, events, messages, signal_waits
 from django_belay.engine.context.attempt import Attempt
+from django_belay.engine.context.child_calls import ChildCall
 from django_belay.engine.context.child_jobs import ChildJobs
 from django_belay.engine.context.child_waits import ChildrenWait
 from django_belay.engine.context.debits import Debits
@@ -22,6 +23,10 @@ from django_belay.engine.rows import ChildJob
 from django_belay.engine.telemetry import job_log_fields
 from django_belay.exceptions import Cancel, Fail, Snooze
 
+if TYPE_CHECKING:
+    from django_belay.jobs import JobFunction
+
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -35,7 +40,7 @@ class JobContext:
         attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
     """
 
-    __slots__ = ("_attempt", "_debits", "_log", "attempt", "id", "job", "kind")
+    __slots__ = ("_attempt", "_debits", "_log", "_publisher", "attempt", "id", "job", "kind")
 
     def __init__(self, attempt: Attempt) -> None:
         self.job: Job = attempt.run.job
@@ -44,6 +49,7 @@ class JobContext:
         self.attempt = self.job.attempt
         self._attempt = attempt
         self._debits: Debits | None = None
+        self._publisher: events.Publisher | None = None
         self._log: logging.LoggerAdapter[logging.Logger] | None = None
 
     @property
@@ -207,6 +213,30 @@ class JobContext:
         """
         return Race(self._attempt, branches).run()
 
+    @overload
+    def call(
+        self, job: JobFunction[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    def call(self, job: JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def call(self, job: JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a job as a child job, and return its result as the function's annotated return type.
+
+        The job parks while it waits, as in ``wait_signal()``. Later runs get the same child job.
+
+        Args:
+            job: A ``@job`` function, optionally with ``.using()``.
+            *args: Positional arguments for the function.
+            **kwargs: Keyword arguments for the function.
+
+        Raises:
+            JobError: The child job did not succeed. Unless caught, this fails the job without a retry.
+            InvalidInput: An argument is invalid, or the result does not match the annotation.
+            StepMismatch: An earlier run passed different arguments.
+            ConfigurationError: ``job`` is a chunk job or has the ``unique`` option.
+        """
+        return ChildCall(self._attempt, job, args, kwargs).run()
+
     def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id.
 
@@ -285,6 +315,19 @@ class JobContext:
         """
         return events.emit(self._attempt, payload)
 
+    def publish(self, value: JSON) -> None:
+        """Replace the job's current value, such as its progress, which ``handle.published()`` returns.
+
+        A call that a resumed job replays leaves the value unchanged.
+
+        Raises:
+            InvalidInput: The value cannot be stored as JSON.
+            PayloadTooLarge: The value exceeds ``MAX_SIGNAL_BYTES``.
+        """
+        if self._publisher is None:
+            self._publisher = events.Publisher(self._attempt)
+        self._publisher.publish(value)
+
     def debit(self, amount: int, *, resource: str | None = None) -> bool:
         """Count actual usage, such as tokens or API calls, against a rate limit.
 
@@ -330,7 +373,8 @@ class JobContext:
         wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
         snooze = Snooze(self._attempt.services.clock.now() + max(wait, timedelta(0)))
         calls = self._attempt.calls
-        calls.stop = calls.stop or snooze
+        if calls.stop is None:
+            calls.stop, calls.is_polling = snooze, True
         raise snooze
 
     def __repr__(self) -> str:

@@ -26,6 +26,7 @@ from django_belay.exceptions import (
     Fail,
     ForeignReservedStep,
     Interrupt,
+    JobError,
     LeaseLost,
     Park,
     PayloadErased,
@@ -152,6 +153,8 @@ def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
     errors = _flatten(error)
     if any(isinstance(exc, (*PERMANENT_ERRORS, *options.give_up_on)) for exc in (error, *errors)):
         return True
+    if any(isinstance(exc, JobError) and isinstance(exc.__cause__, ChildrenFailed) for exc in errors):
+        return True  # From ctx.call().
     if options.retry_on is None or isinstance(error, options.retry_on):
         return False
     return not all(isinstance(exc, (RetryAfter, *options.retry_on)) for exc in errors)
