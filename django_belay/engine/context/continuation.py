@@ -13,6 +13,7 @@ from django_belay.contract.messages import FIRST_KEY, Continuation, Continue, In
 from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.contract.shared_budget import shares_budget
 from django_belay.contract.state import is_terminal
+from django_belay.contract.step_history import ENQUEUED
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
@@ -42,7 +43,11 @@ def _find_obstacle(attempt: Attempt) -> str | None:
     job, services = attempt.run.job, attempt.services
     if job.parent_id is not None or job.workflow_id is not None:
         return "because its parent or workflow would treat it as finished"
-    if job.unique_key is not None and job.unique_mode != "incomplete":
+    if (
+        job.unique_key is not None
+        and job.unique_mode != "incomplete"
+        and not job.unique_key.startswith(ENQUEUED)
+    ):
         return "because it keeps its unique key after it has finished"
     if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):
         return "while child jobs still spend its budget"

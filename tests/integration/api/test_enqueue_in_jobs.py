@@ -358,6 +358,21 @@ def test_fork_repeats_only_the_enqueues_after_its_starting_point(point, expected
     assert sent() == expected
 
 
+def test_job_that_was_enqueued_after_a_step_can_continue_and_receive():
+    @job(kind=next(kinds))
+    def counter(ctx, total: int = 0):
+        if (amount := ctx.receive().payload) is None:
+            return total
+        ctx.publish(total + amount)
+        ctx.continue_as_new(total=total + amount)
+
+    handle = client.get(finish(lambda: pay() or counter.enqueue().id).result())
+    for amount in (1, 2, None):
+        handle.send(amount)
+    drain()
+    assert (handle.result(timeout=0), handle.published()) == (3, 3)
+
+
 def test_generated_id_that_the_job_has_read_is_never_replaced():
     ids = []
 
