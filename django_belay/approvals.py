@@ -209,6 +209,10 @@ class _Request:
 class _AnswerWait(SignalWait):
     """A wait that also ends if the request has an answer whose signal was lost."""
 
+    @staticmethod
+    def _get_recipient(attempt: Attempt) -> Job:
+        return attempt.run.job  # People answer the job that shows the request, even if it is a cleanup job.
+
     def find(self) -> WaitOutcome | None:
         if answer := _find_answer(self._attempt, self.signal.name):
             return WaitOutcome(payload=_WAKE_UP, inserted_at=answer.inserted_at)

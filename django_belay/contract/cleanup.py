@@ -7,16 +7,19 @@ module in sync with ``_cancellation.sql``, ``_needs_cleanup.sql`` and ``find_pru
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 from django_belay.contract.job import JSON, Job, NewJob
 
 #: The prefix of a cleanup job's kind and unique key, and of the steps below.
 CLEANUP: Final = "$cleanup:"
-#: The step that marks a job as having cleanup code.
+#: The step that marks a job as having cleanup code. A suffix names a step that the code is in.
 NEEDED: Final = CLEANUP + "needed"
 #: The step that precedes the first durable call of the cleanup. Its value is the cancellation's number.
 STARTED: Final = CLEANUP + "started"
+#: The prefix of the exceptions of ``ctx.step()`` calls that the job handled. Only a cleanup job replays them.
+ERROR: Final = CLEANUP + "error:"
 
 
 class Cancellation(NamedTuple):
@@ -34,10 +37,8 @@ class Cancellation(NamedTuple):
     @classmethod
     def handled_by(cls, kind: str, unique_key: str | None) -> Cancellation | None:
         """Return the cancellation that a job cleans up after, or ``None`` if it is not a cleanup job."""
-        if not kind.startswith(CLEANUP):
-            return None
-        job_id, _, number = (unique_key or "").removeprefix(CLEANUP).partition(":")
-        return cls(int(job_id), int(number))
+        match = re.fullmatch(r"\$cleanup:([0-9]+):([0-9]+)", unique_key or "")
+        return cls(int(match[1]), int(match[2])) if match and kind.startswith(CLEANUP) else None
 
     @property
     def key(self) -> str:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from django_belay import job
-from tests.app.worker_jobs import note
+from asgiref.sync import sync_to_async
+
+from django_belay import current_step, job, step
+from django_belay.exceptions import Cancel
+from tests.app.worker_jobs import await_file, note
 
 
 @job(queue="work", backoff=[0.1])
@@ -30,3 +33,40 @@ def waits_for_signals(ctx, name: str, rounds: int) -> list:
         answers.append(ctx.wait_signal("answer"))
         ctx.clear_signal("answer")
     return answers
+
+
+@step
+def hold(name: str, what: str) -> None:
+    """Write down the step's idempotency key, and run until the test releases it."""
+    note(f"{name}.{what}.started", current_step().idempotency_key)
+    await_file(f"{name}.{what}.go")
+
+
+def work_and_clean_up(ctx, name: str) -> None:
+    try:
+        hold(name, "work")
+        ctx.wait_signal("go")
+    finally:
+        hold(name, "unlock")
+        hold(name, "refund")
+
+
+@job(queue="work", backoff=[0.1])
+def cleans_up(ctx, name: str) -> None:
+    work_and_clean_up(ctx, name)
+
+
+@job(queue="work", backoff=[0.1])
+async def cleans_up_async(ctx, name: str) -> None:
+    try:
+        await sync_to_async(hold)(name, "work")
+        await ctx.wait_signal("go")
+    except Cancel:
+        await sync_to_async(hold)(name, "unlock")
+        await sync_to_async(hold)(name, "refund")
+        raise
+
+
+@job(queue="work", backoff=[0.1], isolation="process")
+def cleans_up_isolated(ctx, name: str) -> None:
+    work_and_clean_up(ctx, name)

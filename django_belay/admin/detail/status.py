@@ -28,6 +28,7 @@ from django_belay.admin.formatting import (
 from django_belay.admin.payload import format_name, is_celery_task, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract import fork
+from django_belay.contract.cleanup import Cancellation
 from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
 from django_belay.contract.outcome import ANY_SIGNAL
@@ -292,6 +293,12 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
     match None if "meta" in job.get_deferred_fields() else job.meta:
         case {fork.ORIGIN_KEY: {"job": int(origin)}}:
             rows.append((_("Forked from"), link(str(origin), "job_change", origin)))
+    if cancellation := Cancellation.handled_by(job.kind, job.unique_key):
+        rows.append((_("Cleanup of"), link(str(cancellation.job_id), "job_change", cancellation.job_id)))
+    elif job.state == "cancelled" and job.started_at is not None:
+        key = Cancellation.latest(job.pk, job.errors).key
+        for pk in Job.objects.filter(unique_key=key).values_list("pk", flat=True)[:1]:
+            rows.append((_("Cleanup job"), link(str(pk), "job_change", pk)))
     if children.total:
         rows.append((_("Child jobs"), _children(job, children, urls)))
     if job.workflow_id:

@@ -105,6 +105,7 @@ class AsyncJobContext:
                     await scheduler.call(partial(steps.charge_late, spec, recorded.value))
                 return recorded.value
             with attempt.in_step(frame):
+                await attempt.admit_async(function)
                 if atomic:
                     return await call_sync(lambda: frame.call(steps.perform, spec, call))
                 return await attempt.perform_async(spec, await_function)

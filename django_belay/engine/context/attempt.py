@@ -11,14 +11,19 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from django_belay._compat.cpython import find_running_loop
+from django_belay.contract.cleanup import ERROR
 from django_belay.contract.error_entry import note_step
+from django_belay.contract.job import Job
 from django_belay.contract.messages import Continue, find_continuation
+from django_belay.contract.step_history import Header
 from django_belay.engine.context.blocking import Caller, call_sync
 from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import Calls, called_from_task
+from django_belay.engine.context.cleanup import CancelWait, TaskCancel
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
 from django_belay.engine.context.scheduler import Scheduler
 from django_belay.engine.context.steps import Steps, StepSpec
+from django_belay.engine.context.stored_exceptions import encode_exception
 from django_belay.engine.context.tasks import track_tasks
 from django_belay.engine.context.waits import (
     Blocked,
@@ -64,7 +69,7 @@ class Attempt:
         self.parked_on: Sequence[Wait[object]] = ()
         self._process_services = services
         self._pinned_services: Services | None = None
-        self._calls = [] if steps is None else [Calls(run, steps, self.root)]
+        self._calls = [] if steps is None else [Calls(run, services, steps, self.root)]
         self._schedulers: dict[asyncio.AbstractEventLoop, Scheduler] = {}
 
     @property
@@ -78,8 +83,18 @@ class Attempt:
     @property
     def calls(self) -> Calls:
         if not self._calls:  # If threads race to create it, they all use the first.
-            self._calls.append(Calls(self.run, Steps(self.run, self.services, self.started), self.root))
+            steps = Steps(self.run, self.services, self.started)
+            self._calls.append(Calls(self.run, self.services, steps, self.root))
         return self._calls[0]
+
+    @property
+    def has_calls(self) -> bool:
+        return bool(self._calls)
+
+    @property
+    def job(self) -> Job:
+        """The job whose code is running, and which owns its child jobs. A cleanup job runs another job's."""
+        return self.calls.cleanup.job
 
     @property
     def steps(self) -> Steps:
@@ -139,6 +154,8 @@ class Attempt:
             raise
         finally:
             self.root.owner = None
+        for undo in list(self.calls.on_return) if self._calls else ():
+            await self.scheduler.call(undo)
         if self._calls and (self.calls.caught or self.calls.on_end):
             await self.scheduler.call(self.calls.end)
         return value
@@ -209,9 +226,42 @@ class Attempt:
         except BaseException as error:
             note_step(error, frame.parents)
             self.steps.untrack_name(frame.path)
+            if isinstance(error, Exception) and self.steps.defers_cancel and frame.header is None:
+                self._keep_error(frame, error)
             raise
         finally:
             self.calls.drop_deferred(frame.path)
+
+    def _keep_error(self, frame: Frame, error: Exception) -> None:
+        """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""
+        if ERROR + frame.path not in self.steps.history.steps:
+            header = Header(parents=frame.parents[:-1])
+            self.calls.defer_record(ERROR + frame.path, header, encode_exception(error))
+
+    def admit(self, function: Callable[..., Any]) -> None:
+        """Raise ``Cancel`` in a step that has just been entered, unless its function may run."""
+        if self.calls.cleanup.is_requested:
+            if self._is_cancelled(function):
+                self.wait(self._create_cancel_wait)
+            self.calls.cleanup.start()
+
+    async def admit_async(self, function: Callable[..., Any]) -> None:
+        if self.calls.cleanup.is_requested:
+            if self._is_cancelled(function):
+                await self.wait_async(self._create_cancel_wait)
+            await self.scheduler.call(self.calls.cleanup.start)
+
+    def _is_cancelled(self, function: Callable[..., Any]) -> bool:
+        cleanup, frame = self.calls.cleanup, self.calls.frame
+        cleanup.begin_call()  # The step's own status check may have found the request.
+        cleanup.replay_error(frame.path)
+        if cleanup.is_caller(frame) or cleanup.holds_cleanup(frame.path, function):
+            return False
+        self.steps.skip(frame.path)
+        return True
+
+    def _create_cancel_wait(self) -> CancelWait:
+        return CancelWait(self.calls.cleanup, self.calls.frame)
 
     def wait(self, create: Callable[[], Wait[T]]) -> T:
         """Return the result of a wait in synchronous code, or suspend the job."""
@@ -233,6 +283,12 @@ class Attempt:
             if self.calls.stop is None:
                 scheduler.refuse_timeouts(self.parked_on)
             await scheduler.suspend(request)
+        except asyncio.CancelledError:
+            cleanup = self.calls.cleanup
+            is_running = self.calls.stop is None and not (self.run.is_interrupted or self.has_returned)
+            if is_running and cleanup.is_delivered and not cleanup.is_caller(self.calls.frame):
+                raise TaskCancel(cleanup.reason) from None
+            raise
 
     async def call_durable(self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
         """Make a short durable call from async code, optionally in the thread of the job's ORM calls."""
@@ -249,9 +305,20 @@ class Attempt:
 
     def _create_wait(self, create: Callable[[], Wait[T]]) -> Wait[T]:
         self.calls.record_caught()
+        cleanup = self.calls.cleanup
+        is_requested = cleanup.is_requested  # If create() finds the request, the job parks and is cancelled.
         with self.run.engine():
             wait = create()
             wait.is_recorded = wait.has_ended()
+            if wait.is_recorded or wait.is_cancelled:
+                return wait
+            if is_requested and not (cleanup.is_past(wait, self.calls.frame) and wait.poll()):
+                if not cleanup.is_caller(self.calls.frame):
+                    return self._create_cancel_wait()
+                cleanup.start()
+            # A cleanup job must be able to tell whether the job got past this wait.
+            if wait.is_implied and self.steps.defers_cancel and not self.steps.history.is_replaying():
+                wait.is_contested = True
             return wait
 
     def _finish_wait(self, create: Callable[[], Wait[T]]) -> Wait[T]:

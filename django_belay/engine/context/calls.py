@@ -12,6 +12,7 @@ from itertools import takewhile
 from time import monotonic
 from typing import Any, Literal
 
+from django_belay.contract.cleanup import NEEDED
 from django_belay.contract.step_history import (
     ENQUEUED,
     NESTED,
@@ -23,13 +24,15 @@ from django_belay.contract.step_history import (
     unwrap,
 )
 from django_belay.engine.context.blocks import block
+from django_belay.engine.context.cleanup import Cleanup
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
 from django_belay.engine.context.history import History
 from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.context.tasks import find_frame, is_caller
 from django_belay.engine.context.waits import Blocked
 from django_belay.engine.run import Run
-from django_belay.exceptions import LeaseLost, Park, Snooze
+from django_belay.engine.services import Services
+from django_belay.exceptions import Cancel, LeaseLost, Park, Snooze
 
 #: Whether this thread is making a call for an asyncio task, which handles failures and suspension itself.
 called_from_task: ContextVar[bool] = ContextVar("belay_called_from_task", default=False)
@@ -86,15 +89,17 @@ class Calls:
         stop: The suspension or mismatch that ends the run, even if the job's code catches it.
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that later runs will raise again.
+        on_return: Blocking calls that undo what unfinished tasks have consumed, if the job's function returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
         before_call: Functions to call at the start of each durable call. They must not block.
         on_end: Functions to call when the job has returned or snoozed itself, with whether it snoozed.
         is_polling: Whether the job's own code has snoozed it.
     """
 
-    def __init__(self, run: Run, steps: Steps, root: Frame) -> None:
+    def __init__(self, run: Run, services: Services, steps: Steps, root: Frame) -> None:
         self._run = run
         self.steps = steps
+        self.cleanup = Cleanup(run, services, steps)
         self._lock = threading.RLock()
         self.spawn_of_child: dict[int, str] = {}
         self._deferred: dict[DeferredRecord, None] = {}
@@ -108,6 +113,7 @@ class Calls:
         self.before_call: list[Callable[[], None]] = []
         self.on_end: list[Callable[[bool], None]] = []
         self.is_polling = False
+        self.on_return: list[Callable[[], None]] = []
 
     @property
     def history(self) -> History:
@@ -168,9 +174,16 @@ class Calls:
 
     def begin_call(self) -> None:
         """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
+        if isinstance(self.stop, Park | Snooze):
+            self.cleanup.note_refusal(self.frame)
         self.check_stop()
         for function in self.before_call:
             function()
+        if self.cleanup.begin_call():
+            marker = DeferredRecord(
+                name=NEEDED, error=None, header=Header(), value=None, frame=self.root, other_tasks=()
+            )
+            self.caught.append(marker)
         if not self._deferred:
             return
         frame = find_frame(self.frame)
@@ -178,6 +191,13 @@ class Calls:
             is_handling = record.error is not None and record.error is sys.exception()
             if is_handling or record.precedes(frame) or record.get_task_outcome() == "handled":
                 self._mark_caught(record)
+
+    def check_cancel(self) -> None:
+        """Raise ``Cancel`` before a short call that has no record, unless it is cleanup. This blocks."""
+        if self.cleanup.is_requested:
+            if not self.cleanup.is_caller(self.frame):
+                self.cleanup.deliver()
+            self.cleanup.start()
 
     def check_stop(self) -> None:
         """Keep ``finally`` blocks and exception handlers from running steps while the job is stopping."""
@@ -201,7 +221,8 @@ class Calls:
         record = DeferredRecord(
             name=name, error=error, header=header, value=value, frame=frame, other_tasks=tasks
         )
-        self._deferred[record] = None
+        if not isinstance(error, Cancel):  # A replay gets this at the same call without a record.
+            self._deferred[record] = None
         return record
 
     def is_deferred(self, record: DeferredRecord) -> bool:

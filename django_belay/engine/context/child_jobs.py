@@ -41,7 +41,7 @@ class ChildJobs:
 
     def __init__(self, attempt: Attempt) -> None:
         self._run, self._services = attempt.run, attempt.services
-        self._steps, self._calls = attempt.steps, attempt.calls
+        self._steps, self._calls, self._parent_id = attempt.steps, attempt.calls, attempt.job.id
 
     def spawn(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
         """Insert the child jobs unless the spawn is already recorded, and return their ids in order."""
@@ -55,6 +55,7 @@ class ChildJobs:
             step = self._steps.find(step_name)
             if step is None:
                 self._steps.check_status()
+                self._calls.check_cancel()
                 # An outage may end in a failover that loses the children, so a retry starts with the insert.
                 self._steps.retry(
                     lambda: self._steps.record_once(step_name, self._insert(name, job, input_list))
@@ -83,7 +84,7 @@ class ChildJobs:
 
     def _build_rows(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[NewJob]:
         """Build all rows up front, so that an invalid input prevents every insert."""
-        services, parent_id = self._services, self._run.job.id
+        services, parent_id = self._services, self._parent_id
         builder = ChildRowBuilder(job, services.registry, services.options, now=services.clock.now())
         rows = [
             builder.make(
@@ -111,7 +112,7 @@ class ChildJobs:
 
     def _find_child_ids(self, name: str, count: int) -> list[int]:
         """Look up the child ids by unique key, and check that no earlier attempt spawned more children."""
-        parent_id = self._run.job.id
+        parent_id = self._parent_id
         keys = [names.spawn_key(parent_id, name, index) for index in range(count + 1)]
         ids_by_key = self._steps.retry(lambda: self._services.storage.find_spawned(parent_id, keys))
         if keys.pop() in ids_by_key:
@@ -143,7 +144,7 @@ class ChildJobs:
         self._steps.check_status()
         job_id = self._run.job.id
         stored = {step.name for step in self._steps.retry(lambda: self._services.storage.get_steps(job_id))}
-        if not stored.issuperset(map(names.spawn_step, self.list_spawns())):
+        if self._parent_id == job_id and not stored.issuperset(map(names.spawn_step, self.list_spawns())):
             raise Snooze(self._services.clock.now())
         raise ChildrenGone(job_id, ids)
 

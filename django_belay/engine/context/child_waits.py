@@ -89,7 +89,7 @@ class ChildrenWait(Wait[list[JSON]]):
         return self._steps.find(self.name) is not None and self.poll()
 
     def poll(self) -> bool:
-        attempt, job = self._attempt, self._attempt.run.job
+        attempt, job = self._attempt, self._attempt.job
         if ids := [job_id for job_id in self._ids if job_id not in self._outcomes]:
             if not self._has_recorded_failures and _has_unfinished(attempt, self._spawns):
                 return False
@@ -116,7 +116,7 @@ class ChildrenWait(Wait[list[JSON]]):
         return True
 
     def get_end_time(self) -> datetime:
-        storage, job = self._attempt.services.storage, self._attempt.run.job
+        storage, job = self._attempt.services.storage, self._attempt.job
         ids = {n for n in self._ids if f"{CHILD}{n}" not in self._steps.history.steps}
         children = self._steps.retry(
             lambda: storage.children(job.id) if len(ids) > 1 else [storage.get_job(n) for n in ids]
@@ -163,12 +163,12 @@ def _find_last_wait(attempt: Attempt) -> Step | None:
 
 
 def _get_signal(attempt: Attempt) -> Awaiting:
-    scope = names.job_scope(attempt.run.job.id)
+    scope = names.job_scope(attempt.job.id)
     return Awaiting(scope=scope, name=names.CHILDREN_SIGNAL, read_scopes=(scope,))
 
 
 def _clear_wake_up(attempt: Attempt) -> None:
-    services, scope = attempt.services, names.job_scope(attempt.run.job.id)
+    services, scope = attempt.services, names.job_scope(attempt.job.id)
 
     def clear() -> None:
         with services.gate:
@@ -179,7 +179,7 @@ def _clear_wake_up(attempt: Attempt) -> None:
 
 
 def _has_unfinished(attempt: Attempt, spawns: Sequence[str]) -> bool:
-    storage, parent_id = attempt.services.storage, attempt.run.job.id
+    storage, parent_id = attempt.services.storage, attempt.job.id
     # When every spawn is awaited, the query can use the parent index without comparing unique keys.
     only = None if ChildJobs(attempt).list_spawns() <= set(spawns) else list(spawns)
     return attempt.steps.retry(lambda: storage.has_incomplete_child(parent_id, spawns=only))

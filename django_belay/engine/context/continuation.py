@@ -24,6 +24,7 @@ from django_belay.storage.base import Storage
 def continue_as_new(attempt: Attempt, arguments: Mapping[str, Any]) -> NoReturn:
     """Raise ``Continue`` with the next job, or ``ConfigurationError`` if this job cannot have one."""
     with attempt.calls.durable(), attempt.run.engine():
+        attempt.calls.check_cancel()
         if obstacle := _find_obstacle(attempt):
             raise ConfigurationError(f"Job {attempt.run.job.id} cannot continue as a new job {obstacle}.")
         row, watch = _build_row(attempt, arguments), attempt.services.hooks.watch_transactions

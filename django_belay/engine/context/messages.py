@@ -141,7 +141,7 @@ def reply(attempt: Attempt, message: Message, value: JSON) -> None:
     """Store the reply to a message, unless an earlier run has."""
     if not isinstance(message, Message):
         raise TypeError(f"ctx.reply() expects a message from ctx.receive(), got {type(message).__name__}.")
-    job, services = attempt.run.job, attempt.services
+    job, services = attempt.job, attempt.services
     data, limit = dump_jsonb(value, path="reply"), services.options.max_signal_bytes
     if len(data) > limit:
         raise PayloadTooLarge("the reply", size=len(data), limit=limit, setting="MAX_SIGNAL_BYTES")

@@ -9,7 +9,7 @@ from itertools import takewhile
 from typing import Any
 
 from django_belay.contract import envelope, names
-from django_belay.contract.job import JSON, Signal, Step
+from django_belay.contract.job import JSON, Job, Signal, Step
 from django_belay.contract.names import check_signal_key
 from django_belay.contract.outcome import Awaiting, iso
 from django_belay.contract.step_history import WOKE
@@ -57,7 +57,7 @@ class SignalWait(Wait[JSON]):
     ) -> None:
         if not self.is_internal:
             _check_signal(name, scope)
-        duration, job = as_timeout(timeout), attempt.run.job
+        duration, job = as_timeout(timeout), self._get_recipient(attempt)
         self._attempt, self._steps = attempt, attempt.steps
         self._occurrence = attempt.calls.number(partial(names.await_step, name))
         self.name = names.await_step(name, self._occurrence)
@@ -76,6 +76,10 @@ class SignalWait(Wait[JSON]):
             read_scopes=names.read_scopes(job.id, job.workflow_id, scope),
             newer_than=newer_than,
         )
+
+    @staticmethod
+    def _get_recipient(attempt: Attempt) -> Job:
+        return attempt.job
 
     def has_ended(self) -> bool:
         return self._steps.find(self.name) is not None
@@ -163,7 +167,7 @@ class ForcedTimeout:
 
 def read_signal(attempt: Attempt, name: str) -> JSON:
     """Return a signal's current payload, or ``None``, without recording a step."""
-    job = attempt.run.job
+    job = attempt.job
     with attempt.run.engine():
         signal = _find(attempt, names.read_scopes(job.id, job.workflow_id), name, None)
         return None if signal is None else signal.payload
@@ -180,7 +184,7 @@ def clear_signal(attempt: Attempt, name: str, scope: str | None) -> bool:
 
 def _clear_once(attempt: Attempt, step: str, scope: str | None, name: str) -> Step:
     services, lease, sent_at = attempt.services, attempt.run.lease, _last_read(attempt.steps, name)
-    target = names.job_scope(lease.job_id) if scope is None else scope
+    target = names.job_scope(attempt.job.id) if scope is None else scope
 
     def clear() -> Step | None:
         now = services.clock.now()

@@ -109,6 +109,7 @@ class JobContext:
                 attempt.steps.charge_late(spec, recorded.value)
                 return recorded.value
             with attempt.in_step(frame):
+                attempt.admit(function)
                 return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
 
         return attempt.run_step(frame.path, body)  # type: ignore[no-any-return]

@@ -27,6 +27,7 @@ from django_belay.engine.context.child_waits import park_again
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.context.pools import track_pools
 from django_belay.engine.context.sync_context import JobContext, get_attempt, get_context
+from django_belay.engine.execution import cancellation
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.execution.outcomes import build_error_entry
@@ -156,6 +157,8 @@ class Runner:
         Ignore errors, which the job's first step will raise.
         """
         try:
+            if not attempt.run.is_first:
+                _load(attempt)
             return park_again(attempt)
         except Snooze as snooze:  # The step history has a foreign reserved step.
             return Snoozed(until=snooze.until)
@@ -178,7 +181,8 @@ class Runner:
         attempt = get_attempt(context)
         definition = attempt.run.definition
         arguments = (context,) if definition.takes_context else ()
-        return attempt.call(partial(definition.function, *arguments, **self._decode_input(attempt.run)))
+        function = partial(definition.function, *arguments, **self._decode_input(attempt.run))
+        return attempt.call(partial(cancellation.call, attempt, function))
 
     async def call_async(self, attempt: Attempt) -> Any:
         """Call an async job inside its middleware."""
@@ -188,7 +192,7 @@ class Runner:
             run.check()  # The attempt may have been stopped while middleware ran in a thread.
             arguments = (get_async_context(attempt),) if run.definition.takes_context else ()
             function = partial(run.definition.function, *arguments, **self._decode_input(run))
-            return attempt.call_async(function)
+            return attempt.call_async(partial(cancellation.call_async, attempt, function))
 
         return await call_async_job(call, self._services.options.middleware, get_context(attempt))
 
@@ -262,6 +266,15 @@ class Runner:
             extra=job_log_fields(job),
         )
         return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=now + delay))
+
+
+def _load(attempt: Attempt) -> None:
+    """Load a resumed job's history. Any error is raised in place of the job's function."""
+    try:
+        attempt.calls.cleanup.load()
+    except (BelayError, Interrupt) as error:
+        attempt.calls.stop = error
+        raise
 
 
 def _member_result(member: Run, outcome: ItemOutcome) -> AttemptResult:

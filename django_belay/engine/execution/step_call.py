@@ -116,6 +116,7 @@ class StepCall:
         self._prepare()
         try:
             with self._job.in_step(self._new_frame()):
+                self._job.admit(self._definition.function)
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
             self._retry(error)
@@ -148,6 +149,7 @@ class StepCall:
         await call(self._prepare)
         try:
             with self._job.in_step(self._new_frame()):
+                await self._job.admit_async(self._definition.function)
                 return self._decode(await self._job.perform_async(self._spec, body))
         except Exception as error:
             await call(partial(self._retry, error))
@@ -178,7 +180,7 @@ class StepCall:
         return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
 
     def _make_idempotency_key(self) -> str:
-        job = self._run.job
+        job = self._job.job
         # The insertion time distinguishes databases that share an account with a service.
         return f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, self._name])}"
 

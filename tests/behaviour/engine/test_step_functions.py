@@ -185,7 +185,7 @@ def test_step_in_finally_does_not_run_while_the_job_is_suspended(driver):
             second()
 
     driver.deploy(job).finish()
-    assert driver.names == ["$sleep:pause", "first#1", "second#2"]
+    assert driver.names == ["$cleanup:needed", "$sleep:pause", "$woke:$sleep:pause", "first#1", "second#2"]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,154 @@
+"""Recognize cleanup code from its source, because a killed or suspended job never reaches its handlers."""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache, partial
+from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from django_belay.exceptions import Cancel
+
+_DURABLE_METHODS = frozenset({"step", "spawn", "spawn_many", "map_children"})
+EXIT_METHODS = ("__exit__", "__aexit__")
+
+
+@lru_cache(maxsize=1024)
+def has_cleanup(function: Callable[..., Any]) -> bool:
+    """Return whether a job's function, or any project code that it names, has cleanup code."""
+    package = get_package(function)
+    functions = _follow([function], set(), package)
+    return any(_handles_cancel(found, package) for found in functions if not _is_step(found))
+
+
+def get_package(function: Callable[..., Any]) -> str:
+    """Return a function's top-level package, which counts as project code even if it is installed."""
+    return (getattr(function, "__module__", None) or "").partition(".")[0]
+
+
+def is_unwinding(frame: FrameType, package: str) -> bool:
+    """Return whether a frame is in code that would handle ``Cancel``, even if it got there in another way."""
+    statements = (
+        _list_cleanup(frame.f_code) if _is_project(frame.f_globals.get("__name__", ""), package) else []
+    )
+    return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in statements)
+
+
+def _handles_cancel(function: FunctionType, package: str) -> bool:
+    """Return whether a function catches ``Cancel`` by name, or makes durable calls while it unwinds."""
+    code, namespace = function.__code__, _get_namespace(function)
+
+    def is_durable(names: set[str]) -> bool:
+        functions = _follow([namespace.get(name) for name in names], names, package)
+        return bool(names & _DURABLE_METHODS) or any(
+            _is_step(found) or _list_names(found.__code__) & _DURABLE_METHODS for found in functions
+        )
+
+    names, unwinding = _list_names(code), _list_cleanup(code)
+    if (code.co_name in EXIT_METHODS or names & {"ExitStack", "AsyncExitStack"}) and is_durable(names):
+        return True
+    caught = _list_source_names(
+        one.type for block in _find_try_blocks(code) for one in block.handlers if one.type
+    )
+    if any(name == "Cancel" or namespace.get(name) is Cancel for name in caught):
+        return True
+    # A local variable or function may stand for a step, as in a list of compensations.
+    nodes = (node for statement in unwinding for node in ast.walk(statement))
+    called = {node.func.id for node in nodes if type(node) is ast.Call and type(node.func) is ast.Name}
+    used, nested = _list_source_names(unwinding), {one.co_name for one in _list_nested(code)}
+    is_indirect = called - namespace.keys() - vars(builtins).keys() or used & nested
+    return is_durable(names if is_indirect else used)
+
+
+def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[FunctionType]:
+    """Yield the steps and project functions that ``values`` lead to. ``names`` select from modules.
+
+    This reads no attribute of an arbitrary object, which could run its code.
+    """
+    pending, seen = [(value, names) for value in values], set()
+    while pending:
+        value, names = pending.pop()
+        kind = type(value)
+        if (key := (id(value), frozenset(names) if kind is ModuleType else None)) in seen:
+            continue
+        seen.add(key)
+        if kind is ModuleType:
+            pending += [(vars(value)[name], names) for name in names & vars(value).keys()]
+        elif kind is partial:
+            pending.append((value.func, names))
+        elif kind in (staticmethod, classmethod, MethodType):
+            pending.append((value.__func__, names))
+        elif kind is FunctionType:
+            pending.append((vars(value).get("__wrapped__"), names))
+            if _is_step(value):
+                yield value
+            elif _is_project(value.__globals__.get("__name__", ""), package):
+                yield value
+                names, namespace = _list_names(value.__code__), _get_namespace(value)
+                pending += [(namespace[name], names) for name in names & namespace.keys()]
+        elif not issubclass(kind, type):
+            pending.append((kind, names))
+        elif _is_project(value.__module__, package):
+            pending += [(item, names) for item in (*vars(value).values(), *value.__bases__)]
+
+
+def _is_project(module: str, package: str) -> bool:
+    top, path = module.partition(".")[0], getattr(sys.modules.get(module), "__file__", None) or ""
+    is_library = top in sys.stdlib_module_names or "site-packages" in path or "dist-packages" in path
+    return top != "django_belay" and (top == package or not is_library)
+
+
+def _is_step(function: FunctionType) -> bool:
+    return function.__globals__.get("__name__") == "django_belay.steps" and "__wrapped__" in vars(function)
+
+
+def _get_namespace(function: FunctionType) -> dict[str, Any]:
+    namespace = dict(function.__globals__)
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable is not set yet.
+            namespace[name] = cell.cell_contents
+    return namespace
+
+
+def _list_nested(code: CodeType) -> list[CodeType]:
+    return [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+
+
+def _list_names(code: CodeType) -> set[str]:
+    return {*code.co_names, *code.co_freevars}.union(*map(_list_names, _list_nested(code)))
+
+
+def _list_cleanup(code: CodeType) -> list[ast.stmt]:
+    """Return the statements of the ``finally`` blocks, and of the handlers that catch ``Cancel``."""
+    statements = []
+    for block in _find_try_blocks(code):
+        statements += block.finalbody
+        for handler in block.handlers:
+            if not handler.type or _list_source_names([handler.type]) & {
+                "BaseException",
+                "Interrupt",
+                "Cancel",
+            }:
+                statements += handler.body
+    return statements
+
+
+def _list_source_names(trees: Iterable[ast.AST]) -> set[str]:
+    nodes = (node for tree in trees for node in ast.walk(tree))
+    return {getattr(node, "id", "") or getattr(node, "attr", "") for node in nodes}
+
+
+@lru_cache(maxsize=4096)
+def _find_try_blocks(code: CodeType) -> list[ast.Try | ast.TryStar]:
+    try:
+        lines, first = inspect.getsourcelines(code)
+        # The first line allows an indented function, and the blank ones keep the line numbers.
+        tree = ast.parse("".join(["if 1:" if lines[0][0].isspace() else "", "\n" * (first - 1), *lines]))
+    except (OSError, SyntaxError):
+        return []
+    return [node for node in ast.walk(tree) if isinstance(node, ast.Try | ast.TryStar)]

@@ -1,0 +1,40 @@
+"""The cleanup of a cancelled job survives killed workers."""
+
+import pytest
+
+from django_belay import client
+from tests.app import waiting_jobs as jobs
+from tests.integration.workers import Site, StartWorker, eventually
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def test_cleanup_finishes_despite_a_killed_worker(site: Site, start_worker: StartWorker) -> None:
+    """Kill the worker in each job's own work, in its own cleanup, and in its cleanup job."""
+    handles = {
+        f"{function.kind}-{case}": function.enqueue(name=f"{function.kind}-{case}")
+        for function in (jobs.cleans_up, jobs.cleans_up_async, jobs.cleans_up_isolated)
+        for case in ("killed", "running", "parked")
+    }
+    worker = start_worker()
+    for name, handle in handles.items():
+        site.release(f"{name}.unlock")
+        site.started(f"{name}.work")
+        if name.endswith("parked"):
+            site.release(f"{name}.work")
+            eventually(lambda handle=handle: handle.refresh().job.state == "awaiting")
+        handle.cancel()
+        if not name.endswith("killed"):
+            site.release(f"{name}.work")
+            site.started(f"{name}.refund")
+    worker.kill_all()
+
+    for name in handles:
+        site.release(f"{name}.refund")
+    worker = start_worker()
+    eventually(lambda: len(client.list_jobs(states=["succeeded"])) == 9, what=lambda: worker.log[-3000:])
+    for name, handle in handles.items():
+        assert handle.refresh().job.state == "cancelled"
+        work, unlock, refund = (site.lines(f"{name}.{what}.started") for what in ("work", "unlock", "refund"))
+        assert (len(work), len(unlock)) == (1, 1)
+        assert refund == [refund[0]] * (1 if name.endswith("killed") else 2)
