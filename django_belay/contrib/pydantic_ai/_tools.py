@@ -35,6 +35,7 @@ from pydantic_ai.toolsets import (
 from django_belay import approvals
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai._turns import Turn, get_prompt
+from django_belay.engine.context.fingerprints import context_types
 from django_belay.exceptions import Interrupt
 from django_belay.steps import current_step, require_attempt, step
 
@@ -43,6 +44,8 @@ _RESULTS = TypeAdapter(list[ToolReturn], config=ConfigDict(ser_json_bytes="base6
 _USAGE = TypeAdapter(RunUsage)
 # The key, in a tool's result or the attributes of its exception, for the usage of the agents that it ran.
 _DELEGATED = "_belay_usage"
+
+context_types.add(RunContext)  # Its run ID and timestamps differ when a @step tool resumes.
 
 
 @dataclass

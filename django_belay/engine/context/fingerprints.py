@@ -19,6 +19,9 @@ _NOT_DATA = "?"
 _MAX_DEPTH = 64
 _EXACT = Context(prec=MAX_PREC)
 
+#: The dataclasses of other packages that describe a single run, and therefore do not count as data.
+context_types: set[type] = set()
+
 
 def fingerprint(value: object) -> str:
     """Return 16 hex digits that identify the data in a value. All objects that are not data are equal."""
@@ -82,6 +85,8 @@ def _describe_by_type(value: Any, parents: tuple[int, ...]) -> str:
         return _describe(str(value), parents)
     if _is_model(value):
         return "m" + _describe([value._meta.label_lower, value.pk], parents)
+    if cls in context_types:
+        return _NOT_DATA
     if (dataclasses.is_dataclass(cls) or hasattr(cls, "model_fields")) and not issubclass(cls, BaseException):
         return "o" + _describe(dict(_significant_fields(value, parents)), parents)
     return _NOT_DATA

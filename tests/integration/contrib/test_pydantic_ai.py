@@ -890,3 +890,11 @@ def test_tool_with_nested_steps_finishes_after_another_fails(ask, id_length: int
     model = FunctionModel(lambda messages, info: ModelResponse(calls))
     handle = ask(DurableAgent(Agent(model, tools=[slow, fail])))
     assert (handle.refresh().state, step_names(handle)[-1].endswith("/slow#1")) == ("failed", True)
+
+
+def test_step_that_takes_the_run_context_can_wait(ask) -> None:
+    @step
+    def wait(ctx: RunContext) -> str:
+        return pause()
+
+    assert finish(ask(Script([["wait"]]).agent(wait))) == "paused"
