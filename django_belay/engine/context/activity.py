@@ -74,6 +74,7 @@ class JobActivity:
         turns: The blocked tasks and threads.
         steps: The task of each open step, or ``None`` if the step is in a thread.
         progressed_at: The monotonic time at which a durable call last started or ended.
+        reactions: The tasks that may still be handling their last outcomes.
         patience_s: How long to wait for a task during a replay. It is 0 after one such wait was in vain.
     """
 
@@ -86,17 +87,18 @@ class JobActivity:
         self._thread_turns: set[Turn] = set()
         self._blocked_steps: Counter[str] = Counter()
         self._waited_s: dict[str, float] = {}
-        self._reactions: list[Reaction] = []
+        self.reactions: list[Reaction] = []
 
     def add(self, turn: Turn) -> None:
         self.turns[turn] = None
         self._blocked_steps.update(turn.parents)
-        self._reactions = [reaction for reaction in self._reactions if reaction.task not in turn.owners[:1]]
+        self.reactions = [reaction for reaction in self.reactions if reaction.task not in turn.owners[:1]]
         if turn.is_thread:
             self._thread_turns.add(turn)
 
     def remove(self, turn: Turn) -> None:
         del self.turns[turn]
+        turn.owners = []  # A cancelled task's traceback refers to the turn.
         self._thread_turns.discard(turn)
         release(self._blocked_steps, turn.parents)
         for step in turn.parents:
@@ -109,16 +111,16 @@ class JobActivity:
 
     def expect_reaction(self, turn: Turn, record: Step | None) -> None:
         for task in turn.owners[:1]:
-            self._reactions.append(Reaction(task, get_awaited(task), record.inserted_at if record else None))
-        del self._reactions[:-MAX_REACTIONS]
+            self.reactions.append(Reaction(task, get_awaited(task), record.inserted_at if record else None))
+        del self.reactions[:-MAX_REACTIONS]
 
     def is_reacting(self, next_turn: Turn | None, next_record: Step | None) -> bool:
         """Return whether a task needs time to handle its last outcome before the job observes another."""
-        while self._reactions:
-            reaction = self._reactions[0]
+        while self.reactions:
+            reaction = self.reactions[0]
             if monotonic() < reaction.since + self._get_reaction_time(reaction, next_turn, next_record):
                 return True
-            del self._reactions[0]
+            del self.reactions[0]
         return False
 
     def _get_reaction_time(

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from django_belay.contract.step_history import FAILED
 from django_belay.engine.context import tasks
-from django_belay.engine.context.activity import GRACE_S, TASK_DELAY_S, JobActivity, Turn, release  # noqa: F401
+from django_belay.engine.context.activity import TASK_DELAY_S, JobActivity, Turn, release
 from django_belay.engine.context.blocking import SharedThread, call_sync
 from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import called_from_task
@@ -468,3 +468,4 @@ class Scheduler:
                 task.cancel()
         while self._task is not None or any(self.activity.steps.values()):
             await asyncio.sleep(TICK_S if self._task is None else 0)
+        self.activity.reactions.clear()  # The tracebacks of their tasks refer to this object.
