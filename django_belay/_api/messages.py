@@ -70,18 +70,20 @@ class Receipt:
         for delay in results.poll_delays(timeout, first_s=results.FIRST_POLL_S, last_s=results.LAST_POLL_S):
             if isinstance(found := self._poll(), Signal):
                 return found.payload["reply"]
+            job_id = found.id
             if timeout is None and delay == results.FIRST_POLL_S:
-                results.reject_wait_for_test_job(found.id)
+                results.reject_wait_for_test_job(job_id)
             time.sleep(delay)
-        raise _timeout_error(found, timeout)
+        raise _timeout_error(job_id, timeout)
 
     async def areply(self, timeout: float | None = None) -> JSON:
         """Async variant of ``reply()``. It does not occupy a thread while waiting."""
         for delay in results.poll_delays(timeout, first_s=results.FIRST_POLL_S, last_s=results.LAST_POLL_S):
             if isinstance(found := await sync_to_async(self._poll)(), Signal):
                 return found.payload["reply"]
+            job_id = found.id
             await asyncio.sleep(delay)
-        raise _timeout_error(found, timeout)
+        raise _timeout_error(job_id, timeout)
 
     @releasing_connections()
     def _poll(self) -> Signal | Job:
@@ -110,8 +112,8 @@ class Receipt:
         return job
 
 
-def _timeout_error(job: Job, timeout: float | None) -> ResultTimeout:
-    return ResultTimeout(f"Job {job.id} did not reply within {timeout:g} s.", job_id=job.id)
+def _timeout_error(job_id: int, timeout: float | None) -> ResultTimeout:
+    return ResultTimeout(f"Job {job_id} did not reply within {timeout:g} s.", job_id=job_id)
 
 
 def _find_recipient(inbox: Inbox) -> Job | None:
@@ -164,7 +166,7 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     attempt = current_attempt.get()
     if attempt is None or attempt.has_returned:
         return _send(to, payload, key)
-    job, address = attempt.run.job, to.unique_key if isinstance(to, NewJob) else to()
+    job, address = attempt.job, to.unique_key if isinstance(to, NewJob) else to()
 
     def get_key(call: str) -> str:
         return f"{job.id}:{job.inserted_at.timestamp()}:{call}" if key is None else key

@@ -82,3 +82,11 @@ def alternates_recording(block: int) -> None:
 def recording_marks() -> list[tuple[bool, float, float]]:
     """Return whether each block was recorded, and the time and CPU time at its start."""
     return _marks
+
+
+@job(queue="bench")
+def echo(ctx, turns: int) -> None:
+    for _ in range(turns):
+        message = ctx.receive()
+        ctx.reply(message, message.payload)
+    ctx.continue_as_new(turns=turns)

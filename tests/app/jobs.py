@@ -7,7 +7,15 @@ from decimal import Decimal
 from uuid import UUID
 
 from django_belay import Budget, Unique, job
-from tests.app import isolated_jobs, misbehaving_jobs, poison_jobs, timeline_jobs, waiting_jobs, worker_jobs  # noqa: F401
+from tests.app import (  # noqa: F401
+    isolated_jobs,
+    message_jobs,
+    misbehaving_jobs,
+    poison_jobs,
+    timeline_jobs,
+    waiting_jobs,
+    worker_jobs,
+)
 
 
 @job
