@@ -17,6 +17,7 @@ nav:
       - how-to/pydantic-ai.md
       - how-to/model-clients.md
       - how-to/signals.md
+      - how-to/messages.md
       - how-to/progress.md
       - how-to/workflows.md
       - how-to/schedules.md

@@ -14,7 +14,7 @@ from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.blocking import call_sync
 from django_belay.engine.context.child_calls import ChildCall
 from django_belay.engine.context.child_waits import ChildrenWait
-from django_belay.engine.context.messages import Message, MessageWait
+from django_belay.engine.context.messages import Message, receive
 from django_belay.engine.context.races import race_tasks
 from django_belay.engine.context.signal_waits import SignalWait
 from django_belay.engine.context.steps import CostOption, StepSpec
@@ -125,7 +125,7 @@ class AsyncJobContext:
 
     async def receive(self, timeout: float | timedelta | None = None) -> Message:
         """Wait for the job's next message and return it. See ``JobContext.receive()``."""
-        return await self._attempt.wait_async(partial(MessageWait, self._attempt, timeout))  # type: ignore[no-any-return]
+        return await receive(self._attempt, timeout)
 
     async def reply(self, message: Message, value: JSON = None) -> None:
         """Reply to the sender of a message. See ``JobContext.reply()``."""
