@@ -145,7 +145,7 @@ class _RecordedToolset(WrapperToolset[Any]):
                 ctx.usage.incr(_USAGE.validate_python(getattr(error, _DELEGATED, {})))
             if not isinstance(error, ModelRetry | ToolFailed | ApprovalRequired):
                 # Pydantic AI is about to cancel the parallel calls, so let them be recorded first.
-                await require_attempt().scheduler.wait_for_steps((f"{turn.frame.path}/", *turn.running))
+                await require_attempt().coordinator.wait_for_steps((f"{turn.frame.path}/", *turn.running))
             raise
         ctx.usage.incr(_USAGE.validate_python(data.get(_DELEGATED, {})))
         [result] = _RESULTS.validate_python([data])

@@ -1,4 +1,4 @@
-"""Tell whether the concurrent tasks of a job can continue, or are blocked until the scheduler acts."""
+"""Tell whether the concurrent tasks of a job can continue, or are blocked until the coordinator acts."""
 
 from __future__ import annotations
 

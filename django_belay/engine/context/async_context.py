@@ -86,7 +86,7 @@ class AsyncJobContext:
                 "because Django does not support async transactions."
             )
         attempt = self._attempt
-        calls, steps, scheduler = attempt.calls, attempt.steps, attempt.scheduler
+        calls, steps, coordinator = attempt.calls, attempt.steps, attempt.coordinator
         frame = calls.named_frame(name)
         spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
         call = partial(function, *args, **kwargs)
@@ -100,9 +100,9 @@ class AsyncJobContext:
 
         async def body() -> Any:
             look_up = partial(calls.look_up, frame)
-            if recorded := look_up() if steps.is_read_only else await scheduler.call(look_up):
+            if recorded := look_up() if steps.is_read_only else await coordinator.call(look_up):
                 if steps.is_uncharged(spec.name):
-                    await scheduler.call(partial(steps.charge_late, spec, recorded.value))
+                    await coordinator.call(partial(steps.charge_late, spec, recorded.value))
                 return recorded.value
             with attempt.in_step(frame):
                 await attempt.admit_async(function)
@@ -111,7 +111,7 @@ class AsyncJobContext:
                 return await attempt.perform_async(spec, await_function)
 
         calls.begin_call()
-        return await scheduler.run_step(frame.path, body)
+        return await coordinator.run_step(frame.path, body)
 
     async def wait_signal(
         self,
@@ -129,7 +129,7 @@ class AsyncJobContext:
 
     async def reply(self, message: Message, value: JSON = None) -> None:
         """Reply to the sender of a message. See ``JobContext.reply()``."""
-        await self._attempt.scheduler.call(lambda: self._context.reply(message, value))
+        await self._attempt.coordinator.call(lambda: self._context.reply(message, value))
 
     async def clear_signal(self, name: str, scope: str | None = None) -> bool:
         """Delete a signal and return whether one was deleted. See ``JobContext.clear_signal()``."""
@@ -137,7 +137,7 @@ class AsyncJobContext:
 
     async def steering(self) -> JSON:
         """Return the latest payload sent with ``steer()``, or ``None``. See ``JobContext.steering()``."""
-        return await self._attempt.scheduler.call(self._context.steering)
+        return await self._attempt.coordinator.call(self._context.steering)
 
     async def sleep(self, name: str, seconds: float | timedelta | datetime) -> None:
         """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
@@ -189,16 +189,16 @@ class AsyncJobContext:
 
     async def emit(self, payload: JSON) -> int:
         """Append an event to the job's stream and return its sequence number. See ``JobContext.emit()``."""
-        return await self._attempt.scheduler.call(lambda: self._context.emit(payload))
+        return await self._attempt.coordinator.call(lambda: self._context.emit(payload))
 
     async def publish(self, value: JSON) -> None:
         """Replace the job's current value, such as its progress. See ``JobContext.publish()``."""
-        async with self._attempt.scheduler.in_order():  # The latest call must also be the last write.
-            await self._attempt.scheduler.call(lambda: self._context.publish(value))
+        async with self._attempt.coordinator.in_order():  # The latest call must also be the last write.
+            await self._attempt.coordinator.call(lambda: self._context.publish(value))
 
     async def debit(self, amount: int, *, resource: str | None = None) -> bool:
         """Count actual usage against a rate limit. See ``JobContext.debit()``."""
-        return await self._attempt.scheduler.call(lambda: self._context.debit(amount, resource=resource))
+        return await self._attempt.coordinator.call(lambda: self._context.debit(amount, resource=resource))
 
     async def continue_as_new(self, /, **arguments: Any) -> NoReturn:
         """Finish the job and enqueue it with an empty history. See ``JobContext.continue_as_new()``."""
@@ -218,7 +218,7 @@ class AsyncJobContext:
         try:
             self._context.snooze(delay)
         except Snooze as snooze:
-            await self._attempt.scheduler.suspend(snooze)
+            await self._attempt.coordinator.suspend(snooze)
 
     async def _call_enqueuing(self, function: Callable[[], T]) -> T:
         """Call a function that enqueues jobs, in a thread where ``META`` functions see the job's state."""

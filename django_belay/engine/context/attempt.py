@@ -20,8 +20,8 @@ from django_belay.engine.context.blocking import Caller, call_sync
 from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import Calls, called_from_task
 from django_belay.engine.context.cleanup import CancelWait, TaskCancel
+from django_belay.engine.context.coordinator import Coordinator
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
-from django_belay.engine.context.scheduler import Scheduler
 from django_belay.engine.context.steps import Steps, StepSpec
 from django_belay.engine.context.stored_exceptions import encode_exception
 from django_belay.engine.context.tasks import track_tasks
@@ -53,7 +53,7 @@ class Attempt:
     """
 
     __slots__ = (
-        "_calls", "_pinned_services", "_process_services", "_schedulers", "_tokens",
+        "_calls", "_pinned_services", "_process_services", "_coordinators", "_tokens",
         "caller", "contexts", "has_returned", "parked_on", "root", "run", "started",
     )  # fmt: skip
 
@@ -70,7 +70,7 @@ class Attempt:
         self._process_services = services
         self._pinned_services: Services | None = None
         self._calls = [] if steps is None else [Calls(run, services, steps, self.root)]
-        self._schedulers: dict[asyncio.AbstractEventLoop, Scheduler] = {}
+        self._coordinators: dict[asyncio.AbstractEventLoop, Coordinator] = {}
 
     @property
     def services(self) -> Services:
@@ -101,22 +101,22 @@ class Attempt:
         return self.calls.steps
 
     @property
-    def scheduler(self) -> Scheduler:
-        """The scheduler of the running event loop. A synchronous job can run several loops."""
-        return self._get_scheduler(asyncio.get_running_loop())
+    def coordinator(self) -> Coordinator:
+        """The coordinator of the running event loop. A synchronous job can run several loops."""
+        return self._get_coordinator(asyncio.get_running_loop())
 
-    def _get_scheduler(self, loop: asyncio.AbstractEventLoop) -> Scheduler:
-        if loop not in self._schedulers:
-            for closed in [other for other in list(self._schedulers) if other.is_closed()]:
-                self._schedulers.pop(closed, None)
-            self._schedulers.setdefault(loop, Scheduler(self, loop))
-        return self._schedulers[loop]
+    def _get_coordinator(self, loop: asyncio.AbstractEventLoop) -> Coordinator:
+        if loop not in self._coordinators:
+            for closed in [other for other in list(self._coordinators) if other.is_closed()]:
+                self._coordinators.pop(closed, None)
+            self._coordinators.setdefault(loop, Coordinator(self, loop))
+        return self._coordinators[loop]
 
-    def _find_thread_scheduler(self) -> Scheduler | None:
-        """Return the scheduler for synchronous code that one of several tasks has called in a thread."""
+    def _find_thread_coordinator(self) -> Coordinator | None:
+        """Return the coordinator for synchronous code that one of several tasks has called in a thread."""
         task = self.root.owner
         if self.root.live_tasks and isinstance(task, asyncio.Task) and not find_running_loop():
-            return None if called_from_task.get() else self._get_scheduler(task.get_loop())
+            return None if called_from_task.get() else self._get_coordinator(task.get_loop())
         return None
 
     def call(self, function: Callable[[], Any]) -> Any:
@@ -147,17 +147,17 @@ class Attempt:
                         raise
         except (Exception, BudgetStop, Park, Snooze) as error:
             self.root.owner = None
-            if self._schedulers:  # Record the work in progress, so that a retry skips it.
-                await self.scheduler.wait_for_steps()
+            if self._coordinators:  # Record the work in progress, so that a retry skips it.
+                await self.coordinator.wait_for_steps()
             if isinstance(error, Snooze) and self.calls.on_end:
-                await self.scheduler.call(partial(self.calls.end, error))
+                await self.coordinator.call(partial(self.calls.end, error))
             raise
         finally:
             self.root.owner = None
         for undo in list(self.calls.on_return) if self._calls else ():
-            await self.scheduler.call(undo)
+            await self.coordinator.call(undo)
         if self._calls and (self.calls.caught or self.calls.on_end):
-            await self.scheduler.call(self.calls.end)
+            await self.coordinator.call(self.calls.end)
         return value
 
     def __enter__(self) -> None:
@@ -181,12 +181,12 @@ class Attempt:
         """Cancel leftover waits and steps, so that they cannot overlap with the next run."""
         self.has_returned = True
         if self._calls:
-            await self.scheduler.end()
+            await self.coordinator.end()
 
     def close(self) -> None:
         """Forget the contexts, exceptions and tasks of a finished run, which refer back to it."""
         self.root.release_tasks()
-        self.contexts, self.parked_on, self._schedulers = {}, (), {}
+        self.contexts, self.parked_on, self._coordinators = {}, (), {}
         if self._calls:
             self.calls.close()
 
@@ -199,12 +199,12 @@ class Attempt:
 
     def run_step(self, name: str, body: Callable[[], T]) -> T:
         """Call ``body``, which runs or replays a step, and return when it is the step's turn."""
-        scheduler = self._find_thread_scheduler()
-        return body() if scheduler is None else scheduler.run_step_in_thread(name, body)
+        coordinator = self._find_thread_coordinator()
+        return body() if coordinator is None else coordinator.run_step_in_thread(name, body)
 
     async def perform_async(self, spec: StepSpec, body: Callable[[], Awaitable[Any]]) -> Any:
         """Like ``Steps.perform()``. Any transaction, such as a middleware's, is in the thread of the ORM calls."""
-        call, steps, resources = self.scheduler.call, self.steps, list(self.run.resources.values())
+        call, steps, resources = self.coordinator.call, self.steps, list(self.run.resources.values())
         transactions: Sequence[WatchedTransaction] = ()
         if (watch := self.services.hooks.watch_transactions) and (
             self.caller is call_sync or any(resource.is_in_transaction() for resource in resources)
@@ -215,7 +215,9 @@ class Attempt:
 
     def get_waited_s(self, step: str) -> float:
         """Return how long a running step has been blocked in durable calls while other tasks continued."""
-        return sum(scheduler.activity.get_waited_s(step) for scheduler in list(self._schedulers.values()))
+        return sum(
+            coordinator.activity.get_waited_s(step) for coordinator in list(self._coordinators.values())
+        )
 
     @block
     def in_step(self, frame: Frame) -> Generator[None, None, None]:
@@ -249,7 +251,7 @@ class Attempt:
         if self.calls.cleanup.is_requested:
             if self._is_cancelled(function):
                 await self.wait_async(self._create_cancel_wait)
-            await self.scheduler.call(self.calls.cleanup.start)
+            await self.coordinator.call(self.calls.cleanup.start)
 
     def _is_cancelled(self, function: Callable[..., Any]) -> bool:
         cleanup, frame = self.calls.cleanup, self.calls.frame
@@ -266,23 +268,23 @@ class Attempt:
     def wait(self, create: Callable[[], Wait[T]]) -> T:
         """Return the result of a wait in synchronous code, or suspend the job."""
         with self.calls.durable():
-            scheduler = self._find_thread_scheduler()
-            if scheduler is None or in_branch.get():
+            coordinator = self._find_thread_coordinator()
+            if coordinator is None or in_branch.get():
                 return self._finish_wait(create).result()
-            return scheduler.wait_in_thread(lambda: [self._create_wait(create)]).result()  # type: ignore[return-value]
+            return coordinator.wait_in_thread(lambda: [self._create_wait(create)]).result()  # type: ignore[return-value]
 
     async def wait_async(self, create: Callable[[], Wait[T]]) -> T:
         """Return the result of a wait in async code. The job is suspended once no other task can continue."""
-        scheduler = self.scheduler
+        coordinator = self.coordinator
         try:
-            if scheduler.is_alone():
+            if coordinator.is_alone():
                 return (await self._call_in_order(partial(self._finish_wait, create))).result()
-            await scheduler.add_wait(wait := await self._call_in_order(partial(self._create_wait, create)))
+            await coordinator.add_wait(wait := await self._call_in_order(partial(self._create_wait, create)))
             return wait.result()
         except (Park, Snooze) as request:
             if self.calls.stop is None:
-                scheduler.refuse_timeouts(self.parked_on)
-            await scheduler.suspend(request)
+                coordinator.refuse_timeouts(self.parked_on)
+            await coordinator.suspend(request)
         except asyncio.CancelledError:
             cleanup = self.calls.cleanup
             is_running = self.calls.stop is None and not (self.run.is_interrupted or self.has_returned)
@@ -295,13 +297,13 @@ class Attempt:
         try:
             return await self._call_in_order(function, in_job_thread)
         except (Park, Snooze) as request:
-            await self.scheduler.suspend(request)
+            await self.coordinator.suspend(request)
 
     async def _call_in_order(self, function: Callable[[], T], in_job_thread: bool = False) -> T:
         self.calls.begin_call()
-        async with self.scheduler.in_order():
+        async with self.coordinator.in_order():
             self.calls.check_stop()
-            return await self.scheduler.call(function, in_job_thread=in_job_thread)
+            return await self.coordinator.call(function, in_job_thread=in_job_thread)
 
     def _create_wait(self, create: Callable[[], Wait[T]]) -> Wait[T]:
         self.calls.record_caught()
@@ -330,8 +332,8 @@ class Attempt:
         """Record and return the first of several waits to end, or suspend the job."""
         if in_branch.get():
             raise Blocked(waits)
-        if scheduler := self._find_thread_scheduler():
-            return scheduler.wait_in_thread(lambda: waits)
+        if coordinator := self._find_thread_coordinator():
+            return coordinator.wait_in_thread(lambda: waits)
         with self.run.engine():
             while not (ready := [wait for wait in waits if wait.poll()]):
                 if prepare_to_park(waits):

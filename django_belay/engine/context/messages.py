@@ -130,8 +130,8 @@ async def receive(attempt: Attempt, timeout: float | timedelta | None) -> Messag
     except CancelledError:
         cancelled.set()
         if waits and not attempt.has_returned and attempt.calls.stop is None:
-            async with attempt.scheduler.in_order():
-                await attempt.scheduler.call(give_back)
+            async with attempt.coordinator.in_order():
+                await attempt.coordinator.call(give_back)
         raise
     finally:
         attempt.calls.on_return.remove(give_back)

@@ -18,7 +18,7 @@ Winner: TypeAlias = tuple[str, Any]
 
 
 async def race_tasks(branches: Mapping[str, Awaitable[Any]]) -> Winner:
-    """Run each branch as a task. The scheduler makes the same task finish first in every run."""
+    """Run each branch as a task. The coordinator makes the same task finish first in every run."""
     _check(branches, inspect.isawaitable, 'an awaitable, such as ctx.sleep("deadline", 60)')
     tasks = {name: asyncio.ensure_future(branch) for name, branch in branches.items()}
     try:

@@ -69,7 +69,7 @@ async def _finish_async(attempt: Attempt, error: BaseException | None) -> bool:
     calls, own = attempt.calls, asyncio.current_task()
     while not calls.stop and (tasks := {task for task in calls.cleanup.tasks - {own} if not task.done()}):
         await asyncio.wait(tasks)
-    return await attempt.scheduler.call(partial(_finish, attempt, error))
+    return await attempt.coordinator.call(partial(_finish, attempt, error))
 
 
 def _finish(attempt: Attempt, error: BaseException | None) -> bool:

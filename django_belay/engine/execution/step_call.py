@@ -19,9 +19,9 @@ from django_belay.contract.outcome import iso
 from django_belay.contract.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.blocks import block
+from django_belay.engine.context.coordinator import TASK_DELAY_S
 from django_belay.engine.context.fingerprints import fingerprint
 from django_belay.engine.context.frames import Frame, RunningStep, current_frame, get_caller
-from django_belay.engine.context.scheduler import TASK_DELAY_S
 from django_belay.engine.context.steps import CostOption, StepSpec
 from django_belay.engine.context.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.context.tasks import find_frame, is_caller
@@ -123,18 +123,18 @@ class StepCall:
             raise
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        scheduler = self._job.scheduler
+        coordinator = self._job.coordinator
         if self._calls.caught:
-            async with scheduler.in_order():
-                await scheduler.call(self._calls.record_caught)
+            async with coordinator.in_order():
+                await coordinator.call(self._calls.record_caught)
         if self._is_recorded():
-            return await scheduler.run_step(self._name, self._replay_async)
+            return await coordinator.run_step(self._name, self._replay_async)
         for delay_s in self._delays_for_tasks():
             await asyncio.sleep(delay_s)
         with self._noting_failure():
             while True:
                 try:
-                    return await scheduler.run_step(self._name, partial(self._perform_async, function))
+                    return await coordinator.run_step(self._name, partial(self._perform_async, function))
                 except _BackOff as backoff:
                     create_timer = self._back_off(backoff)
                 await self._job.wait_async(create_timer)
@@ -145,7 +145,7 @@ class StepCall:
             self._has_returned = True
             return value
 
-        call = self._job.scheduler.call
+        call = self._job.coordinator.call
         await call(self._prepare)
         try:
             with self._job.in_step(self._new_frame()):
@@ -250,7 +250,7 @@ class StepCall:
             self._skip_failed()
             await asyncio.sleep(seconds + TASK_DELAY_S)
         if self._steps.is_uncharged(self._name):
-            return await self._job.scheduler.call(self._replay)
+            return await self._job.coordinator.call(self._replay)
         return self._replay()
 
     def _skip_failed(self) -> None:

@@ -1,8 +1,8 @@
 """Run the concurrent tasks of a job so that every run observes the same outcomes in the same order.
 
-A task does not get the outcome of a step or a wait directly. It queues for a *turn*. The scheduler gives one turn
+A task does not get the outcome of a step or a wait directly. It queues for a *turn*. The coordinator gives one turn
 at a time, in the order of the step history, and lets the job's code react before it gives the next. A resumed job
-therefore takes the same branches, even if its tasks race. The scheduler also ends the job's waits, and suspends the
+therefore takes the same branches, even if its tasks race. The coordinator also ends the job's waits, and suspends the
 job once no task can continue.
 """
 
@@ -44,7 +44,7 @@ TIMEOUT_REFUSED = (
 )
 
 
-class Scheduler:
+class Coordinator:
     """The turns and waits of one run in one event loop. Methods named ``*_in_thread`` are for other threads."""
 
     def __init__(self, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> None:
