@@ -160,7 +160,7 @@ def test_cleanup_does_not_continue_past_an_unfinished_call(wait, clock):
                 "sleep": lambda: ctx.sleep("pause", 60),
                 "approval": lambda: approvals.request("Go?", timeout=60),
                 "backoff": step(fail),
-                "step backoff": step(max_attempts=2, backoff=[60])(fail),
+                "step backoff": step(max_attempts=2, backoff=[3600])(fail),
                 "children": lambda: ctx.map_children("all", child, [{"what": "child", "wait": True}]),
             }[wait]()
             done.append("continued")
