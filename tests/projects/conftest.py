@@ -1,8 +1,6 @@
-import uuid
-
 import pytest
 
-from tests.projects.project import Project, connect
+from tests.projects.project import temporary_project
 
 
 @pytest.fixture
@@ -13,11 +11,5 @@ def storage():
 
 @pytest.fixture
 def project(tmp_path, postgres_server, storage):
-    server, name = postgres_server.django_settings(), f"project_{uuid.uuid4().hex[:12]}"
-    with connect(server) as connection:
-        connection.execute(f"CREATE DATABASE {name}")
-    project = Project(tmp_path, {**server, "NAME": name}, storage)
-    yield project
-    project.close()
-    with connect(server) as connection:
-        connection.execute(f"DROP DATABASE {name} WITH (FORCE)")
+    with temporary_project(tmp_path, postgres_server, storage) as project:
+        yield project

@@ -5,7 +5,8 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+import uuid
+from contextlib import contextmanager, suppress
 from textwrap import dedent
 
 import psycopg
@@ -162,6 +163,21 @@ class Project:
     def _read(self, name):
         file = self.path / name
         return file.read_text() if file.exists() else ""
+
+
+@contextmanager
+def temporary_project(path, postgres_server, storage):
+    """Yield a project with a new database. On exit, stop its processes and drop the database."""
+    server, name = postgres_server.django_settings(), f"project_{uuid.uuid4().hex[:12]}"
+    with connect(server) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    project = Project(path, {**server, "NAME": name}, storage)
+    try:
+        yield project
+    finally:
+        project.close()
+        with connect(server) as connection:
+            connection.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
 def connect(database):

@@ -1,0 +1,292 @@
+"""A project made of the code blocks in docs/patterns/, with stand-ins for the services that they call."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from datetime import timedelta
+
+from tests.integration.repository.tutorial import blocks
+from tests.integration.workers import owner_pid
+from tests.prerequisites import ROOT
+
+PAGES = sorted((ROOT / "docs" / "patterns").glob("*.md"))
+
+SETTINGS = """
+INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes", *{apps!r}]
+DATABASES["default"]["ATOMIC_REQUESTS"] = True
+ROOT_URLCONF = "shop.urls"
+ALLOWED_HOSTS = ["testserver"]
+MIDDLEWARE = ["shop.shell.log_in"]
+TEMPLATES = [{{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}}]
+EMAIL_BACKEND = "shop.mail.Backend"
+OTHER_OPTIONS = BELAY
+{documented}
+BELAY |= OTHER_OPTIONS
+"""
+FILES = {
+    "shop/models.py": """
+        from django.db import models
+
+        class Order(models.Model):
+            status = models.TextField(default="new")
+            job_id = models.BigIntegerField(null=True)
+
+        class Product(models.Model):
+            sku = models.TextField()
+
+        class Album(models.Model):
+            owner = models.ForeignKey("auth.User", models.CASCADE, db_constraint=False)
+            job_id = models.BigIntegerField()
+    """,
+    "shop/urls.py": """
+        from django.urls import path
+        from albums.views import progress
+        from chat.views import say
+
+        urlpatterns = [path("say/", say), path("albums/<int:pk>/", progress)]
+    """,
+    # Every process is ahead of the system clock by the seconds in a file, so the recipes keep their durations.
+    "shop/clock.py": """
+        from datetime import UTC, datetime, timedelta
+        from pathlib import Path
+        from django.utils import timezone
+        from django_belay.storage.journal.rpc.client import RemoteStore
+        from django_belay.storage.journal.store.store import JournalStore
+        from django_belay.storage.postgres.store import PostgresStore
+
+        class Clock:
+            def now(self):
+                return datetime.now(UTC) + timedelta(seconds=float(Path("offset").read_text()))
+
+        timezone.now = Clock().now
+        # A worker doesn't reclaim jobs unless the storage backend's clock agrees with its own.
+        PostgresStore.read_clock = JournalStore.read_clock = RemoteStore.read_clock = Clock.now
+    """,
+    "shop/service.py": """
+        import time
+        from pathlib import Path
+        from shop.jobs import note
+
+        def listed(name, text):
+            return text in Path(name).read_text().splitlines()
+
+        def request(text, key=None):
+            '''Log a request, and don't respond while the test holds it.'''
+            is_repeated = key is not None and listed("keys", key)
+            if key is not None:
+                with open("keys", "a") as file:
+                    print(key, file=file)
+            note(f"{text} (same key)" if is_repeated else text)
+            while listed("held", text):
+                time.sleep(0.02)
+    """,
+    "shop/travel.py": """
+        from shop.service import request
+
+        class SoldOut(Exception): ...
+
+        def reserve(item, reference):
+            request(f"reserve {item}")
+            if item == "opera":
+                raise SoldOut(item)
+
+        def release(item, reference):
+            request(f"release {item}")
+    """,
+    "shop/payments.py": """
+        from shop.service import listed, request
+
+        class CardDeclined(Exception): ...
+
+        def charge(customer_id, plan, idempotency_key):
+            if listed("declined", str(customer_id)):
+                request(f"decline {plan}")
+                raise CardDeclined
+            request(f"charge {plan}", idempotency_key)
+
+        def refund(payment_id, idempotency_key):
+            request(f"refund {payment_id}", idempotency_key)
+    """,
+    "shop/mail.py": """
+        from django.core.mail.backends.base import BaseEmailBackend
+        from shop.service import request
+
+        class Backend(BaseEmailBackend):
+            def send_messages(self, messages):
+                for message in messages:
+                    request(f"{message.to[0]}: {message.subject}")
+                return len(messages)
+    """,
+    "shop/assistant.py": """
+        from shop.service import request
+
+        def complete(history):
+            request(f"complete {history[-1]}")
+            return "re " + "+".join(history[::2])
+    """,
+    "shop/marketplace.py": """
+        from shop.service import listed, request
+
+        class Rejected(Exception): ...
+
+        def put_listing(sku):
+            is_first = not listed("notes", f"put {sku}")
+            request(f"put {sku}")
+            if sku.endswith("banned"):
+                raise Rejected(sku)
+            if sku.endswith("flaky") and is_first:
+                raise ConnectionError
+    """,
+    "shop/images.py": """
+        from shop.service import request
+
+        def make_thumbnail(path):
+            request(f"resize {path}")
+    """,
+    # The web process. It evaluates one expression per line of input.
+    "shop/shell.py": """
+        import json, sys
+        from datetime import timedelta
+        from unittest import mock
+        from django.contrib.auth.models import User
+        from django.test import Client
+        from django.utils import timezone
+        from django_belay import client, get_job
+
+        import shop.clock
+        from albums.jobs import resize_photos
+        from billing.services import change_plan, subscribe, unsubscribe
+        from catalog.jobs import list_catalog
+        from contracts.jobs import request_signature
+        from orders.services import check_out, record_payment
+        from shop.models import Album, Order, Product
+        from trips.jobs import book_trip
+
+        def log_in(get_response):
+            def middleware(request):
+                request.user = User(pk=int(request.headers["User"]))
+                return get_response(request)
+            return middleware
+
+        def browser(user):
+            return Client(headers={"User": str(user)})
+
+        def say(text, wait):
+            reply = client.Receipt.reply
+            with mock.patch.object(client.Receipt, "reply", lambda self, timeout: reply(self, timeout * wait)):
+                response = browser(1).post("/say/", {"id": f"id-{text}", "text": text})
+            return response.status_code, response.json()
+
+        def is_idle():
+            jobs = client.list_jobs(states=["ready", "awaiting", "running"])
+            rows = [handle.job for handle in jobs]
+            soon = timezone.now() + timedelta(minutes=1)
+            return all(
+                row.state != "running" and (row.ready_at > soon if row.ready_at else row.state == "awaiting")
+                for row in rows
+            )
+
+        def serve():
+            for line in sys.stdin:
+                print(json.dumps(eval(line), default=str), flush=True)
+    """,
+}
+
+
+class Site:
+    """Runs the recipes with a worker, and controls their clock and their services."""
+
+    def __init__(self, project):
+        self.project = project
+        self.until = project.until
+        self._offset = timedelta(0)
+        self._write_project()
+        self._shell = subprocess.Popen(
+            [sys.executable, "manage.py", "shell", "-v0", "-c", "from shop.shell import serve; serve()"],
+            cwd=project.path,
+            env=project.environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self._worker = project.start_worker()
+
+    def _write_project(self):
+        code = {block.title: block.text for page in PAGES for block in blocks(page)}
+        documented = code.pop("settings.py")
+        apps = sorted({name.partition("/")[0] for name in code})
+        for name, text in {**FILES, **code, **{f"{app}/__init__.py": "" for app in apps}}.items():
+            self.project.write(name, text)
+        self.reset()
+        self.advance()
+        self.project.create(
+            settings=SETTINGS.format(apps=apps, documented=documented),
+            CLOCK="shop.clock.Clock",
+            BACKOFF=[0.1],
+            RETENTION=dict.fromkeys(["succeeded", "failed", "cancelled"]),
+            IDLE_POLL=0.05,
+            SWEEP_INTERVAL=0.2,
+        )
+
+    def __call__(self, expression):
+        """Evaluate an expression in the web process, and return its value as JSON."""
+        print(expression, file=self._shell.stdin, flush=True)
+        line = self._shell.stdout.readline()
+        assert line, f"The web process exited while evaluating {expression}"
+        return json.loads(line)
+
+    def reset(self):
+        for name in ("notes", "keys", "held", "declined"):
+            self.project.write(name)
+
+    def hold(self, *requests):
+        """Make the services withhold their responses to these requests, and to no others."""
+        self._replace("held", "\n".join(requests))
+
+    def requests(self, *words):
+        """Return the requests that the services have received, or those that contain one of the words."""
+        return [text for text in self.project.notes() if not words or any(word in text for word in words)]
+
+    def wait_for(self, *requests):
+        """Wait until the services have received these requests."""
+        self.until(lambda: set(requests) <= set(self.requests()))
+
+    def wait_until_idle(self):
+        """Wait until no job is running or due within a minute."""
+        self.until(lambda: self("is_idle()"))
+
+    def wait_for_state(self, job_id, state):
+        self.until(lambda: self(f"get_job({job_id}).state") == state)
+
+    def advance(self, **duration):
+        """Move the clock forward. The leases of running jobs may expire."""
+        self._offset += timedelta(**duration)
+        self._replace("offset", str(self._offset.total_seconds()))
+
+    def kill_worker(self):
+        """Send SIGKILL to the worker's processes and to the journal owner, and stop holding requests."""
+        journal = self.project.path / "journal"
+        owner = owner_pid(journal) if journal.exists() else None
+        os.killpg(self._worker.pid, signal.SIGKILL)
+        if owner is not None:
+            with suppress(ProcessLookupError):
+                os.kill(owner, signal.SIGKILL)
+        self._worker.wait()
+        self.hold()
+
+    def start_worker(self):
+        """Start a worker after the leases of the previous one have expired."""
+        self("is_idle()")  # Starts a journal owner, which extends the leases.
+        self.advance(minutes=1)
+        self._worker = self.project.start_worker()
+
+    def close(self):
+        self._shell.kill()
+        self._shell.communicate()
+
+    def _replace(self, name, text):
+        self.project.write(f"{name}.new", text)
+        (self.project.path / f"{name}.new").replace(self.project.path / name)

@@ -1,0 +1,257 @@
+"""The recipes in docs/patterns/ run as written, and survive a worker that is killed in the middle."""
+
+import pytest
+
+from tests.projects.patterns_site import Site
+from tests.projects.project import temporary_project
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module", params=["postgres", "journal"])
+def shared_site(request, tmp_path_factory, postgres_server):
+    with temporary_project(tmp_path_factory.mktemp("patterns"), postgres_server, request.param) as project:
+        site = Site(project)
+        yield site
+        site.close()
+
+
+@pytest.fixture
+def site(shared_site):
+    shared_site.reset()
+    return shared_site
+
+
+def test_saga_compensates_after_a_failure(site):
+    site.hold("release hotel")
+    trip = site("book_trip.enqueue(1, ['flight', 'hotel', 'opera', 'car']).id")
+    site.wait_for("release hotel")
+    site.kill_worker()
+    site.start_worker()
+    site.wait_for_state(trip, "failed")
+    assert site.requests() == [
+        *["reserve flight", "reserve hotel", "reserve opera"],
+        *["release opera", "release hotel", "release hotel", "release flight"],
+    ]
+    assert "SoldOut" in site(f"get_job({trip}).job.errors[-1]['type']")
+
+
+def test_saga_compensates_after_a_cancellation(site):
+    site.hold("reserve car", "release hotel")
+    waiting = site("book_trip.enqueue(1, ['flight', 'hotel']).id")
+    site.wait_for_state(waiting, "awaiting")
+    running = site("book_trip.enqueue(2, ['ferry', 'car', 'tent']).id")
+    site.wait_for("reserve car")
+    site(f"get_job({waiting}).cancel(), get_job({running}).cancel()")
+    site.wait_for("release hotel")
+    site.kill_worker()
+    site.start_worker()
+    site.wait_for("release flight", "release ferry")
+    site.wait_until_idle()
+    assert site.requests("flight", "hotel") == [
+        *["reserve flight", "reserve hotel"],
+        *["release hotel", "release hotel", "release flight"],
+    ]
+    assert site.requests("ferry", "car", "tent") == [
+        *["reserve ferry", "reserve car"],
+        *["release car", "release ferry"],
+    ]
+    assert site(f"get_job({waiting}).state, get_job({running}).state") == ["cancelled", "cancelled"]
+
+
+def test_saga_finishes_compensating_if_it_is_cancelled_meanwhile(site):
+    site.hold("release hotel")
+    trip = site("book_trip.enqueue(1, ['flight', 'hotel', 'opera']).id")
+    site.wait_for("release hotel")
+    site(f"get_job({trip}).cancel()")
+    site.hold()
+    site.wait_for("release flight")
+    site.wait_until_idle()
+    assert site.requests("release") == ["release opera", "release hotel", "release flight"]
+
+
+def test_saga_compensates_only_without_a_confirmation(site):
+    confirmed = site("book_trip.enqueue(1, ['flight']).id")
+    abandoned = site("book_trip.enqueue(2, ['ferry']).id")
+    site.wait_until_idle()
+    site(f"get_job({confirmed}).signal('confirmed')")
+    site.wait_for_state(confirmed, "succeeded")
+    site.advance(days=1)
+    site.wait_for_state(abandoned, "failed")
+    assert site.requests("flight") == ["reserve flight"]
+    assert site.requests("ferry") == ["reserve ferry", "release ferry"]
+
+
+def test_payment_with_a_deadline(site):
+    def pay(pk):
+        site(f"record_payment(Order.objects.get(pk={pk}), 'payment {pk}')")
+
+    site("check_out(Order.objects.create(pk=1))")
+    site.wait_until_idle()
+    site.advance(minutes=30)
+    site("[check_out(Order.objects.create(pk=pk)) for pk in (2, 3, 4)]")
+    site.wait_until_idle()
+    site.hold("refund payment 1")
+    pay(1)
+    site.wait_for("refund payment 1")
+    site.kill_worker()
+    site.advance(minutes=20)
+    pay(2)
+    site.advance(minutes=11)
+    pay(2)  # The provider repeats its webhook.
+    pay(3)
+    site.start_worker()
+    site.wait_until_idle()
+    site.advance(days=3)
+    site.wait_until_idle()
+    pay(2)
+    orders = "Order.objects.order_by('pk')"
+    assert site(f"[order.status for order in {orders}]") == ["expired", "paid", "expired", "expired"]
+    assert site(f"[get_job(order.job_id).state for order in {orders}]") == ["succeeded"] * 4
+    assert sorted(site.requests()) == ["refund payment 1", "refund payment 1 (same key)", "refund payment 3"]
+
+
+def test_reminder_while_waiting(site):
+    ann, bob = site("[request_signature.enqueue(name).id for name in ('ann', 'bob')]")
+    site.wait_until_idle()
+    site.advance(days=2)
+    site.wait_until_idle()
+    site.advance(days=1)
+    site.kill_worker()
+    site(f"get_job({ann}).signal('signed')")
+    site.start_worker()
+    site.wait_until_idle()
+    assert site.requests("bob") == ["bob: Please sign", "bob: Reminder"]
+    for days in (1, 2):
+        site.advance(days=days)
+        site.wait_until_idle()
+    assert site(f"get_job({ann}).result(0), get_job({bob}).result(0)") == [True, False]
+    assert site.requests("ann") == ["ann: Please sign", "ann: Reminder", "ann: Thank you"]
+    assert site.requests("bob") == ["bob: Please sign", "bob: Reminder", "bob: Last reminder"]
+
+
+def test_subscription(site):
+    site("subscribe(1, 'basic')")
+    site.wait_until_idle()
+    site("subscribe(1, 'duplicate')")
+    site.hold("charge plus")
+    site.advance(days=20)
+    site("change_plan(1, 'plus')")
+    site.wait_until_idle()
+    assert site.requests() == ["charge basic"]
+    site.advance(days=10)
+    site.wait_for("charge plus")
+    site.kill_worker()
+    site("change_plan(1, 'team'), change_plan(1, 'pro')")
+    site.advance(days=30)
+    site("change_plan(1, 'max')")  # After the third renewal was due.
+    site.start_worker()
+    site.wait_until_idle()
+    site.advance(days=30)
+    site.wait_until_idle()
+    assert (
+        site("[step.name for step in client.find('subscription:1').steps() if 'charge' in step.name]") == []
+    )
+    site("unsubscribe(1)")
+    site.advance(days=30)
+    site.wait_until_idle()
+    assert site("client.find('subscription:1').state") == "cancelled"
+    assert site.requests() == [
+        "charge basic",
+        *["charge plus", "charge plus (same key)"],
+        "charge pro",
+        "charge max",
+    ]
+
+
+def test_subscription_fails_after_three_declines_and_can_be_retried(site):
+    site.project.write("declined", "2")
+    site("subscribe(2, 'basic')")
+    for _ in range(2):
+        site.wait_until_idle()
+        site.advance(days=1)
+    site.wait_until_idle()
+    assert site("client.find('subscription:2').state") == "failed"
+    site.project.write("declined")
+    site("client.find('subscription:2').retry()")
+    site.wait_until_idle()
+    assert site.requests() == [*["decline basic"] * 3, "charge basic"]
+    site("unsubscribe(2)")
+
+
+def test_subscription_ends_if_it_is_cancelled_during_a_charge(site):
+    site.hold("charge basic")
+    site("subscribe(3, 'basic')")
+    site.wait_for("charge basic")
+    site("unsubscribe(3)")
+    site.hold()
+    site.wait_until_idle()
+    assert site("client.find('subscription:3').state") == "cancelled"
+
+
+def test_chat_session(site):
+    def say(text, wait=True):
+        return site(f"say({str(text)!r}, {wait})")
+
+    def expected(number):
+        return [200, {"answer": "re " + "+".join(map(str, range(max(0, number - 5), number + 1)))}]
+
+    say(0, wait=False)
+    site.wait_until_idle()
+    first_job = site("client.find('chat:1').id")
+    site.hold("complete 2")
+    assert say(1) == expected(1)
+    assert say(2, wait=False) == [202, {}]
+    site.wait_for("complete 2")
+    site.kill_worker()
+    assert [say(number, wait=False) for number in range(2, 22)] == [[202, {}]] * 20
+    site.start_worker()
+    site.wait_until_idle()
+    assert [say(number) for number in range(23)] == [expected(number) for number in range(23)]
+    assert site("client.find('chat:1').id") != first_job
+    site.wait_until_idle()
+    site.advance(minutes=30)
+    site.wait_until_idle()
+    assert site("client.find('chat:1').state") == "succeeded"
+    assert say("again") == [200, {"answer": "re again"}]
+    assert site.requests() == [f"complete {text}" for text in [0, 1, 2, *range(2, 23), "again"]]
+    site("client.find('chat:1').cancel()")
+
+
+def test_bounded_fan_out_with_failures(site):
+    skus = ["a", "b-banned", "c", "d", "e", "f-flaky", "g"]
+    site(f"[Product.objects.create(sku=sku) for sku in {skus}]")
+    site.hold("put c", "put d", "put e")
+    parent = site("list_catalog.enqueue().id")
+    site.wait_for("put c", "put d", "put e")
+    site.wait_for_state(parent, "awaiting")
+    site.kill_worker()
+    assert sorted(site.requests()) == [f"put {sku}" for sku in skus[:5]]
+    site("Product.objects.filter(sku='a').delete()")
+    site.start_worker()
+    site.wait_for_state(parent, "succeeded")
+    assert site(f"get_job({parent}).result(0)") == {"listed": 6, "failed": ["b-banned"]}
+    assert sorted(site.requests()) == sorted(f"put {sku}" for sku in [*skus, "c", "d", "e", "f-flaky"])
+
+
+def test_progress_bar(site):
+    def page():
+        return site("browser(1).get('/albums/1/').content.decode()")
+
+    site.hold("resize a")
+    job = site("Album.objects.create(pk=1, owner_id=1, job_id=resize_photos.enqueue(list('abcd')).id).job_id")
+    assert 'value="0"' in page()
+    site.hold("resize d")
+    site.wait_for("resize d")
+    site.kill_worker()
+    assert 'value="3" max="4"' in page()
+    site.hold("resize d")
+    site.start_worker()
+    site.until(lambda: site.requests().count("resize d") == 2)
+    assert 'value="3" max="4"' in page()
+    assert "refresh" in page()
+    site.hold()
+    site.wait_for_state(job, "succeeded")
+    assert page().split("\n") == ["", '<progress value="4" max="4"></progress>', "succeeded", ""]
+    assert site.requests() == [f"resize {path}" for path in "abcdd"]
+    assert site("browser(2).get('/albums/1/').status_code") == 404
