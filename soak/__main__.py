@@ -20,12 +20,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Protocol
 
-from soak.driver import checks
+from soak.driver import checks, features
 from soak.driver.rows import NewJob, Snapshot
 from soak.driver.waves import SIGNAL, make_wave, signal_payload
 from soak.plan import Events, Plan
 from soak.report import Run, format_report
-from soak.workers import WorkerPool
+from soak.workers import WorkerPool, split_commands
 
 #: How long to wait for unfinished jobs after the faults stop.
 DRAIN_TIMEOUT_S = 180.0
@@ -51,6 +51,8 @@ class Backend(Protocol):
     driver: Driver
     environment: dict[str, str]
     notes: tuple[str, ...]
+    #: Whether effects are rows in the database that stores the jobs.
+    has_transactions: bool
 
     def inject_faults(self, events: Events, workers: WorkerPool, plan: Plan) -> None:
         """Inject the faults that are due."""
@@ -97,7 +99,11 @@ class Soak:
         plan, events = self._plan, self.events
         self._workers.restart_exited()
         if events.is_due("wave", plan.wave_s):
-            self._insert_wave()
+            self._waves += 1
+            for jobs in make_wave(self._waves, self._rng):
+                self._insert(jobs)
+        if events.is_due("features", plan.feature_wave_s):
+            self._insert(features.make_wave(self._rng, has_transactions=self._backend.has_transactions))
         self._send_signals()
         if events.is_due("kill", plan.kill_s):
             events.record(self._workers.kill())
@@ -105,14 +111,13 @@ class Soak:
             events.record(self._workers.terminate())
         self._backend.inject_faults(events, self._workers, plan)
 
-    def _insert_wave(self) -> None:
-        self._waves += 1
-        for jobs in make_wave(self._waves, self._rng):
-            ids = self._backend.driver.insert(jobs)
-            for job, job_id in zip(jobs, ids, strict=False):
-                if job.kind == "Soak.Awaiter":  # Signals arrive both before and after the job waits.
-                    at = time.monotonic() + self._rng.choice((0.0, 0.05, 2.0, 10.0))
-                    self._signals.append((at, job_id, self._waves))
+    def _insert(self, jobs: list[NewJob]) -> None:
+        for job, job_id in zip(jobs, self._backend.driver.insert(jobs), strict=False):
+            if job.kind == "Soak.Awaiter":  # Signals arrive both before and after the job waits.
+                at = time.monotonic() + self._rng.choice((0.0, 0.05, 2.0, 10.0))
+                self._signals.append((at, job_id, self._waves))
+            elif job.kind in features.SIGNALLED:  # The signal competes with delays of up to three seconds.
+                self._signals.append((time.monotonic() + self._rng.uniform(0, 4), job_id, self._waves))
 
     def _send_signals(self, *, include_future: bool = False) -> None:
         now = time.monotonic()
@@ -159,11 +164,15 @@ def main(argv: list[str] | None = None) -> int:
     seed = time.time_ns() % 2**32 if options.seed is None else options.seed
     rng = random.Random(seed)
     plan = Plan.for_duration(options.minutes, options.workers)
+    command = os.environ.get("SOAK_WORKER", DEFAULT_WORKER)
+    has_own_worker = any("soak.worker" in words for words in split_commands(command)[: plan.workers])
+    if options.storage == "failover" or not has_own_worker:  # A failover loses records that the checks need.
+        plan = replace(plan, feature_wave_s=0)
     print(f"Starting a {plan.minutes:g}-minute soak test on {options.storage} with seed {seed}.", flush=True)
     started_at, start = datetime.now(UTC), time.monotonic()
     with _directory(options.keep) as directory, _backend(options.storage, directory, rng) as backend:
         workers = WorkerPool(
-            os.environ.get("SOAK_WORKER", DEFAULT_WORKER),
+            command,
             plan.workers,
             environment=backend.environment,
             logs=directory,
@@ -175,7 +184,11 @@ def main(argv: list[str] | None = None) -> int:
             drain_s = soak.run()
             soak.events.record("Worker did not exit after SIGTERM", workers.stop())
             snapshot = replace(backend.driver.load(), kills=soak.kills)
-            results = [*checks.run_checks(snapshot), *backend.run_final_checks()]
+            standard, extended = features.split(snapshot)
+            results = [*checks.run_checks(standard), *backend.run_final_checks()]
+            if plan.feature_wave_s:
+                feature_checks = features.get_checks(has_transactions=backend.has_transactions)
+                results += checks.run_checks(extended, feature_checks)
         finally:
             workers.kill_all()
         run = Run(
@@ -190,7 +203,7 @@ def main(argv: list[str] | None = None) -> int:
             starts=workers.starts,
             notes=backend.notes,
         )
-    text = format_report(run, snapshot, results)
+    text = format_report(run, replace(snapshot, effects=standard.effects), results)
     print(text)
     if options.report is not None:
         options.report.write_text(text)

@@ -32,6 +32,7 @@ def migrate(dsn: str) -> None:
 class PostgresBackend:
     """A temporary PostgreSQL database that workers reach through a fault-injecting proxy."""
 
+    has_transactions = True
     notes: tuple[str, ...] = ()
 
     def __init__(self, rng: random.Random) -> None:
@@ -89,6 +90,7 @@ class JournalBackend:
     """A journal that is subjected to owner kills and simulated power failures."""
 
     name = "journal (Store-v2), durability sync"
+    has_transactions = False
     notes: tuple[str, ...] = ()
 
     def __init__(self, directory: Path, rng: random.Random) -> None:

@@ -65,6 +65,7 @@ class FailoverDriver(PostgresDriver):
 class FailoverBackend:
     """Embedded servers that the workers reach through PgBouncer, and the driver directly."""
 
+    has_transactions = False
     notes: tuple[str, ...] = ()
 
     def __init__(self, directory: Path) -> None:

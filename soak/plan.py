@@ -22,6 +22,7 @@ class Plan:
     workers: int = 3
     skew_s: float = 1.0
     wave_s: float = 2.0
+    feature_wave_s: float = 4.0  # jobs that use features beyond the wire contract
     kill_s: float = 6.0
     terminate_s: float = 45.0
     restart_s: float = 150.0  # server restarts (the journal owner is killed four times as often)

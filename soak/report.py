@@ -65,7 +65,7 @@ def format_report(run: Run, snapshot: Snapshot, results: list[CheckResult]) -> s
     repeats = checks.count_repeats(snapshot)
     lines += [
         "",
-        f"Step and job executions: {len(snapshot.effects):,}, repeats: {repeats.total():,}.",
+        f"Step and job executions of the contract's kinds: {len(snapshot.effects):,}, repeats: {repeats.total():,}.",
     ]
     if repeats:
         lines += ["", *_table("Reason for the repeat", "Executions")]

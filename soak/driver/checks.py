@@ -6,7 +6,7 @@ Each check returns the number of items it examined and a list of violations.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -31,10 +31,10 @@ class CheckResult:
         return bool(self.checked) and not self.violations
 
 
-def run_checks(snapshot: Snapshot) -> list[CheckResult]:
-    """Run all checks, starting with those of the contract."""
+def run_checks(snapshot: Snapshot, checks: Mapping[str, Check] | None = None) -> list[CheckResult]:
+    """Run the given checks, or else all of this module's, starting with those of the contract."""
     results = []
-    for name, check in CHECKS.items():
+    for name, check in (checks or CHECKS).items():
         try:
             checked, violations = check(snapshot)
         except Exception as error:  # Data that crashes a check is also a violation.
@@ -44,6 +44,7 @@ def run_checks(snapshot: Snapshot) -> list[CheckResult]:
 
 
 Findings = tuple[int, list[str]]
+Check = Callable[[Snapshot], Findings]
 
 
 def _quiescence(snapshot: Snapshot) -> Findings:
@@ -65,7 +66,7 @@ def _lost_jobs(snapshot: Snapshot) -> Findings:
     return len(snapshot.ledger), lost
 
 
-def _results(kind: str) -> Callable[[Snapshot], Findings]:
+def _results(kind: str) -> Check:
     def check(snapshot: Snapshot) -> Findings:
         violations, count = [], 0
         for entry in snapshot.ledger:
@@ -260,7 +261,7 @@ def _no_failure(snapshot: Snapshot) -> Findings:
     ]
 
 
-CHECKS: Final[dict[str, Callable[[Snapshot], Findings]]] = {
+CHECKS: Final[dict[str, Check]] = {
     "quiescence": _quiescence,
     "lost-jobs": _lost_jobs,
     "step": _step,

@@ -213,7 +213,7 @@ def _values(job: NewJob) -> dict[str, Any]:
 def _load(connection: psycopg.Connection[Any]) -> Snapshot:
     columns = (
         "id, kind, state, attempt, max_attempts, result, errors, workflow_id, wf_name, wf_deps, parent_id,"
-        " unique_key, cron_slot::text, spent_usd_micros, budget_usd_micros"
+        " unique_key, cron_slot::text, spent_usd_micros, budget_usd_micros, queue"
     )
     names = [column.strip().removesuffix("::text") for column in columns.split(",")]
     jobs = connection.execute(f"SELECT {columns} FROM belay_jobs").fetchall()  # type: ignore[call-overload]

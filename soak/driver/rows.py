@@ -49,6 +49,7 @@ class Job:
     cron_slot: str | None
     spent_usd_micros: int
     budget_usd_micros: int | None
+    queue: str = "default"
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ OPTIONS: Final[Mapping[str, Any]] = {
         "default": 20,
         "children": {"limit": 20, "global_limit": CHILD_CONCURRENCY},
         "flow": 10,
+        "features": 1,
     },
     "LEASE_TTL": 30,
     "CRON_INTERVAL": 1,

@@ -1,0 +1,195 @@
+"""The workload and checks for django_belay's features beyond the wire contract.
+
+The jobs are in ``soak/worker/features.py``. They have their own queue, which other SDKs' workers do not serve.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from .checks import LEASE_EXPIRED, Check, Findings
+from .rows import Effect, Job, NewJob, Snapshot
+from .values import read_value
+
+QUEUE: Final = "features"
+#: The kinds that wait for the driver's signal.
+SIGNALLED: Final = ("Soak.Race", "Soak.AsyncRace", "Soak.Gather")
+ROUNDS: Final = 3
+
+
+def make_wave(rng: random.Random, *, has_transactions: bool) -> list[NewJob]:
+    """Return the jobs of one wave. ``has_transactions`` is whether effects are rows in the jobs' database."""
+
+    def make(kind: str, expected: Any = None, **arguments: Any) -> NewJob:
+        return NewJob(kind=kind, queue=QUEUE, max_attempts=25, input=arguments, expected=expected)
+
+    room = f"soak-room-{rng.getrandbits(64):x}"
+    jobs = [make(kind, delays=[round(rng.uniform(0.1, 3), 2) for _ in range(3)]) for kind in SIGNALLED]
+    for name in ("keyed", "plain"):
+        texts = [f"{name} {index}" for index in range(4)]
+        expected = {"room": room, "texts": texts}
+        jobs.append(make("Soak.Sender", expected, room=room, total=8, texts=texts, use_keys=name == "keyed"))
+    jobs += [make("Soak.Canceller", when_parked=when_parked) for when_parked in (False, True)]
+    jobs.append(make("Soak.Dispatcher", rounds=ROUNDS))
+    return [*jobs, make("Soak.Atomic", rounds=ROUNDS)] if has_transactions else jobs
+
+
+def split(snapshot: Snapshot) -> tuple[Snapshot, Snapshot]:
+    """Return the data of the contract's workload and of this one."""
+    ids = {job.id for job in snapshot.jobs.values() if job.queue == QUEUE}
+
+    def select(is_feature: bool) -> Snapshot:
+        return replace(
+            snapshot,
+            jobs={job_id: job for job_id, job in snapshot.jobs.items() if (job_id in ids) == is_feature},
+            steps=[step for step in snapshot.steps if (step.job_id in ids) == is_feature],
+            effects=[effect for effect in snapshot.effects if (effect.job_id in ids) == is_feature],
+            ledger=[entry for entry in snapshot.ledger if (entry.job_id in ids) == is_feature],
+        )
+
+    return select(False), select(True)
+
+
+def _of_kind(snapshot: Snapshot, *kinds: str) -> list[Job]:
+    return [job for job in snapshot.jobs.values() if job.kind in kinds]
+
+
+def _check_each(
+    jobs: list[Job], snapshot: Snapshot, check: Callable[[Job, list[Effect]], Iterator[str]]
+) -> Findings:
+    """Call ``check`` with each job and its effects."""
+    effects = defaultdict(list)
+    for effect in snapshot.effects:
+        effects[effect.job_id].append(effect)
+    return len(jobs), [f"job {job.id} {problem}" for job in jobs for problem in check(job, effects[job.id])]
+
+
+def _named(effects: list[Effect], verb: str) -> list[str]:
+    """Return the rest of each effect's name that starts with ``verb``."""
+    return [effect.step.partition(" ")[2] for effect in effects if effect.step.startswith(f"{verb} ")]
+
+
+def _outcomes(snapshot: Snapshot) -> Findings:
+    """Check that every trip was cancelled, and that every other job succeeded."""
+    return len(snapshot.jobs), [
+        f"job {job.id} ({job.kind}) is {job.state}: {job.errors[-1:]!r:.200}"
+        for job in snapshot.jobs.values()
+        if job.state != ("cancelled" if job.kind == "Soak.Trip" else "succeeded")
+    ]
+
+
+def _replays(*kinds: str) -> Check:
+    """Check that every run saw the job's result, and that no losing branch acted after that."""
+
+    def check(job: Job, effects: list[Effect]) -> Iterator[str]:
+        result, seen = read_value(job.result), _named(effects, "saw")
+        if set(seen) != {result}:
+            yield f"returned {result!r}, but its runs saw {seen}"
+        decided_in = None
+        for effect in effects:
+            if decided_in is None and effect.step.startswith("saw "):
+                decided_in = effect.attempt
+            # Async branches overlap until the race is decided, and so may an attempt that lost its lease.
+            is_decided = job.kind == "Soak.Race" or (decided_in is not None and effect.attempt >= decided_in)
+            if is_decided and _named([effect], "after") not in ([], [result]):
+                yield f"ran {effect.step!r}, although {result!r} won"
+
+    return lambda snapshot: _check_each(_of_kind(snapshot, *kinds), snapshot, check)
+
+
+def _messages(snapshot: Snapshot) -> Findings:
+    """Check that each message was received once, in its sender's order, and got its own reply."""
+    rooms = defaultdict(list)
+    for job in _of_kind(snapshot, "Soak.Chat"):
+        if isinstance(received := read_value(job.result), list):  # The other jobs continued.
+            rooms[job.unique_key] += received
+    senders = [entry for entry in snapshot.ledger if entry.kind == "Soak.Sender"]
+    violations = []
+    for entry in senders:
+        received, texts = rooms[entry.expected["room"]], entry.expected["texts"]
+        if [text for text in received if text in texts] != texts:
+            violations.append(f"job {entry.job_id} sent {texts}, but its room received {received}")
+        replies = read_value(snapshot.jobs[entry.job_id].result) or {}
+        if not replies.items() <= {(text, position) for position, text in enumerate(received)}:
+            violations.append(f"job {entry.job_id} got the replies {replies} for {received}")
+    return len(senders), violations
+
+
+def _cleanup(snapshot: Snapshot, *, by_cleanup_job: bool) -> Findings:
+    """Check that each item that a cancelled trip booked was undone."""
+
+    def check(job: Job, effects: list[Effect]) -> Iterator[str]:
+        booked, undone = set(_named(effects, "book")), set(_named(effects, "undo"))
+        if not booked or booked - undone:
+            yield f"booked {sorted(booked)}, but undid {sorted(undone)}"
+
+    followed = {int(str(job.unique_key).split(":")[1]) for job in _of_kind(snapshot, "$cleanup:Soak.Trip")}
+    trips = [job for job in _of_kind(snapshot, "Soak.Trip") if (job.id in followed) == by_cleanup_job]
+    return _check_each(trips, snapshot, check)
+
+
+def _calls(snapshot: Snapshot) -> Findings:
+    """Check that each call ran one child job and returned its result."""
+    children = Counter(job.parent_id for job in snapshot.jobs.values())
+
+    def check(job: Job, effects: list[Effect]) -> Iterator[str]:
+        result = read_value(job.result)
+        if (children[job.id], result) != (ROUNDS, f"{sum(range(ROUNDS + 1)) / 2:.1f}"):
+            yield f"returned {result!r} with {children[job.id]} children"
+
+    return _check_each(_of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
+
+
+def _enqueues(snapshot: Snapshot) -> Findings:
+    """Check that a job that resumes enqueued each job once. Only an exception may repeat an enqueue."""
+    notices = Counter(tuple(read_value(job.result) or ()) for job in _of_kind(snapshot, "Soak.Notice"))
+
+    def check(job: Job, effects: list[Effect]) -> Iterator[str]:
+        counts = [notices[job.id, number + 1] for number in range(ROUNDS)]
+        exceptions = sum(entry.get("error") != LEASE_EXPIRED for entry in job.errors)
+        if 0 in counts or sum(counts) > ROUNDS + exceptions:
+            yield f"enqueued {counts} jobs in its rounds"
+
+    return _check_each(_of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
+
+
+def _published(snapshot: Snapshot) -> Findings:
+    """Check that a published value can be read at once, and that no replay restores an older one."""
+
+    def check(job: Job, effects: list[Effect]) -> Iterator[str]:
+        for text in _named(effects, "saw"):
+            before, value, after = map(int, text.split())
+            if after < max(before, value):
+                yield f"published {value} over {before}, and then read {after}"
+
+    return _check_each(_of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
+
+
+def _atomic(snapshot: Snapshot) -> Findings:
+    """Check that the write of each step inside ``atomic()`` was committed exactly once."""
+
+    def check(job: Job, effects: list[Effect]) -> Iterator[str]:
+        if (written := _named(effects, "write")) != [str(number) for number in range(ROUNDS)]:
+            yield f"committed the writes {written}"
+
+    return _check_each(_of_kind(snapshot, "Soak.Atomic"), snapshot, check)
+
+
+def get_checks(*, has_transactions: bool) -> dict[str, Check]:
+    checks = {
+        "feature-outcomes": _outcomes,
+        "races": _replays("Soak.Race", "Soak.AsyncRace"),
+        "concurrent-waits": _replays("Soak.Gather"),
+        "messages": _messages,
+        "cleanup-running": partial(_cleanup, by_cleanup_job=False),
+        "cleanup-parked": partial(_cleanup, by_cleanup_job=True),
+        "call": _calls,
+        "enqueue-once": _enqueues,
+        "publish": _published,
+    }
+    return {**checks, "atomic-step": _atomic} if has_transactions else checks
