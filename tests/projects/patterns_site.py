@@ -148,7 +148,7 @@ FILES = {
     """,
     # The web process. It evaluates one expression per line of input.
     "shop/shell.py": """
-        import json, sys
+        import json, sys, traceback
         from datetime import timedelta
         from unittest import mock
         from django.contrib.auth.models import User
@@ -191,7 +191,11 @@ FILES = {
 
         def serve():
             for line in sys.stdin:
-                print(json.dumps(eval(line), default=str), flush=True)
+                try:
+                    response = {"value": eval(line)}
+                except Exception:
+                    response = {"error": traceback.format_exc()}
+                print(json.dumps(response, default=str), flush=True)
     """,
 }
 
@@ -234,9 +238,17 @@ class Site:
     def __call__(self, expression):
         """Evaluate an expression in the web process, and return its value as JSON."""
         print(expression, file=self._shell.stdin, flush=True)
-        line = self._shell.stdout.readline()
-        assert line, f"The web process exited while evaluating {expression}"
-        return json.loads(line)
+        response = json.loads(self._shell.stdout.readline())
+        assert "error" not in response, response["error"]
+        return response["value"]
+
+    def recover(self):
+        """Leave a running worker and no unfinished jobs for the next test, even if this one failed."""
+        self.hold()
+        if self._worker.poll() is not None:
+            self.start_worker()
+        self.wait_until_idle()
+        self("[job.cancel() for job in client.list_jobs(states=['ready', 'awaiting'])]")
 
     def reset(self):
         for name in ("notes", "keys", "held", "declined"):

@@ -19,7 +19,8 @@ def shared_site(request, tmp_path_factory, postgres_server):
 @pytest.fixture
 def site(shared_site):
     shared_site.reset()
-    return shared_site
+    yield shared_site
+    shared_site.recover()
 
 
 def test_saga_compensates_after_a_failure(site):
@@ -78,6 +79,7 @@ def test_saga_compensates_only_without_a_confirmation(site):
     site.wait_for_state(confirmed, "succeeded")
     site.advance(days=1)
     site.wait_for_state(abandoned, "failed")
+    assert site(f"len(get_job({abandoned}).job.errors)") == 1
     assert site.requests("flight") == ["reserve flight"]
     assert site.requests("ferry") == ["reserve ferry", "release ferry"]
 
@@ -176,7 +178,6 @@ def test_subscription_fails_after_three_declines_and_can_be_retried(site):
     site("client.find('subscription:2').retry()")
     site.wait_until_idle()
     assert site.requests() == [*["decline basic"] * 3, "charge basic"]
-    site("unsubscribe(2)")
 
 
 def test_subscription_ends_if_it_is_cancelled_during_a_charge(site):
@@ -215,7 +216,6 @@ def test_chat_session(site):
     assert site("client.find('chat:1').state") == "succeeded"
     assert say("again") == [200, {"answer": "re again"}]
     assert site.requests() == [f"complete {text}" for text in [0, 1, 2, *range(2, 23), "again"]]
-    site("client.find('chat:1').cancel()")
 
 
 def test_bounded_fan_out_with_failures(site):
