@@ -53,8 +53,18 @@ class Attempt:
     """
 
     __slots__ = (
-        "_calls", "_pinned_services", "_process_services", "_coordinators", "_tokens",
-        "caller", "contexts", "has_returned", "parked_on", "root", "run", "started",
+        "_calls",
+        "_coordinators",
+        "_pinned_services",
+        "_process_services",
+        "_tokens",
+        "caller",
+        "contexts",
+        "has_returned",
+        "parked_on",
+        "root",
+        "run",
+        "started",
     )  # fmt: skip
 
     def __init__(

@@ -364,7 +364,7 @@ def test_job_that_was_enqueued_after_a_step_can_continue_and_receive():
         if (amount := ctx.receive().payload) is None:
             return total
         ctx.publish(total + amount)
-        ctx.continue_as_new(total=total + amount)
+        return ctx.continue_as_new(total=total + amount)
 
     handle = client.get(finish(lambda: pay() or counter.enqueue().id).result())
     for amount in (1, 2, None):
