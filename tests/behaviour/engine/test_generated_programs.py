@@ -15,18 +15,22 @@ from datetime import timedelta
 
 import pytest
 
-from django_belay import step
+from django_belay import exceptions, step
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Retry
+from django_belay.contract.messages import Inbox
 from django_belay.engine.context import steps
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.replay import replay
+from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.exceptions import ChildrenFailed, LeaseLost, SignalTimeout
+from django_belay.storage.base import JobFilter
 from tests.behaviour.workbench import Workbench
 
 # The default programs contain every kind of leaf and block. Set BELAY_TEST_PROGRAMS to a number to run more.
 SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (0, 1, 5, 7)
 LEAVES = ["work", "caught", "retried", "wait", "wait", "timeout", "sleep", "spawn", "failed child", "fail"]
+LEAVES += ["message", "message"]
 BLOCKS = ["loop", "step", "named", "caught block", "gather", "race", "race"]
 
 
@@ -78,6 +82,8 @@ class Interpreter:
         self.orders = []
         self.problems = []
         self.has_failed = set()
+        self.receiving = set()
+        self.at_cleanup = None
 
     def observe(self, path, value):
         """Check an outcome, and its place among the others, against those of earlier runs."""
@@ -171,6 +177,10 @@ class Interpreter:
                 with pytest.raises(ChildrenFailed):
                     await self.resolve(ctx.map_children(path, "fail", [{}]))
                 return await self.effect(path, label)
+            case "message":
+                self.receiving.add(path)
+                self.observe(f"message {path}", (await self.resolve(ctx.receive())).payload)
+                return label
             case "fail":
                 if path not in self.has_failed:
                     self.has_failed.add(path)
@@ -189,14 +199,17 @@ class Interpreter:
 
 
 class CrashingStorage:
-    """Simulates the death of a worker just before or just after one write."""
+    """Simulates the death of a worker, a cancellation or both, just before or just after one write."""
 
-    def __init__(self, storage, crash_at):
+    def __init__(self, storage, crash_at, interruption):
         self.storage, self.remaining, self.is_dead = storage, crash_at, False
+        self.interruption, self.cancel = interruption, None
 
     def boundary(self):
         self.remaining -= 1
-        self.is_dead |= self.remaining == 0
+        if self.remaining == 0 and "cancel" in self.interruption:
+            self.cancel()
+        self.is_dead |= self.remaining == 0 and "crash" in self.interruption
         if self.is_dead:
             raise LeaseLost
 
@@ -205,7 +218,7 @@ class CrashingStorage:
 
     def __getattr__(self, name):
         method = getattr(self.storage, name)
-        if name not in ("put_step", "insert_jobs", "clear_signal_in_run"):
+        if name not in ("put_step", "insert_jobs", "clear_signal_in_run", "take_message"):
             return method
 
         def write(*args, **kwargs):
@@ -220,16 +233,24 @@ class CrashingStorage:
 class World:
     """Sends signals, lets time pass and acts as an operator, in a random order."""
 
-    def __init__(self, store, clock, interpreter, job_id):
+    def __init__(self, store, clock, interpreter, job_id, may_retry):
         self.store, self.clock, self.interpreter, self.job_id = store, clock, interpreter, job_id
-        self.rng, self.sent, self.has_cancelled = interpreter.rng, set(), False
+        self.rng, self.sent, self.has_cancelled = interpreter.rng, set(), not may_retry
+        self.messages, self.may_retry = 0, may_retry
+
+    def cancel(self):
+        self.has_cancelled = True
+        self.store.control(Cancel(reason="by an operator"), [self.job_id], now=self.clock.now())
 
     def act(self):
         job, now = self.store.get_job(self.job_id), self.clock.now()
         if job.state == "awaiting" and not self.has_cancelled and self.rng.random() < 0.2:
-            self.has_cancelled = True
-            self.store.control(Cancel(reason="by an operator"), [job.id], now=now)
-        self.store.control(Retry(), [job.id], now=now)
+            self.cancel()
+        if job.state == "failed" or self.may_retry:
+            self.store.control(Retry(), [job.id], now=now)
+        while self.messages < len(self.interpreter.receiving) and self.rng.random() < 0.5:
+            self.messages += 1
+            self.store.put_message(Inbox.of(job), f"{self.messages:032}", self.messages, now=now)
         for child in self.store.children(job.id):
             # Until the job has moved past a child's failure, a retry is meant to change the outcome.
             if f"effect {child.unique_key.split(':')[2].rpartition('/')[2]}" in self.interpreter.observed:
@@ -238,24 +259,39 @@ class World:
             if label not in self.sent and self.rng.random() < 0.5:
                 self.sent.add(label)
                 self.store.put_signal(f"job:{job.id}", signal, label, now=now)
-        if job.ready_at and job.ready_at > now and self.rng.random() < 0.5:
-            self.clock.advance(job.ready_at - now)
+        times = [one.ready_at for one in self.list_unfinished() if one.ready_at and one.ready_at > now]
+        if times and self.rng.random() < 0.5:
+            self.clock.advance(min(times) - now)
+
+    def list_unfinished(self):
+        CleanupScanner(self.store).scan(self.clock.now())
+        return self.store.list_jobs(JobFilter(states=["ready", "awaiting"]), limit=100)
 
     def has_due_job(self):
-        jobs = [self.store.get_job(self.job_id), *self.store.children(self.job_id)]
-        due = [job for job in jobs if job.state in ("ready", "awaiting") and job.ready_at]
-        return any(job.ready_at <= self.clock.now() for job in due)
+        return any(job.ready_at and job.ready_at <= self.clock.now() for job in self.list_unfinished())
 
 
-def run_program(store, clock, program, is_async, crash_at):
+def run_program(store, clock, program, is_async, crash_at, interruption):
     """Check one execution of a program, and return whether it reached the crash."""
-    storage = CrashingStorage(store, crash_at)
+    storage = CrashingStorage(store, crash_at, interruption)
     bench, interpreter = Workbench(storage, clock), Interpreter(is_async, clock, random.Random(crash_at))
     bench.runner = Runner(replace(bench.services, reuses_status=bool(crash_at % 2)))
     failed_children = set()
 
-    async def async_job(ctx):
+    async def plain_job(ctx):
         return await interpreter.start(ctx, program)
+
+    async def job_with_cleanup(ctx):
+        try:
+            return await interpreter.start(ctx, program)
+        except exceptions.Cancel:
+            interpreter.at_cleanup = interpreter.at_cleanup or {"undo", "report", *interpreter.effects}
+            await interpreter.effect("undo", None)
+            await interpreter.resolve(ctx.sleep("between the steps of the cleanup", 5))
+            await interpreter.effect("report", None)
+            raise
+
+    async_job = plain_job if interruption == "crash" else job_with_cleanup
 
     def fail_once(ctx):
         if ctx.id not in failed_children:
@@ -265,11 +301,16 @@ def run_program(store, clock, program, is_async, crash_at):
     bench.define(async_job if is_async else lambda ctx: finish(async_job(ctx)))
     bench.define(lambda value: value, "echo")
     bench.define(fail_once, "fail")
-    world = World(store, clock, interpreter, Workbench(store, clock).add(max_attempts=20))
+    world = World(
+        store, clock, interpreter, Workbench(store, clock).add(max_attempts=20), interruption == "crash"
+    )
+    storage.cancel = world.cancel
     for _ in range(300):
         job = store.get_job(world.job_id)
         if not world.has_due_job():
-            if job.state == "succeeded":
+            if job.state == "succeeded" or (
+                job.state == "cancelled" and not world.may_retry and not world.list_unfinished()
+            ):
                 break
             world.act()
             continue
@@ -281,9 +322,18 @@ def run_program(store, clock, program, is_async, crash_at):
         else:
             bench.write(ack)
     where = f"crash at boundary {crash_at} of {program}: {job.errors}"
-    assert job.state == "succeeded", where
     assert not [entry for entry in job.errors if "type" in entry], where
     assert not interpreter.problems, where
+    received = sorted(value for path, value in interpreter.observed.items() if path.startswith("message"))
+    if job.state == "cancelled":
+        assert len(set(received)) == len(received), where
+        # The job may be cancelled before it has recorded anything that could need a cleanup.
+        if store.get_steps(job.id):
+            assert interpreter.effects["undo"] == interpreter.effects["report"] == 1, where
+            assert set(interpreter.effects) == interpreter.at_cleanup, where
+        return True
+    assert job.state == "succeeded", where
+    assert received == list(range(1, len(received) + 1)), where
     assert envelope.decode(job.result) == expected(program, interpreter.observed), where
     repeats = sum(interpreter.effects.values()) - len(interpreter.effects)
     # Only the steps that were running when a run ended abruptly may run twice.
@@ -297,16 +347,17 @@ def run_program(store, clock, program, is_async, crash_at):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("interruption", ["crash", "cancel", "crash and cancel"])
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("backend", ["postgres", "journal"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_interrupted_program_returns_the_uninterrupted_result(
-    request, monkeypatch, backend, clock, seed, is_async
+    request, monkeypatch, backend, clock, seed, is_async, interruption
 ):
     monkeypatch.setattr(steps, "STATUS_GAP_S", math.inf)  # Make the reuse of a status independent of timing.
     store = request.getfixturevalue(f"{backend}_store")
     program = generate(random.Random(seed))
     for crash_at in itertools.count(1):
-        if not run_program(store, clock, program, is_async, crash_at):
+        if not run_program(store, clock, program, is_async, crash_at, interruption):
             break
     assert crash_at > 2
