@@ -25,6 +25,14 @@ nav:
       - how-to/testing.md
       - how-to/django-tasks.md
       - how-to/migrating.md
+  - Patterns:
+      - patterns/saga.md
+      - patterns/payment-deadline.md
+      - patterns/reminder.md
+      - patterns/subscription.md
+      - patterns/chat.md
+      - patterns/fan-out.md
+      - patterns/progress-bar.md
   - Running jobs:
       - how-to/deploy.md
       - how-to/changing-code.md
