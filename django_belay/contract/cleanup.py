@@ -40,6 +40,17 @@ class Cancellation(NamedTuple):
         match = re.fullmatch(r"\$cleanup:([0-9]+):([0-9]+)", unique_key or "")
         return cls(int(match[1]), int(match[2])) if match and kind.startswith(CLEANUP) else None
 
+    def continues(self, started: JSON, errors: JSON) -> bool:
+        """Return whether a cleanup whose ``STARTED`` step has the value ``started`` belongs to this cancellation.
+
+        Another SDK reclaims a job despite its cancel flag (§6), which adds an error before the cancellation.
+        """
+        end = self.latest(self.job_id, errors).number + 1
+        return started <= self.number and all(
+            entry.get("error") == "lease_expired" and "reason" not in entry
+            for entry in errors[started - end : self.number - end]
+        )
+
     @property
     def key(self) -> str:
         """The unique key of the cleanup job."""

@@ -101,7 +101,8 @@ class Cleanup:
         check_input_not_erased(job_id, job.input)
         started = next((read_value(step) for step in steps if step.name == STARTED), None)
         is_current = job.state == "cancelled" and Cancellation.latest(job_id, job.errors) == cancellation
-        if job.state == "succeeded" or not (is_current if started is None else started == self._number):
+        is_wanted = is_current if started is None else cancellation.continues(started, job.errors)
+        if job.state == "succeeded" or not is_wanted:
             raise Cancel("the job was retried")
         match job.errors:
             case [*_, {"reason": str(reason)}]:

@@ -7,9 +7,10 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.db import connection
 
 from django_belay import Budget, Cost, approvals, client, current_context, current_step, get_job, job, step
-from django_belay.exceptions import Cancel, InvalidInput
+from django_belay.exceptions import Cancel, InvalidInput, LeaseLost
 from django_belay.testing import drain, simulated_time
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
@@ -675,3 +676,31 @@ def test_cleanup_counts_toward_a_shared_budget():
     parent.cancel(tree=True)
     drain()
     assert (done, cleanup_states()) == ([0, 1], [("failed", "budget_exceeded")])
+
+
+@pytest.mark.postgres
+def test_cleanup_continues_after_another_sdk_reclaims_the_job():
+    """The contract's reclaim makes the job ready despite its cancel flag, and adds an error (§6)."""
+
+    def main(ctx):
+        try:
+            do("book")
+            do("more")
+        except Cancel:
+            do("undo 1")
+            if not cleanup_jobs():
+                raise LeaseLost from None  # The attempt ends without an ack.
+            do("undo 2")
+            raise
+
+    handle = start(main, during="book")
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE belay_jobs SET state = 'ready', lease_until = NULL, leased_by = NULL,"
+            """ errors = errors || '[{"error": "lease_expired"}]' WHERE id = %s AND state = 'running' """,
+            [handle.id],
+        )
+        assert cursor.rowcount == 1
+    drain(with_scheduled=True)
+    assert done == ["book", "undo 1", "undo 2"]
+    assert (state(handle), cleanup_states()) == ("cancelled", [("succeeded",)])
