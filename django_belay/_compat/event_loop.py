@@ -30,7 +30,7 @@ def list_callbacks(future: asyncio.Future[Any]) -> list[Any]:
 
 def get_activity(task: asyncio.Task[Any]) -> Activity:
     """Return what a task is waiting for."""
-    future, frames = get_awaited(task), list(_walk(task.get_coro()))
+    future, frames = get_awaited(task), list(list_frames(task.get_coro()))
     if future is None or future.done() or not frames:
         return "busy"
     module, function = frames[-1].f_globals.get("__name__", ""), frames[-1].f_code.co_name
@@ -51,7 +51,7 @@ def get_activity(task: asyncio.Task[Any]) -> Activity:
     return "blocked" if is_blocked else "busy"
 
 
-def _walk(awaitable: Any) -> Iterator[FrameType]:
+def list_frames(awaitable: Any) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine, outermost first."""
     while awaitable is not None:
         if isinstance(awaitable, CoroutineType):

@@ -75,7 +75,7 @@ class JobActivity:
         steps: The task of each open step, or ``None`` if the step is in a thread.
         progressed_at: The monotonic time at which a durable call last started or ended.
         reactions: The tasks that may still be handling their last outcomes.
-        patience_s: How long to wait for a task during a replay. It is 0 after one such wait was in vain.
+        replay_timeout_s: How long to wait for a task during a replay. It becomes 0 after the first timeout.
     """
 
     def __init__(self, job: Job, root: Frame, loop: asyncio.AbstractEventLoop) -> None:
@@ -83,7 +83,7 @@ class JobActivity:
         self.turns: dict[Turn, None] = {}
         self.steps: dict[str, Task | None] = {}
         self.progressed_at = monotonic()
-        self.patience_s = TASK_DELAY_S
+        self.replay_timeout_s = TASK_DELAY_S
         self._thread_turns: set[Turn] = set()
         self._blocked_steps: Counter[str] = Counter()
         self._waited_s: dict[str, float] = {}
@@ -135,16 +135,18 @@ class JobActivity:
         gap_s = 0.0
         if next_record and next_record.inserted_at and reaction.recorded_at:
             # A replay allows as much time as passed between the two outcomes when they were recorded.
-            gap_s = min((next_record.inserted_at - reaction.recorded_at).total_seconds(), self.patience_s)
+            gap_s = min(
+                (next_record.inserted_at - reaction.recorded_at).total_seconds(), self.replay_timeout_s
+            )
         return max(gap_s, REACTION_S if is_in_thread else 0)
 
     def may_continue(self, *, has_timeout: bool) -> bool:
         """Return whether a replay should wait for the tasks to reach the next record."""
         if not (has_timeout or self.has_running_step() or self._find_busy()):
             return False
-        if monotonic() >= self.progressed_at + self.patience_s:
-            self.patience_s = 0
-        return bool(self.patience_s)
+        if monotonic() >= self.progressed_at + self.replay_timeout_s:
+            self.replay_timeout_s = 0
+        return bool(self.replay_timeout_s)
 
     def is_overdue(self) -> bool:
         return monotonic() >= self.progressed_at + GRACE_S

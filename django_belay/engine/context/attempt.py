@@ -26,10 +26,10 @@ from django_belay.engine.context.steps import Steps, StepSpec
 from django_belay.engine.context.stored_exceptions import encode_exception
 from django_belay.engine.context.tasks import track_tasks
 from django_belay.engine.context.waits import (
-    Blocked,
     Wait,
     build_suspension,
     in_branch,
+    leave_branch,
     prepare_to_park,
 )
 from django_belay.engine.run import Run
@@ -341,7 +341,7 @@ class Attempt:
     def end_first(self, waits: Sequence[Wait[object]]) -> Wait[object]:
         """Record and return the first of several waits to end, or suspend the job."""
         if in_branch.get():
-            raise Blocked(waits)
+            raise leave_branch(waits)
         if coordinator := self._find_thread_coordinator():
             return coordinator.wait_in_thread(lambda: waits)
         with self.run.engine():

@@ -174,7 +174,7 @@ class Calls:
 
     def begin_call(self) -> None:
         """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
-        if isinstance(self.stop, Park | Snooze):
+        if isinstance(self.stop, Park | Snooze | Blocked):
             self.cleanup.note_refusal(self.frame)
         self.check_stop()
         for function in self.before_call:

@@ -17,6 +17,7 @@ from itertools import chain, takewhile
 from types import FrameType
 from typing import Any, NoReturn
 
+from django_belay._compat.event_loop import list_frames
 from django_belay.contract import envelope
 from django_belay.contract.cleanup import CLEANUP, ERROR, NEEDED, STARTED, Cancellation
 from django_belay.contract.erasure import check_input_not_erased
@@ -142,11 +143,13 @@ class Cleanup:
         if _is_handling.get() or any(outer.handles_cancel for outer in find_frame(frame).chain()):
             return True
         package = get_package(self._run.definition.function)
-        owners = [list(_list_awaiting(task)) for task in find_owners(frame)]
+        owners = [list(list_frames(task.get_coro())) for task in find_owners(frame)]
         own = [*_list_stack(), *chain(*owners[:1])]
         # An outer task is also leaving a block while its TaskGroup does ordinary work.
         is_leaving = any(caller.f_code.co_name in EXIT_METHODS for caller in own)
-        return is_leaving or any(is_unwinding(caller, package) for caller in chain(own, *owners[1:]))
+        # Once the job has got Cancel, an outer task may be unwinding although this one started earlier.
+        outer = () if self._is_delivered else owners[1:]
+        return is_leaving or any(is_unwinding(caller, package) for caller in chain(own, *outer))
 
     def holds_cleanup(self, step: str, function: Callable[..., Any]) -> bool:
         """Return whether an unfinished step must run again, because the job was cancelled inside its cleanup."""
@@ -257,10 +260,3 @@ def _list_stack() -> Iterator[FrameType]:
     while caller is not None and caller.f_globals.get("__name__") != "django_belay.engine.execution.runner":
         yield caller
         caller = caller.f_back
-
-
-def _list_awaiting(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    coroutine: object = task.get_coro()
-    while frame := getattr(coroutine, "cr_frame", None):
-        yield frame
-        coroutine = getattr(coroutine, "cr_await", None)

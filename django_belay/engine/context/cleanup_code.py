@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
+from tokenize import TokenError
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -50,6 +51,8 @@ def _handles_cancel(function: FunctionType, package: str) -> bool:
         )
 
     names, unwinding = _list_names(code), _list_cleanup(code)
+    if _parse(code) is None:  # Without the source, any handler may be cleanup.
+        return bool(code.co_exceptiontable) and ("Cancel" in names or is_durable(names))
     if (code.co_name in EXIT_METHODS or names & {"ExitStack", "AsyncExitStack"}) and is_durable(names):
         return True
     caught = _list_source_names(
@@ -93,7 +96,7 @@ def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[Fu
                 pending += [(namespace[name], names) for name in names & namespace.keys()]
         elif not issubclass(kind, type):
             pending.append((kind, names))
-        elif _is_project(value.__module__, package):
+        elif isinstance(module := vars(value).get("__module__"), str) and _is_project(module, package):
             pending += [(item, names) for item in (*vars(value).values(), *value.__bases__)]
 
 
@@ -143,12 +146,20 @@ def _list_source_names(trees: Iterable[ast.AST]) -> set[str]:
     return {getattr(node, "id", "") or getattr(node, "attr", "") for node in nodes}
 
 
-@lru_cache(maxsize=4096)
 def _find_try_blocks(code: CodeType) -> list[ast.Try | ast.TryStar]:
+    return _parse(code) or []
+
+
+@lru_cache(maxsize=4096)
+def _parse(code: CodeType) -> list[ast.Try | ast.TryStar] | None:
+    """Return a function's ``try`` statements, or ``None`` if its source is missing or has moved."""
     try:
         lines, first = inspect.getsourcelines(code)
         # The first line allows an indented function, and the blank ones keep the line numbers.
         tree = ast.parse("".join(["if 1:" if lines[0][0].isspace() else "", "\n" * (first - 1), *lines]))
-    except (OSError, SyntaxError):
-        return []
+    except (OSError, SyntaxError, TokenError):
+        return [] if code.co_name == "<lambda>" else None
+    names = {getattr(node, "name", "") for node in ast.walk(tree)}
+    if not code.co_name.startswith("<") and (first != code.co_firstlineno or code.co_name not in names):
+        return None
     return [node for node in ast.walk(tree) if isinstance(node, ast.Try | ast.TryStar)]

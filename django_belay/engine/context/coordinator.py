@@ -130,8 +130,12 @@ class Coordinator:
 
     def _is_early(self, name: str, record: str) -> bool:
         """Return whether a new step must let the replay finish first, because that may cancel it."""
-        history = self._calls.history
-        return record not in history.steps and not history.is_replayed and not history.nested_in(name)
+        steps, history = self._calls.steps, self._calls.history
+        if record in history.steps or history.is_replayed:
+            return False
+        if steps.is_read_only:  # The step's function does not run, so it cannot reach its own records.
+            steps.skip(name)
+        return steps.is_read_only or not history.nested_in(name)
 
     @block
     def _open(self, name: str, record: str, task: asyncio.Task[Any] | None) -> Generator[None, None, None]:
@@ -342,7 +346,7 @@ class Coordinator:
         history = self._calls.history
 
         def has_unobserved() -> bool:
-            return any(name in self._claims for name in history.list_upcoming())
+            return not is_next and any(name in self._claims for name in history.list_upcoming())
 
         wait, error = await self.call(partial(poller.end_next, turns, has_unobserved))
         if wait is None or (turn := turns[wait]) not in self._waiting:
@@ -367,7 +371,9 @@ class Coordinator:
         history = self._calls.history
         name = history.list_upcoming(1)[0]
         is_claimed = name in self._claims
-        if is_claimed and (not name.startswith(FAILED) or name in history.placed):
+        # A step that was cancelled waits for the cause, which has no record if it was the job's own cancellation.
+        is_cancelling = self._calls.cleanup.is_at_cancellation()
+        if is_claimed and not (name.startswith(FAILED) and (is_cancelling or name not in history.placed)):
             return POLL_S
         if not is_claimed and self.activity.may_continue(has_timeout=self._has_timeout()):
             return TICK_S
@@ -386,12 +392,13 @@ class Coordinator:
         finally:
             for wait in implied:
                 wait.is_contested = True
-        if is_claimed:
-            return POLL_S
-        if unrecorded := [
+        unrecorded = [
             entry for entry in self._queue if entry[2].record is None and entry[2] in self.activity.turns
-        ]:
+        ]
+        if unrecorded and (is_cancelling or not is_claimed):
             self._give(min(unrecorded)[2])
+        elif is_claimed:
+            return POLL_S
         else:
             history.position += 1
         return 0
@@ -442,6 +449,9 @@ class Coordinator:
         root, stop = self._attempt.root.owner, self._calls.stop
         assert stop is not None
         self._is_stopping, self._stopped_by = False, stop
+        for task in tasks.list_tasks(self._attempt.root, self._loop):
+            # Keep asyncio from logging the interrupt as an exception that nothing has handled.
+            task.add_done_callback(lambda task: task.cancelled() or task.exception())
         must_cancel = isinstance(root, asyncio.Task) and root.get_loop() is self._loop
         for turn in list(self.activity.turns):
             is_root = turn.owners[:1] == [root]

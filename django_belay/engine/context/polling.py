@@ -17,7 +17,7 @@ POLL_S = 0.5
 
 
 class Poller:
-    """Polls each new wait once, and all waits at an interval or at the earliest deadline."""
+    """Polls a new wait immediately, and then every ``POLL_S`` or at the earliest deadline."""
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
         self._run, self._clock, self._steps = run, services.clock, steps

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 from django_belay.contract.step_history import Header, join_path, read_value
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.frames import Frame
-from django_belay.engine.context.waits import Blocked, Wait, in_branch
-from django_belay.exceptions import StepMismatch
+from django_belay.engine.context.waits import Blocked, Wait, branch_error, in_branch
+from django_belay.exceptions import Cancel, Interrupt, StepMismatch
 
 #: The name and the result of the branch that finished first.
 Winner: TypeAlias = tuple[str, Any]
@@ -31,11 +32,15 @@ async def race_tasks(branches: Mapping[str, Awaitable[Any]]) -> Winner:
     return name, tasks[name].result()
 
 
+class _Lost(Interrupt):
+    """Unwinds a branch that has lost."""
+
+
 class Race:
     """A race in synchronous code.
 
     Each branch runs until it reaches a wait. The wait whose event came first then ends, and its branch runs again
-    from the start. The winner is recorded like a step's result, and later runs call only its branch.
+    from the start. The other branches run once more, to unwind from their waits. The winner is then recorded like a step's result, and later runs call only its branch.
     """
 
     def __init__(self, attempt: Attempt, branches: Mapping[str, Callable[[], Any]]) -> None:
@@ -55,8 +60,24 @@ class Race:
                 for name in names:
                     if winner := self._try_branch(name):
                         return winner
-                names = [self._blocked[self._attempt.end_first(list(self._blocked))]]
+                names = [self._blocked[self._end_first()]]
                 self._blocked = {wait: name for wait, name in self._blocked.items() if name not in names}
+
+    def _end_first(self) -> Wait[object]:
+        try:
+            return self._attempt.end_first(list(self._blocked))
+        except (Cancel, _Lost) as interrupt:
+            error = interrupt
+        # Outside the handler, so that the branches' ordinary steps do not count as cleanup.
+        self._unwind(self._branches, error)
+        raise error
+
+    def _unwind(self, names: Iterable[str], error: Interrupt) -> None:
+        """Raise ``error`` where each branch that has started is waiting, so that its ``finally`` blocks run."""
+        for name in names:
+            if name in self._blocked.values() or self._calls.history.nested_in(join_path(self._name, name)):
+                with suppress(type(error)):
+                    self._run_until_blocked(name, error)
 
     def _replay(self, name: str) -> Winner:
         if name not in self._branches:
@@ -72,21 +93,26 @@ class Race:
 
     def _try_branch(self, name: str) -> Winner | None:
         """Return the result of a branch that finishes. An exception also wins the race."""
-        token = in_branch.set(True)
         try:
-            value = self._call_branch(name)
+            value = self._run_until_blocked(name)
         except Blocked as blocked:
             self._calls.stop = None
             for wait in blocked.waits:
                 wait.is_contested, self._blocked[wait] = True, name
             return None
         except Exception:
-            self._record(name)
+            self._finish(name)
             raise
-        finally:
-            in_branch.reset(token)
-        self._record(name)
+        self._finish(name)
         return name, value
+
+    def _run_until_blocked(self, name: str, error: Interrupt | None = None) -> Any:
+        in_branch_token, error_token = in_branch.set(True), branch_error.set(error)
+        try:
+            return self._call_branch(name)
+        finally:
+            in_branch.reset(in_branch_token)
+            branch_error.reset(error_token)
 
     def _call_branch(self, name: str) -> Any:
         outer, path = self._outer, join_path(self._name, name)
@@ -94,8 +120,9 @@ class Race:
         frame = Frame(outer=outer, path=path, parents=(*outer.parents, self._name, path), step=outer.step)
         return frame.call(self._branches[name])
 
-    def _record(self, name: str) -> None:
+    def _finish(self, name: str) -> None:
         self._calls.check_stop()
+        self._unwind((other for other in self._branches if other != name), _Lost())
         with self._attempt.run.engine():
             self._attempt.steps.record(self._name, Header(parents=self._outer.parents).wrap(name))
 

@@ -22,6 +22,8 @@ MAX_WAIT = timedelta(days=100 * 366)
 
 #: Whether the calling code is a branch of a synchronous ``ctx.first()``, which decides which wait ends.
 in_branch: ContextVar[bool] = ContextVar("belay_in_branch", default=False)
+#: The exception to raise instead of waiting, in a branch that has to unwind.
+branch_error: ContextVar[Interrupt | None] = ContextVar("belay_branch_error", default=None)
 
 
 class Wait(ABC, Generic[T_co]):
@@ -82,6 +84,15 @@ class Blocked(Interrupt):
         self.waits = waits
 
 
+def leave_branch(waits: Sequence[Wait[object]]) -> Interrupt:
+    """Return the interrupt for a branch that cannot continue. One that unwinds may wait in its cleanup."""
+    if (error := branch_error.get()) is None:
+        return Blocked(waits)
+    branch_error.set(None)
+    in_branch.set(False)
+    return error
+
+
 def prepare_to_park(waits: Sequence[Wait[object]]) -> bool:
     """Return whether the job can park. Clear before polling again, so that no wake-up is lost (§8.4)."""
     waits = [wait for wait in waits if not wait.is_cancelled] or waits
@@ -92,7 +103,7 @@ def prepare_to_park(waits: Sequence[Wait[object]]) -> bool:
 def build_suspension(waits: Sequence[Wait[object]]) -> Interrupt:
     """Return the interrupt that suspends the job until the first of its waits can end."""
     if in_branch.get():
-        return Blocked(waits)
+        return leave_branch(waits)
     deadline = min((wait.deadline for wait in waits if wait.deadline), default=None)
     ordered = sorted(waits, key=lambda wait: (wait.deadline is None, wait.deadline))
     if not (signals := list(dict.fromkeys(wait.signal for wait in ordered if wait.signal))):

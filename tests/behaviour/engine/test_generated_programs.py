@@ -28,9 +28,21 @@ from django_belay.storage.base import JobFilter
 from tests.behaviour.workbench import Workbench
 
 # The default programs contain every kind of leaf and block. Set BELAY_TEST_PROGRAMS to a number to run more.
-SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (0, 1, 5, 7)
-LEAVES = ["work", "caught", "retried", "wait", "wait", "timeout", "sleep", "spawn", "failed child", "fail"]
-LEAVES += ["message", "message"]
+SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (0, 2, 22, 29)
+LEAVES = [
+    "work",
+    "caught",
+    "retried",
+    "wait",
+    "wait",
+    "timeout",
+    "sleep",
+    "spawn",
+    "failed child",
+    "fail",
+    "message",
+    "message",
+]
 BLOCKS = ["loop", "step", "named", "caught block", "gather", "race", "race"]
 
 
@@ -83,7 +95,7 @@ class Interpreter:
         self.problems = []
         self.has_failed = set()
         self.receiving = set()
-        self.at_cleanup = None
+        self.at_cleanup = self.result = None
 
     def observe(self, path, value):
         """Check an outcome, and its place among the others, against those of earlier runs."""
@@ -101,7 +113,8 @@ class Interpreter:
     async def start(self, ctx, program):
         self.orders.append([])
         self.waiting.clear()
-        return await self.run(ctx, program)
+        self.result = await self.run(ctx, program)
+        return self.result
 
     async def resolve(self, value):
         return await value if self.is_async else value
@@ -182,7 +195,7 @@ class Interpreter:
                 self.observe(f"message {path}", (await self.resolve(ctx.receive())).payload)
                 return label
             case "fail":
-                if path not in self.has_failed:
+                if path not in self.has_failed and not ctx.job.finished_at:  # Not in a cleanup job.
                     self.has_failed.add(path)
                     await self.resolve(ctx.fail("for an operator to retry"))
                 return label
@@ -327,8 +340,8 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
     received = sorted(value for path, value in interpreter.observed.items() if path.startswith("message"))
     if job.state == "cancelled":
         assert len(set(received)) == len(received), where
-        # The job may be cancelled before it has recorded anything that could need a cleanup.
-        if store.get_steps(job.id):
+        # The job may be cancelled before its first record, or when it has nothing left to do.
+        if store.get_steps(job.id) and interpreter.result is None:
             assert interpreter.effects["undo"] == interpreter.effects["report"] == 1, where
             assert set(interpreter.effects) == interpreter.at_cleanup, where
         return True

@@ -121,6 +121,29 @@ def test_sleep_until_a_time_that_has_passed_on_resuming(driver, clock, is_relati
     assert driver.run().state == "succeeded"
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_losing_synchronous_branch_runs_its_finally_block(driver, order):
+    def job(ctx):
+        def hold():
+            do("reserve")
+            try:
+                ctx.wait_signal("paid")
+            finally:
+                ctx.sleep("grace", 5)
+                do("release")
+
+        branches = [("paid", hold), ("expired", lambda: ctx.sleep("deadline", 60))]
+        winner, _ = ctx.first(**dict(branches[::order]))
+        ctx.sleep("later", 5)
+        return winner
+
+    driver.deploy(job).run()
+    assert calls == ["reserve"]
+    driver.run()
+    driver.signal("paid", "too late")
+    assert (driver.finish(), calls) == ("expired", ["reserve", "release"])
+
+
 def test_losing_children_do_not_hold_the_job(driver, store):
     def job(ctx):
         ctx.spawn("never", "unknown")

@@ -704,3 +704,20 @@ def test_cleanup_continues_after_another_sdk_reclaims_the_job():
     drain(with_scheduled=True)
     assert done == ["book", "undo 1", "undo 2"]
     assert (state(handle), cleanup_states()) == ("cancelled", [("succeeded",)])
+
+
+def test_branch_of_a_synchronous_race_is_cleaned_up():
+    def main(ctx):
+        def hold():
+            do("reserve")
+            try:
+                ctx.wait_signal("paid")
+                do("ship")
+            finally:
+                do("release")
+
+        ctx.first(paid=hold, expired=lambda: ctx.sleep("deadline", 60))
+
+    start(main).cancel()
+    drain()
+    assert (done, cleanup_states()) == (["reserve", "release"], [("succeeded",)])

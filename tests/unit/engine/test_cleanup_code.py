@@ -120,3 +120,19 @@ def test_objects_are_not_evaluated():
 @pytest.mark.parametrize("name", [name for name in globals() if name.startswith(("yes_", "no_"))])
 def test_has_cleanup(name):
     assert has_cleanup(globals()[name]) == name.startswith("yes_")
+
+
+def test_object_proxy_does_not_break_the_search():
+    class Proxy:
+        __module__ = property(lambda self: "elsewhere")
+
+    proxy = Proxy()
+    assert not has_cleanup(lambda: proxy)
+
+
+def test_cleanup_is_found_after_the_file_has_changed(tmp_path):
+    source = "def main(ctx):\n    try:\n        pass\n    finally:\n        ctx.step('undo', print)\n"
+    (path := tmp_path / "jobs.py").write_text("def other():\n    pass\n" + source)
+    namespace = {"__name__": "jobs"}
+    exec(compile(source.replace("pass", "ctx.wait()"), path, "exec"), namespace)
+    assert has_cleanup(namespace["main"])
