@@ -181,7 +181,7 @@ class StatusSummary:
         ]
         if len(names) > MAX_LISTED:
             things.append("…")
-        return format_html_join(f" {_('or')} ", "{}", ((thing,) for thing in things))
+        return format_html_join(" " + _("or") + " ", "{}", ((thing,) for thing in things))
 
     def _held(self) -> Iterator[str]:
         dependencies = self.dependencies
