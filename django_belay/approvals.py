@@ -18,6 +18,7 @@ from django_belay.contract import envelope
 from django_belay.contract.approval_record import ANSWER, REQUEST, open_requests
 from django_belay.contract.erasure import ERASED
 from django_belay.contract.job import JSON, Job, Step
+from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import is_terminal
 from django_belay.contract.step_history import Header, read_value, unwrap
@@ -365,7 +366,7 @@ def _answer(
         recorded = {record.name for record in steps}
         for name in list_awaited_names(job):
             if ANSWER + name in recorded:
-                control.signal(job_id, name, _WAKE_UP)  # The first sender may have crashed.
+                control.signal(job_scope(job_id), name, _WAKE_UP)  # The first sender may have crashed.
         raise ApprovalNotPending(
             f"Job {job_id} has no pending approval request{_explain_not_pending(job, steps, request_id)}."
         )
@@ -392,7 +393,7 @@ def _answer(
         # Released versions park on only one of several concurrent requests, and a running job may choose any.
         for name in dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests):
             if name in requests:
-                control.signal(job_id, name, _WAKE_UP)
+                control.signal(job_scope(job_id), name, _WAKE_UP)
 
     can_join = storage_for_client().storage.capabilities.transactional_enqueue
     control.after_commit(

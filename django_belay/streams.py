@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
-from contextlib import aclosing, closing
-from dataclasses import dataclass
+from contextlib import aclosing, closing, suppress
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from asgiref.sync import sync_to_async
@@ -19,12 +19,14 @@ from django_belay._api import control
 from django_belay._api.listener import ResultWaiter
 from django_belay._api.results import check_seconds
 from django_belay.contract.job import Event, Job, Signal
+from django_belay.contract.messages import has_continued, read_inherited_value, read_link
 from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
-from django_belay.exceptions import InvalidInput, ResultTimeout
+from django_belay.exceptions import InvalidInput, JobNotFound, ResultTimeout
 from django_belay.handles import JobHandle
+from django_belay.storage.base import Storage
 
 __all__ = ["Page", "apages", "astream_events", "pages", "stream_events"]
 
@@ -35,6 +37,8 @@ LISTEN_AFTER_S = 1.0
 
 #: Events per read. Kept small because each can be MAX_SIGNAL_BYTES long and a process may have many streams.
 PAGE = 100
+#: Each continuation adds this to the ``seq`` of its events, so that a stream's numbers keep increasing.
+CONTINUATION_SEQ = 10**9
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +57,7 @@ class Page:
 def stream_events(
     job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
 ) -> Iterator[Event]:
-    """Yield a job's events as they are emitted, until the job has finished.
+    """Yield a job's events as they are emitted, until the job and its continuations have finished.
 
     If the job is retried later, its sequence numbers continue, so you can resume from the last one. Inside
     ``atomic()``, new events are visible only at READ COMMITTED, PostgreSQL's default isolation level.
@@ -135,7 +139,7 @@ async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Pa
 
 
 class _Reader:
-    """A cursor over a job's events."""
+    """A cursor over the events of a job and its continuations."""
 
     def __init__(self, job: JobHandle | int, after: int, published: bool) -> None:
         self.job_id = control.check_id(job.id if isinstance(job, JobHandle) else job)
@@ -143,28 +147,60 @@ class _Reader:
             raise InvalidInput(f"must be an event's sequence number or 0, got {after!r:.60}.", path="after")
         self._after = after
         self._job: Job | None = None
+        # The first job's number in its series, and what is added to the sequence numbers of the current job.
+        self._first_number = self._offset = 0
+        self._backlog: list[int] = []  # The continuations that are known but unread, latest first.
         self._reads_published = published
         self._published_at: datetime | None = None
+        self._inherited: Signal | None = None
 
     @releasing_connections()
     def read(self) -> Page:
-        # Read the state first, so that no event is lost if the job finishes between the two queries.
         storage = storage_for_client().storage
-        self._job = self._job or storage.get_job(self.job_id)
-        state = storage.get_run_status(self.job_id).state
-        storage = storage.pinned_to([self._job])  # After a failover, another user's job may have this ID.
-        if state != self._job.state:
+        if self._job is None:
             self._job = storage.get_job(self.job_id)
-        events = storage.list_events(self.job_id, after=self._after, limit=PAGE)
-        if events:
-            self._after = events[-1].seq
-        published = None
-        if self._reads_published:
-            published = storage.find_signal(
-                [job_scope(self.job_id)], STATE_SIGNAL, newer_than=self._published_at
-            )
-            self._published_at = published.inserted_at if published else self._published_at
-        return Page(events, state, is_terminal(state) and len(events) < PAGE, published)
+            self._first_number, _ = read_link(self._job)
+            self._inherited = read_inherited_value(self._job)
+        while True:
+            # Read the state first, so that no event is lost if the job finishes between the two queries.
+            state = storage.get_run_status(self._job.id).state
+            pinned = storage.pinned_to([self._job])  # After a failover, another user's job may have this ID.
+            if state != self._job.state:
+                self._job = pinned.get_job(self._job.id)
+            events = pinned.list_events(self._job.id, after=max(self._after - self._offset, 0), limit=PAGE)
+            if events := [replace(event, seq=event.seq + self._offset) for event in events]:
+                self._after = events[-1].seq
+            if not (is_terminal(state) and has_continued(self._job)):
+                is_last = is_terminal(state) and len(events) < PAGE
+                return Page(events, state, is_last, self._read_published(pinned, self._job))
+            if events:
+                return Page(events, state, is_last=False)
+            self._job = self._find_next(self._job)
+            self._offset = (read_link(self._job)[0] - self._first_number) * CONTINUATION_SEQ
+            self._published_at, self._inherited = None, read_inherited_value(self._job)
+
+    def _find_next(self, job: Job) -> Job:
+        """Return the first continuation of a job that the cursor has not passed."""
+        if self._backlog:
+            return control.get_row(self._backlog.pop())
+        wanted = max(read_link(job)[0] + 1, self._first_number + self._after // CONTINUATION_SEQ)
+        job = control.follow(job)
+        with suppress(JobNotFound):  # A pruned job has no events.
+            while (link := read_link(job))[0] > wanted and link[1] is not None:
+                previous = control.get_row(link[1])
+                if not has_continued(previous):  # Neither has an erased job.
+                    break
+                self._backlog.append(job.id)
+                job = previous
+        return job
+
+    def _read_published(self, storage: Storage, job: Job) -> Signal | None:
+        if not self._reads_published:
+            return None
+        inherited, self._inherited = self._inherited, None
+        if published := storage.find_signal([job_scope(job.id)], STATE_SIGNAL, newer_than=self._published_at):
+            self._published_at = published.inserted_at
+        return published or inherited
 
 
 class _PollInterval:

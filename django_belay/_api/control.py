@@ -12,7 +12,13 @@ from django_belay._api.timezones import to_aware
 from django_belay.contract.actions import Action, Cancel, Retry
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.messages import INBOX_SCOPE, RECEIPT_SCOPE, Inbox, has_continued
+from django_belay.contract.messages import (
+    INBOX_SCOPE,
+    RECEIPT_SCOPE,
+    Inbox,
+    has_continued,
+    read_inherited_value,
+)
 from django_belay.contract.names import STATE_SIGNAL, STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.shared_budget import shares_budget
 from django_belay.contract.validation import check_number
@@ -43,16 +49,21 @@ def follow(job: Job) -> Job:
     return latest
 
 
-def get_published(job_id: int) -> JSON:
-    """Return the latest value that a job or its continuations published, or ``None``."""
-    storage = storage_for_client().storage
+def find_latest(job_id: int) -> Job | None:
+    """Like ``follow()``, but take an ID, and return ``None`` if the job or its continuation is gone."""
     try:
-        job = follow(storage.get_job(job_id))
+        return follow(get_row(job_id))
     except JobNotFound:
         return None
-    if signal := storage.find_signal([job_scope(job.id)], STATE_SIGNAL):
-        return signal.payload
-    return job.meta.get(STATE_SIGNAL) if isinstance(job.meta, dict) else None
+
+
+def get_published(job_id: int) -> JSON:
+    """Return the latest value that a job or its continuations published, or ``None``."""
+    if (job := find_latest(job_id)) is None:
+        return None
+    storage = storage_for_client().storage
+    signal = storage.find_signal([job_scope(job.id)], STATE_SIGNAL) or read_inherited_value(job)
+    return None if signal is None else signal.payload
 
 
 def get_steps(job_id: int) -> list[Step]:
@@ -120,7 +131,8 @@ def signal(
     stores the signal as part of the transaction, while the journal backend stores it after the commit.
 
     Args:
-        target: A job ID or a scope, which is ``wf:<workflow id>`` or a string of your choice.
+        target: A job ID, which leads to the job's latest continuation, or a scope, which is
+            ``wf:<workflow id>`` or a string of your choice.
         name: The signal's name. It cannot start with ``$``.
         payload: A JSON value for the waiting job. It replaces an earlier payload with the same name.
         join: Inside ``atomic()``, wake the jobs as part of the transaction.
@@ -147,13 +159,14 @@ def clear_signal(target: int | str, name: str) -> bool | Deferred[bool]:
     """
     scope = _resolve_scope(target)
     _check_key("name", name)
+
+    def clear() -> bool:
+        latest = None if isinstance(target, str) else find_latest(target)
+        return storage_for_client().storage.clear_signal(job_scope(latest.id) if latest else scope, name)
+
     if storage_for_client().storage.capabilities.transactional_enqueue:
-        return storage_for_client().storage.clear_signal(scope, name)
-    return after_commit(
-        lambda: storage_for_client().storage.clear_signal(scope, name),
-        description=f"clearing signal {name!r}",
-        run_first=True,
-    )
+        return clear()
+    return after_commit(clear, description=f"clearing signal {name!r}", run_first=True)
 
 
 def signals(target: int | str) -> list[Signal]:
@@ -178,19 +191,29 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
         raise InvalidInput(f"{scope!r} is reserved for messages.", path="scope")
     _check_key("name", name)
     check_payload(payload)
-    to_job = not isinstance(target, str)
+
+    def write(operation: Callable[..., T]) -> T:
+        nonlocal target
+        while True:
+            try:
+                to_job = not isinstance(target, str)
+                return operation(_resolve_scope(target), name, payload, to_job=to_job, now=_now())
+            except JobNotFound:  # The job may have continued.
+                if isinstance(target, str) or (latest := follow(get_row(target))).id == target:
+                    raise
+                target = latest.id
 
     def put() -> list[int]:
-        return storage_for_client().storage.put_signal(scope, name, payload, to_job=to_job, now=_now())
+        return write(storage_for_client().storage.put_signal)
 
     client = storage_for_client()
     if not client.storage.capabilities.transactional_enqueue:
         return after_commit(put, description=f"sending signal {name!r}", join=join, run_first=True)
     if join or not client.session.is_in_callers_transaction():
         return put()
-    client.storage.write_signal(scope, name, payload, to_job=to_job, now=_now())
+    write(client.storage.write_signal)
     return Deferred.until_commit(
-        lambda: storage_for_client().storage.wake_awaiting(scope, name, now=_now()),
+        lambda: storage_for_client().storage.wake_awaiting(_resolve_scope(target), name, now=_now()),
         using=client.session.alias,
         description=f"waking the jobs that wait for signal {name!r}",
     )

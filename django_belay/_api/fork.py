@@ -11,6 +11,7 @@ from django_belay.contract.cleanup import CLEANUP
 from django_belay.contract.erasure import check_input_not_erased, check_result_not_erased
 from django_belay.contract.fork import ORIGIN_KEY, cut_history
 from django_belay.contract.job import Job, NewJob, Step
+from django_belay.contract.messages import CONTINUATION_KEYS
 from django_belay.contract.money import Budget
 from django_belay.contract.names import spawn_step
 from django_belay.contract.shared_budget import SHARED_KEY, get_ancestors, shares_budget, without_budget_keys
@@ -60,6 +61,7 @@ def _build_row(job: Job, point: str | None, budget: Budget) -> NewJob:
             f"Job {job.id} shares an ancestor's budget, but a fork has no ancestors. Give the fork a budget."
         )
     meta = without_budget_keys(job.meta) if isinstance(job.meta, dict) else {}
+    meta = {key: value for key, value in meta.items() if key not in CONTINUATION_KEYS}
     meta[ORIGIN_KEY] = {"job": job.id, "step": point}
     if budget.include_children or shares_budget(job) or is_descendant:
         meta[SHARED_KEY] = True

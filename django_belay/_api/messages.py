@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
-
-from asgiref.sync import sync_to_async
+from typing import TypeAlias, cast
 
 from django_belay import conf
 from django_belay._api import control, results
@@ -27,7 +23,7 @@ from django_belay.deferred import Deferred
 from django_belay.engine.context.attempt import current_attempt
 from django_belay.engine.context.fingerprints import fingerprint
 from django_belay.engine.context.messages import send_once
-from django_belay.exceptions import ConfigurationError, JobNotFound, NoRecipient, ResultTimeout
+from django_belay.exceptions import ConfigurationError, NoRecipient
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
 Recipient: TypeAlias = NewJob | Callable[[], int | str]
@@ -67,26 +63,14 @@ class Receipt:
             NoRecipient: The job succeeded without replying.
             ConfigurationError: A transaction is open.
         """
-        for delay in results.poll_delays(timeout, first_s=results.FIRST_POLL_S, last_s=results.LAST_POLL_S):
-            if isinstance(found := self._poll(), Signal):
-                return found.payload["reply"]
-            job_id = found.id
-            if timeout is None and delay == results.FIRST_POLL_S:
-                results.reject_wait_for_test_job(job_id)
-            time.sleep(delay)
-        raise _timeout_error(job_id, timeout)
+        return cast(Signal, results.poll_until("reply", self._poll, timeout)).payload["reply"]
 
     async def areply(self, timeout: float | None = None) -> JSON:
         """Async variant of ``reply()``. It does not occupy a thread while waiting."""
-        for delay in results.poll_delays(timeout, first_s=results.FIRST_POLL_S, last_s=results.LAST_POLL_S):
-            if isinstance(found := await sync_to_async(self._poll)(), Signal):
-                return found.payload["reply"]
-            job_id = found.id
-            await asyncio.sleep(delay)
-        raise _timeout_error(job_id, timeout)
+        return cast(Signal, await results.apoll_until("reply", self._poll, timeout)).payload["reply"]
 
     @releasing_connections()
-    def _poll(self) -> Signal | Job:
+    def _poll(self, _previous: Job | None) -> Signal | Job:
         """Return the reply, or else the unfinished job that may still send it."""
         client = storage_for_client()
         if client.session.is_in_callers_transaction():
@@ -112,10 +96,6 @@ class Receipt:
         return job
 
 
-def _timeout_error(job_id: int, timeout: float | None) -> ResultTimeout:
-    return ResultTimeout(f"Job {job_id} did not reply within {timeout:g} s.", job_id=job_id)
-
-
 def _find_recipient(inbox: Inbox) -> Job | None:
     return (
         storage_for_client().storage.find_last_job(inbox) if inbox.job_id is None else find_job(inbox.job_id)
@@ -127,10 +107,7 @@ def find_job(address: int | str) -> Job | None:
     storage = storage_for_client().storage
     if isinstance(address, str):
         return storage.find_last_job(Inbox(address)) or storage.find_by_unique_key(address)
-    try:
-        return control.follow(storage.get_job(address))
-    except JobNotFound:
-        return storage.find_last_job(Inbox.of_id(address))
+    return control.find_latest(address) or storage.find_last_job(Inbox.of_id(address))
 
 
 def check_address(address: int | str) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from functools import partial
+from math import inf
+from typing import Any, TypeAlias, TypeVar
 
 from asgiref.sync import sync_to_async
 
@@ -22,6 +24,10 @@ from django_belay.engine.run import active_run
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 from django_belay.registry import registry
+
+T = TypeVar("T")
+#: A function that takes the job that it returned last time, if any.
+Poll: TypeAlias = Callable[[Job | None], T]
 
 FIRST_POLL_S = 0.005
 LAST_POLL_S = 0.2
@@ -78,18 +84,7 @@ def poll_until_finished(job_id: int, timeout: float | None) -> Job:
     check_id(job_id)
     if timeout is None:
         reject_wait_in_transaction()
-    job = None
-    with ResultWaiter(job_id, after_s=LISTEN_AFTER_S) as waiter:
-        for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
-            job = _poll(job_id, job)
-            if is_terminal(job.state):
-                return job
-            if index == 0:
-                _reject_uncommitted_job(job_id)
-                if timeout is None:
-                    reject_wait_for_test_job(job_id)
-            waiter.wait(delay)
-    raise _timeout_error(job_id, timeout)
+    return poll_until("finish", partial(_poll, job_id), timeout, listen_after_s=LISTEN_AFTER_S)
 
 
 async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
@@ -97,18 +92,41 @@ async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
     check_id(job_id)
     if timeout is None:
         await sync_to_async(reject_wait_in_transaction)()
+    return await apoll_until("finish", partial(_poll, job_id), timeout, listen_after_s=LISTEN_AFTER_S)
+
+
+def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, listen_after_s: float = inf) -> T:
+    """Call ``poll`` until it returns anything but an unfinished job. ``verb`` names the awaited action."""
     job = None
-    async with AsyncResultWaiter(job_id, after_s=LISTEN_AFTER_S) as waiter:
+    with ResultWaiter(0, after_s=listen_after_s) as waiter:
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
-            job = await sync_to_async(_poll)(job_id, job)
-            if is_terminal(job.state):
-                return job
+            found = poll(job)
+            if not isinstance(found, Job) or is_terminal(found.state):
+                return found
+            job, waiter.job_id = found, found.id
             if index == 0:
-                await sync_to_async(_reject_uncommitted_job)(job_id)
+                _reject_uncommitted_job(job.id)
+                if timeout is None:
+                    reject_wait_for_test_job(job.id)
+            waiter.wait(delay)
+    raise _timeout_error(waiter.job_id, verb, timeout)
+
+
+async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, listen_after_s: float = inf) -> T:
+    """Async variant of ``poll_until()``."""
+    job = None
+    async with AsyncResultWaiter(0, after_s=listen_after_s) as waiter:
+        for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
+            found: T = await sync_to_async(poll)(job)
+            if not isinstance(found, Job) or is_terminal(found.state):
+                return found
+            job, waiter.job_id = found, found.id
+            if index == 0:
+                await sync_to_async(_reject_uncommitted_job)(job.id)
             if index == ASYNC_TEST_POLLS and timeout is None:
-                await sync_to_async(reject_wait_for_test_job)(job_id)
+                await sync_to_async(reject_wait_for_test_job)(job.id)
             await waiter.wait(delay)
-    raise await sync_to_async(_timeout_error)(job_id, timeout)
+    raise await sync_to_async(_timeout_error)(waiter.job_id, verb, timeout)
 
 
 @releasing_connections()
@@ -158,10 +176,10 @@ def _result_or_raise(job: Job) -> JSON:
 
 
 @releasing_connections()
-def _timeout_error(job_id: int, timeout: float | None) -> ResultTimeout:
+def _timeout_error(job_id: int, verb: str, timeout: float | None) -> ResultTimeout:
     is_test_job = storage_for_client().is_test_only(job_id)
     hint = _DRAIN_HINT if is_test_job else "Wait longer, or check that a worker is processing its queue."
-    return ResultTimeout(f"Job {job_id} did not finish within {timeout:g} s. {hint}", job_id=job_id)
+    return ResultTimeout(f"Job {job_id} did not {verb} within {timeout:g} s. {hint}", job_id=job_id)
 
 
 def _warn_if_in_job() -> None:

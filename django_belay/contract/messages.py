@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
-from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.contract.job import JSON, Job, NewJob, Signal
+from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.exceptions import Interrupt
 
 INBOX_SCOPE: Final = "$inbox"
@@ -23,6 +24,10 @@ RECEIPT_SCOPE: Final = "$receipt"
 MESSAGE_SIGNAL: Final = "$message"
 #: The ``meta`` key of a continuation that holds the ID of the first job in its series.
 FIRST_KEY: Final = "$first_job"
+#: The ``meta`` key of a continuation that holds the ``job`` that it continues and its ``number``, counted from 1.
+PREVIOUS_KEY: Final = "$continues"
+#: The ``meta`` keys that make a job a continuation. ``STATE_SIGNAL`` holds the published value that it inherits.
+CONTINUATION_KEYS: Final = (FIRST_KEY, PREVIOUS_KEY, STATE_SIGNAL)
 #: The result of a job that called ``continue_as_new()``.
 CONTINUED: Final = b'{"$continued":true}'
 
@@ -108,3 +113,25 @@ def message_record(inbox: Inbox, message_id: str, payload: JSON, start: NewJob |
 
 def has_continued(job: Job) -> bool:
     return job.state == "succeeded" and job.result == CONTINUED
+
+
+def read_link(job: Job) -> tuple[int, int | None]:
+    """Return the number of jobs before this one in its series, and the ID of the job that it continues."""
+    match job.meta.get(PREVIOUS_KEY) if isinstance(job.meta, dict) else None:
+        case {"number": int(number), "job": int(previous_id)}:
+            return number, previous_id
+    return 0, None
+
+
+def link_to(previous: Job, row: NewJob) -> NewJob:
+    """Return the row of a continuation with its link to the job that it continues."""
+    link = {"job": previous.id, "number": read_link(previous)[0] + 1}
+    return replace(row, meta={**row.meta, PREVIOUS_KEY: link})
+
+
+def read_inherited_value(job: Job) -> Signal | None:
+    """Return the published value that a continuation has until it publishes its own."""
+    if not isinstance(job.meta, dict) or STATE_SIGNAL not in job.meta:
+        return None
+    payload = job.meta[STATE_SIGNAL]
+    return Signal(scope=job_scope(job.id), name=STATE_SIGNAL, payload=payload, inserted_at=job.inserted_at)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
 from django.contrib.admin.models import LogEntry
@@ -16,6 +17,7 @@ from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 
 from django_belay import queues
+from django_belay._api import control
 from django_belay._compat.django import redirect_for_missing_object
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import unanswered_requests
@@ -28,6 +30,7 @@ from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
 from django_belay.admin.urls import JobUrls, parse_digits
 from django_belay.contract.erasure import ERASED
+from django_belay.contract.messages import CONTINUED
 from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.exceptions import BelayError
 from django_belay.models import Job, retrying_condition
@@ -188,11 +191,8 @@ def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, 
     result = build_row_payload(row, urls.value(job.pk, "result"), decode)
     if result is not None:
         payloads.append((_("Result"), result))
-    for row in history.signals:
-        if (row["scope"], row["name"]) == (job_scope(job.pk), STATE_SIGNAL):
-            url = urls.value(job.pk, "signal", signal_key(row["scope"], row["name"]))
-            if published := build_row_payload(row, url):
-                payloads.append((_("Published value"), published))
+    if published := _published(job, history, urls):
+        payloads.append((_("Published value"), published))
     url = urls.value(job.pk, "input")
     if (call := get_arguments(job.kind, job.input)) is not None:
         payloads.append((_("Arguments"), Payload(line=sanitize(call["args"]))))
@@ -203,6 +203,22 @@ def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, 
     if job.meta != {}:
         payloads.append((_("Meta"), build_payload(job.meta, url=urls.value(job.pk, "meta"))))
     return payloads
+
+
+def _published(job: Any, history: HistoryPage, urls: JobUrls) -> Payload | None:
+    """Return the value that ``handle.published()`` returns."""
+    if bytes(job.result_content or b"") == CONTINUED:
+        with suppress(BelayError):  # The continuation is gone or the storage backend is unavailable.
+            latest = control.follow(control.get_row(job.pk))
+            if (value := control.get_published(latest.id)) is not None:
+                return build_payload(value, url=urls.job(latest.id))
+        return None
+    for row in history.signals:
+        if (row["scope"], row["name"]) == (job_scope(job.pk), STATE_SIGNAL):
+            return build_row_payload(row, urls.value(job.pk, "signal", signal_key(row["scope"], row["name"])))
+    if isinstance(job.meta, dict) and STATE_SIGNAL in job.meta:
+        return build_payload(job.meta[STATE_SIGNAL], url=urls.value(job.pk, "meta"))
+    return None
 
 
 def _is_paused(job: Job) -> bool:

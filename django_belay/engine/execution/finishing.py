@@ -16,7 +16,7 @@ from django_belay.contract import envelope
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import clean_text, format_error_entry
 from django_belay.contract.job import Job
-from django_belay.contract.messages import CONTINUED, Continuation
+from django_belay.contract.messages import CONTINUED, Continuation, link_to
 from django_belay.contract.outcome import Continued, Failed, Outcome, Retried, Succeeded
 from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.execution.outcomes import build_error_entry, classify_exception, is_expected
@@ -143,7 +143,7 @@ class Finisher:
             call_hook(self._hooks.lease_lost, job)
             return None
         if type(outcome) is Continued:
-            return Ack(result.run.lease, outcome, (result.value.job,))
+            return Ack(result.run.lease, outcome, (link_to(job, result.value.job),))
         if type(outcome) is not Failed:
             return Ack(result.run.lease, outcome)
         error = str(outcome.error.get("error", ""))

@@ -26,7 +26,7 @@ class SignalStorage(Protocol):
         """Store a signal, wake the jobs waiting for it and return their IDs.
 
         Raises:
-            JobNotFound: ``to_job`` is true and the scope's job does not exist. Nothing was written.
+            JobNotFound: ``to_job`` is true and the job is missing or has continued. Nothing was written.
         """
 
     def write_signal(
@@ -37,7 +37,7 @@ class SignalStorage(Protocol):
         If the caller crashes before that call, the sweeper wakes the waiting jobs.
 
         Raises:
-            JobNotFound: ``to_job`` is true and the scope's job does not exist. Nothing was written.
+            JobNotFound: ``to_job`` is true and the job is missing or has continued. Nothing was written.
         """
 
     def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:

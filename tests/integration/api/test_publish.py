@@ -7,7 +7,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.urls import reverse
 
-from django_belay import current_context, get_job, job, step
+from django_belay import client, current_context, get_job, job, step
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.streams import pages
 from django_belay.testing import drain, override_belay, simulated_time
@@ -178,3 +178,18 @@ def test_admin_shows_the_value_with_the_payload_permission(admin_client, page):
     assert text.count("&lt;b&gt;halfway") == 1
     assert "$state" not in text
     assert "halfway" not in user_with("view_job").get(url).content.decode()
+
+
+def test_admin_shows_the_value_across_continuations(admin_client):
+    def count(ctx, number: int = 0):
+        if number < 2:
+            ctx.publish(f"<b>{number}")
+            ctx.continue_as_new(number=number + 1)
+
+    first, viewer = run(count), user_with("view_job")
+    wait_for_index()
+    for job_id in (first.id, client.find(first.id).id):
+        url = reverse("admin:belay_job_change", args=[job_id])
+        text = admin_client.get(url).content.decode()
+        assert "&lt;b&gt;1" in text.partition("Published value")[2].partition("Input")[0]
+        assert "&lt;b&gt;" not in viewer.get(url).content.decode()

@@ -9,11 +9,10 @@ from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
 from django_belay.contract.messages import INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox, message_record
 from django_belay.storage.base import Inserted, NewStep
 
-from .acks import is_lease_held
 from .inboxes import find_last_job, list_records
 from .insert import Inserter
 from .operations import atomic, locked
-from .signals import SignalOperations, delete_signal
+from .signals import SignalOperations, delete_signal, is_running
 from .steps import add_steps
 from .transaction import Transaction
 from .transitions import deliver, signal_key, write_signal
@@ -74,8 +73,7 @@ class MessageOperations(SignalOperations):
             add_steps(txn, lease.job_id, [step])
 
     def _may_record(self, txn: Transaction, lease: Lease, step: NewStep) -> bool:
-        row = txn.indexes.open.get(lease.job_id)
-        return row is not None and is_lease_held(row, lease) and not self.find_step(lease.job_id, step.name)
+        return is_running(txn, lease) and not self.find_step(lease.job_id, step.name)
 
     @locked
     def find_last_job(self, txn: Transaction, inbox: Inbox) -> Job | None:

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 from django_belay.contract.job import JSON, Lease, Signal
-from django_belay.contract.messages import INBOX_SCOPE
+from django_belay.contract.messages import INBOX_SCOPE, has_continued
 from django_belay.contract.names import (
     CHILDREN_SIGNAL,
     STATE_SIGNAL,
@@ -23,8 +23,10 @@ from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import NewStep
 
 from . import transitions
+from .acks import is_lease_held
 from .inboxes import is_awaited
 from .operations import atomic, locked
+from .row import row_to_job
 from .steps import StepOperations, add_steps
 from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
@@ -69,7 +71,7 @@ class SignalOperations(StepOperations):
 
     @atomic("put_signal")
     def put_state(self, txn: Transaction, lease: Lease, payload: JSON, *, now: datetime) -> bool:
-        if is_held := _is_held(txn, lease):
+        if is_held := is_running(txn, lease):
             transitions.write_signal(txn, job_scope(lease.job_id), STATE_SIGNAL, payload)
         return is_held
 
@@ -89,7 +91,7 @@ class SignalOperations(StepOperations):
         step: str | None = None,
         now: datetime,
     ) -> bool | None:
-        if not _is_held(txn, lease):
+        if not is_running(txn, lease):
             return None
         if step is not None and self.find_step(lease.job_id, step) is not None:
             return None
@@ -146,15 +148,17 @@ class SignalOperations(StepOperations):
 
 
 def _check_target(txn: Transaction, scope: str, *, to_job: bool) -> None:
-    """Raise ``JobNotFound`` if a signal is addressed to a job that doesn't exist."""
-    job_id = parse_job_scope(scope) if to_job else None
-    if to_job and (job_id is None or not txn.has(job_id)):
-        raise JobNotFound(job_id or 0)
+    """Raise ``JobNotFound`` if a signal is addressed to a job that doesn't exist or has continued."""
+    if not to_job:
+        return
+    state = txn.get_state(job_id := parse_job_scope(scope) or 0)
+    if state is None or (state == "succeeded" and has_continued(row_to_job(txn.get(job_id)))):
+        raise JobNotFound(job_id)
 
 
-def _is_held(txn: Transaction, lease: Lease) -> bool:
+def is_running(txn: Transaction, lease: Lease) -> bool:
     row = txn.indexes.open.get(lease.job_id)
-    return row is not None and row["state"] == "running" and row["leased_by"] == lease.leased_by
+    return row is not None and is_lease_held(row, lease)
 
 
 def delete_signal(txn: Transaction, scope: str, name: str) -> bool:

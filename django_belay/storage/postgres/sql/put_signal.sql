@@ -2,10 +2,10 @@
 -- belay_x_jobs_open_members_idx
 -- Like deliver_signals, but for one signal. Without arrays PostgreSQL reuses the plan, and planning takes
 -- about twice as long as execution. The caller holds the scope lock.
--- A row with a NULL ID means that the target job does not exist and nothing was written.
+-- A row with a NULL ID means that the target job does not exist or has continued, and nothing was written.
 WITH there AS MATERIALIZED (
   SELECT NOT %(to_job)s::bool
-         OR EXISTS (SELECT FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint) AS is_there
+         OR {takes_signals} AS is_there
 ), written AS (
   INSERT INTO belay_signals AS s (scope, name, payload, inserted_at)
   SELECT %(scope)s::text, %(name)s::text, %(payload)s::jsonb, %(now)s::timestamptz
