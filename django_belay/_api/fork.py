@@ -20,7 +20,7 @@ from django_belay.contract.step_history import CHILD
 from django_belay.contract.validation import check_budget, check_text
 from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.context.child_waits import encode_outcome
-from django_belay.engine.context.steps import find_foreign_step
+from django_belay.engine.context.step_records import find_foreign_step
 from django_belay.exceptions import InvalidInput
 from django_belay.storage.base import NewStep
 

@@ -20,7 +20,8 @@ from django_belay.contract.state import State, is_terminal
 from django_belay.contract.step_history import HIDDEN, PATCH, read_header
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.history import History
-from django_belay.engine.context.steps import RecordedValue, Steps, find_foreign_step
+from django_belay.engine.context.step_records import find_foreign_step
+from django_belay.engine.context.steps import RecordedValue, Steps
 from django_belay.engine.context.timers import Sleep
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run

@@ -54,6 +54,7 @@ class Services:
     Attributes:
         reuses_status: Whether a step may use the run status from a write or claim directly before it. That
             depends on timing, so the testing tools leave it off.
+        shares_connection: Whether the storage uses the jobs' own connection, as in ``drain()``.
     """
 
     storage: Storage
@@ -64,6 +65,7 @@ class Services:
     gate: WriteGate = field(default_factory=WriteGate)
     rollups: Recorder = field(default_factory=Recorder)
     reuses_status: bool = False
+    shares_connection: bool = False
     queues: QueueTable = field(default=None)  # type: ignore[assignment]  # Defaults to the options' queues.
 
     def __post_init__(self) -> None:

@@ -19,7 +19,7 @@ from django_belay.contract.outcome import Failed, Outcome, Retried
 from django_belay.contract.state import State
 from django_belay.db import after_insert_hooks, shared_storage
 from django_belay.engine.clock import Clock
-from django_belay.engine.context.steps import find_foreign_step
+from django_belay.engine.context.step_records import find_foreign_step
 from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
@@ -197,6 +197,7 @@ class _Drain:
                 new_argument_wait=timedelta(0),
             ),
             hooks=replace(signal_hooks(), attempt_failed=self._record_error),
+            shares_connection=True,
         )
         self._services.queues.apply(self._storage.list_queues())
         self._written: tuple[Ack, AckResult] | None = None

@@ -76,11 +76,11 @@ def test_late_charge_of_a_nested_step_is_made_once(driver):
     assert driver.row.spent_tokens == 7
 
 
-def test_named_step_whose_json_form_cannot_be_priced_does_not_block_the_job(driver, caplog):
+def test_named_step_is_charged_once_its_cost_function_accepts_the_json_form(driver):
     def build(cost):
         return lambda ctx: ctx.step("ask", Reply, 7, cost=cost)
 
     assert driver.deploy(build(lambda reply: Cost(tokens=reply.total))).run().state == "failed"
-    row = retry(driver, build(lambda reply: Cost(tokens=reply.tokens)))
-    assert (row.state, row.spent_tokens) == ("succeeded", 0)
-    assert "stays uncharged" in caplog.text
+    assert retry(driver, build(lambda reply: Cost(tokens=reply.tokens))).state == "failed"
+    row = retry(driver, build(lambda reply: Cost(tokens=reply["tokens"])))
+    assert (row.state, row.spent_tokens) == ("succeeded", 7)

@@ -9,7 +9,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import IntegrityError, connection, transaction
 
-from django_belay import Cost, db, job, step
+from django_belay import Budget, Cost, db, job, step
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Lease
 from django_belay.storage.base import JobFilter, NewStep
@@ -260,6 +260,35 @@ def test_cost_error_keeps_the_writes_and_value_of_an_atomic_step(bench: Workbenc
     bench.storage.retry(job_id := bench.storage.list_jobs(JobFilter(), limit=1)[0].id, now=bench.clock.now())
     row = bench.run()
     assert (row.id, row.state, row.spent_tokens, calls) == (job_id, "succeeded", 3, ["a"])
+
+
+def test_cost_error_lets_the_rest_of_its_transaction_commit(bench: Workbench) -> None:
+    prices = {}
+
+    def run(ctx) -> None:
+        with transaction.atomic():
+            ctx.step("a", create.__wrapped__, "a", cost=lambda value: prices[value])
+            call_api()
+            create("b")
+        create("c")
+
+    row = bench.run_once(run)
+    assert (row.state, groups()) == ("failed", ["a", "b"])
+    prices["a"] = Cost(tokens=100)
+    bench.storage.retry(row.id, now=bench.clock.now())
+    row = bench.run()
+    assert (row.state, row.spent_tokens, calls) == ("succeeded", 112, ["a", "api", "b", "c"])
+
+
+def test_second_cost_error_in_a_transaction_stops_a_job_that_has_a_budget(transactional_db) -> None:
+    def run(ctx) -> None:
+        with transaction.atomic():
+            for name in "abcd":
+                ctx.step(name, create.__wrapped__, name, cost=lambda value: 1 / 0)
+
+    handle = job(kind="transactions.unpriced")(run).using(budget=Budget(tokens=5)).enqueue()
+    drain(raise_failures=False)
+    assert (handle.refresh().state, calls) == ("failed", ["a", "b"])
 
 
 def test_manual_transaction_warns_once_unless_its_database_holds_the_jobs(bench: Workbench, caplog) -> None:
