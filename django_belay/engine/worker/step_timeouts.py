@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from functools import cache
@@ -12,7 +13,7 @@ from typing import Any
 
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.loop import Loop
-from django_belay.engine.run import Run
+from django_belay.engine.run import Interruption, Run
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
 from django_belay.exceptions import StepTimeout, Timeout
 
@@ -20,16 +21,29 @@ from django_belay.exceptions import StepTimeout, Timeout
 class _StepRun(Run):
     """An attempt of a step, in the thread that called it. ``outer`` runs the job or an enclosing step."""
 
-    __slots__ = ("_get_waited_s", "_outer")
+    __slots__ = ("_earlier_error", "_get_waited_s", "_is_cleaning_up", "_outer")
 
     def __init__(self, outer: Run, get_waited_s: Callable[[], float]) -> None:
         super().__init__(outer.job, outer.definition, claimed_at=outer.claimed_at)
         self._outer, self._get_waited_s = outer, get_waited_s
         self.on_stuck = outer.on_stuck
+        self._earlier_error, self._is_cleaning_up = sys.exception(), False
 
     @property
     def waited_s(self) -> float:
         return self._get_waited_s()
+
+    def leave_user_code(self) -> None:
+        """Let the durable calls of code that handles the timeout run, as they would after any exception."""
+        self._defer_interrupts()
+        error = sys.exception() if self.is_interrupted else None
+        while error is not None and error is not self._earlier_error and not self._is_cleaning_up:
+            self._is_cleaning_up, error = isinstance(error, Timeout), error.__context__
+        if not self._is_cleaning_up:
+            self.check()
+
+    def interrupt(self, reason: Interruption) -> bool:
+        return self._is_cleaning_up or super().interrupt(reason)
 
     def abandon(self) -> bool:
         """Give up the job's attempt, which cannot continue without this thread."""

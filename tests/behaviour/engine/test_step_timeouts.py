@@ -150,3 +150,31 @@ def test_wait_beside_a_running_task_does_not_count(driver, is_async):
 def test_invalid_timeout_is_rejected(timeout):
     with pytest.raises(ConfigurationError, match="timeout"):
         step(timeout=timeout)(hang)
+
+
+def test_steps_in_finally_run_after_the_timeout_of_a_synchronous_step(driver, monkeypatch):
+    monkeypatch.setattr("django_belay.engine.worker.timeouts.RESEND_S", 0.1)
+    released = []
+
+    @step
+    def release(name: str) -> None:
+        for _ in range(30):  # The timeout is not sent again.
+            time.sleep(0.005)
+        released.append(name)
+
+    @step(timeout=0.05)
+    def render() -> None:
+        try:
+            hang()
+        finally:
+            release("machine")
+            release("disk")
+
+    def job(ctx):
+        try:
+            render()
+        except StepTimeout:
+            ctx.sleep("pause", 1)
+            return "timed out"
+
+    assert (driver.deploy(job).finish(), released) == ("timed out", ["machine", "disk"])
