@@ -5,8 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 
 import pytest
+from django.contrib.auth.models import Group
+from django.db import transaction
 
 from django_belay import Cost, approvals, client, job, patched, step
+from django_belay.exceptions import SignalTimeout
 from django_belay.models import Step
 from django_belay.testing import drain
 from tests.admin.test_detail import HOSTILE, in_order, read
@@ -77,3 +80,32 @@ def test_approval_records(admin_client, viewer, belay_clock):
     assert in_order(text, "Ship? <script>", "#1 was approved", "finance", "#2 was rejected", "#3 timed out")
     assert not [noise for noise in ("Internal step", "signal approval", "Step approval") if noise in text]
     assert not [payload for payload in ("Ship?", "finance") if payload in read(viewer, job_id)]
+
+
+@job(kind="records.listen", max_attempts=1)
+def listen(ctx) -> None:
+    ctx.first(message=ctx.receive, idle=lambda: ctx.sleep("idle", 600))
+    with suppress(SignalTimeout):
+        ctx.receive(timeout=0)
+    with transaction.atomic():
+        ctx.step("save", lambda: Group.objects.create(name="saved").name, cost=Cost(usd="0.25"))
+    ctx.step("ask", str, cost=lambda value: 1 / 0)
+
+
+def test_message_race_and_cost_records(admin_client):
+    handle = listen.enqueue()
+    drain()
+    handle.send("hello")
+    drain(raise_failures=False)
+    text = read(admin_client, handle.id)
+    assert in_order(
+        text,
+        "Stopped sleeping before",
+        "Started waiting for a message",
+        'Received a message "hello"',
+        "Timed out waiting for a message",
+        "Charged for step save $0.25",
+        "The cost of step ask could not be computed",
+    )
+    for wrong in "signal $message", "Sleeping until", "could not be stored":
+        assert wrong not in text

@@ -13,7 +13,8 @@ from django.utils.translation import ngettext
 from django_belay.admin.formatting import format_number, format_time, format_timestamp, parse_timestamp
 from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
-from django_belay.contract.names import CHILDREN_SIGNAL
+from django_belay.contract.messages import MESSAGE_SIGNAL
+from django_belay.contract.names import CHILDREN_SIGNAL, sleep_step
 from django_belay.contract.step_history import plain_value
 
 NO_VALUE: Final = object()
@@ -65,6 +66,15 @@ def _sleep(name: str, value: Any, now: datetime) -> StepDescription | None:
     return StepDescription(text=text, tone="wait", parks=True, until=until)
 
 
+def describe_unfinished_wait(name: str, description: StepDescription, now: datetime) -> StepDescription:
+    """Reword the description of a sleep that was due to end after the job finished."""
+    if description.until is None or not name.startswith(sleep_step("")):
+        return description
+    template, name = _("Stopped sleeping before {when}: {name}"), name.removeprefix(sleep_step(""))
+    text = format_html(template, when=format_time(description.until, now), name=format_name(name))
+    return StepDescription(text=text, parks=True)
+
+
 def _spawn(name: str, value: Any, now: datetime) -> StepDescription | None:
     if not isinstance(value, list):
         return None
@@ -83,6 +93,10 @@ def _await(name: str, value: Any, now: datetime) -> StepDescription | None:
         return None
     if name.endswith(":until"):
         return _park(name.removesuffix(":until").rpartition(":")[0], value, now)
+    if name.startswith(MESSAGE_SIGNAL) and value.get("timeout") is True:
+        return StepDescription(text=_("Timed out waiting for a message"), tone="wait")
+    if name.startswith(MESSAGE_SIGNAL) and isinstance(value.get("payload"), dict):
+        return StepDescription(text=_("Received a message"), value=value["payload"].get("payload"))
     signal = format_name(name.rpartition(":")[0])
     if value.get("timeout") is True:
         text = format_html(_("Timed out waiting for signal {name}"), name=signal)
@@ -96,6 +110,8 @@ def _await(name: str, value: Any, now: datetime) -> StepDescription | None:
 def _park(signal: str, value: dict[str, Any], now: datetime) -> StepDescription:
     if signal == CHILDREN_SIGNAL:
         return StepDescription(text=_("Started waiting for child jobs"), tone="wait", parks=True)
+    if signal == MESSAGE_SIGNAL:
+        return StepDescription(text=_("Started waiting for a message"), tone="wait", parks=True)
     until = parse_timestamp(value.get("until"))
     if until is None:
         text = format_html(_("Started waiting for signal {name}"), name=format_name(signal))
@@ -129,8 +145,14 @@ def _retry(name: str, value: Any, now: datetime) -> StepDescription | None:
 
 
 def _cost(name: str, value: Any, now: datetime) -> StepDescription:
-    template = _("Step {name} ran, but its result could not be stored")
-    return StepDescription(text=format_html(template, name=format_name(name.rpartition(":")[0])), tone="bad")
+    step, _colon, suffix = name.rpartition(":")
+    if value is True:
+        template, tone = _("Charged for step {name}"), "still"
+    elif suffix == "pending":
+        template, tone = _("The cost of step {name} could not be computed"), "bad"
+    else:
+        template, tone = _("Step {name} ran, but its result could not be stored"), "bad"
+    return StepDescription(text=format_html(template, name=format_name(step)), tone=tone)
 
 
 def _patch(name: str, value: Any, now: datetime) -> StepDescription | None:

@@ -37,7 +37,7 @@ from django_belay.contract.step_history import unwrap
 from django_belay.models import Job
 
 from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, read_events, signal_key
-from .step_display import NO_VALUE, StepDescription, describe_internal_step
+from .step_display import NO_VALUE, StepDescription, describe_internal_step, describe_unfinished_wait
 
 #: This many consecutive events or more are collapsed into one entry.
 MIN_COLLAPSED: Final = 4
@@ -190,6 +190,12 @@ class Timeline:
                 continue
             if is_reserved(row["name"]):
                 description = describe_internal_step(row["name"], row["content"], self.now)
+                if (
+                    (until := description.until)
+                    and (finished_at := self.job.finished_at)
+                    and finished_at < until
+                ):
+                    description = describe_unfinished_wait(row["name"], description, self.now)
                 yield self._internal_step(row, description)
                 working_since = description.until if description.parks else at
                 continue
