@@ -1,4 +1,4 @@
-"""Watches the transactions that are open around a step, so that its record can share their fate."""
+"""Watch the transactions that are open around a step, so that it is recorded only if they commit."""
 
 from __future__ import annotations
 

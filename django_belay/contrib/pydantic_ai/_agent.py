@@ -16,8 +16,8 @@ from pydantic_ai.tools import AgentDepsT
 from django_belay.contrib.pydantic_ai._costs import Price
 from django_belay.contrib.pydantic_ai._models import ModelSteps
 from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blocking
+from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound
 from django_belay.contrib.pydantic_ai._tools import ToolSteps
-from django_belay.contrib.pydantic_ai._turns import Turn
 from django_belay.engine.context.attempt import current_attempt
 from django_belay.engine.context.frames import Frame
 from django_belay.exceptions import ConfigurationError
@@ -92,7 +92,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         options["capabilities"] = [
             *(options.get("capabilities") or ()),
             self._model_steps(frame),
-            ToolSteps(self._approval_timeout, Turn(calls.history, frame)),
+            ToolSteps(self._approval_timeout, ToolRound(calls.history, frame)),
             UseThreadExecutor(JobThreadExecutor()),
         ]
 

@@ -31,7 +31,7 @@ def calculate_cost(response: ModelResponse, suspended: ModelResponse | None) -> 
     tokens = sum(usage.total_tokens for usage in usages)
     if suspended and is_same_response(response, suspended):
         usd, tokens = usd - (suspended.usage.cost or 0), tokens - suspended.usage.total_tokens
-    return Cost(usd=max(usd, 0), tokens=max(tokens, 0))
+    return Cost(usd=max(usd, Decimal(0)), tokens=max(tokens, 0))
 
 
 def is_same_response(first: ModelResponse, second: ModelResponse) -> bool:

@@ -34,7 +34,7 @@ from pydantic_ai.toolsets import (
 
 from django_belay import approvals
 from django_belay.contract.job import JSON
-from django_belay.contrib.pydantic_ai._turns import Turn, get_prompt
+from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound, get_prompt
 from django_belay.engine.context.fingerprints import context_types
 from django_belay.exceptions import Interrupt
 from django_belay.steps import current_step, require_attempt, step
@@ -53,23 +53,23 @@ class ToolSteps(AbstractCapability[Any]):
     """Records the tool calls and approvals of one agent run. Its history overrides changes to the tools."""
 
     approval_timeout: float | timedelta | None
-    turn: Turn
+    tool_round: ToolRound
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        return _RecordedToolset(toolset, self.turn)
+        return _RecordedToolset(toolset, self.tool_round)
 
     async def after_model_request(
         self, ctx: RunContext[Any], *, response: ModelResponse, **_: Any
     ) -> ModelResponse:
         """Substitute the tools that an earlier run called and that have since been hidden or removed."""
-        self.turn.start(response.tool_calls)
+        self.tool_round.start(response.tool_calls)
         manager = ctx.tool_manager
         assert manager is not None
         for call in response.tool_calls:
-            if manager.get_tool_def(call.tool_name) is None and self.turn.was_accepted(call):
-                self.turn.missing.add(call.tool_name)
+            if manager.get_tool_def(call.tool_name) is None and self.tool_round.was_accepted(call):
+                self.tool_round.missing.add(call.tool_name)
                 tool = Tool.from_schema(lambda: None, call.tool_name, None, {"type": "object"})
-                toolset = _RecordedToolset(FunctionToolset([tool], max_retries=sys.maxsize), self.turn)
+                toolset = _RecordedToolset(FunctionToolset([tool], max_retries=sys.maxsize), self.tool_round)
                 manager.tools = {**(manager.tools or {}), **await CombinedToolset([toolset]).get_tools(ctx)}
         return response
 
@@ -80,25 +80,29 @@ class ToolSteps(AbstractCapability[Any]):
         try:
             return await handler(args)
         except Exception:
-            if not (self.turn.has_started(call) if ctx.tool_call_approved else self.turn.was_accepted(call)):
+            if not (
+                self.tool_round.has_started(call)
+                if ctx.tool_call_approved
+                else self.tool_round.was_accepted(call)
+            ):
                 raise
         assert ctx.tool_manager is not None
         schema = (ctx.tool_manager.tools or {})[call.tool_name].args_validator
         try:
             return schema.validate_json(call.args_as_json_str(), context=ctx.validation_context)
         except ValidationError:
-            self.turn.check_finished(call)
+            self.tool_round.check_finished(call)
             return call.args_as_dict()
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
-        results, turn = DeferredToolResults(), self.turn
+        results, tool_round = DeferredToolResults(), self.tool_round
         for call in requests.approvals:
-            if not turn.needed_approval(call) and (turn.has_started(call) or turn.is_over):
-                results.approvals[call.tool_call_id] = turn.has_started(call)  # The requirement is new.
+            if not tool_round.needed_approval(call) and (tool_round.has_started(call) or tool_round.is_over):
+                results.approvals[call.tool_call_id] = tool_round.has_started(call)  # The requirement is new.
                 continue
-            with turn.frame.entered():
+            with tool_round.frame.entered():
                 decision = await approvals.arequest(get_prompt(call), timeout=self.approval_timeout)
             reason = "The approval request timed out." if decision.timed_out else decision.comment
             denial = ToolDenied(f"The tool call was denied. {reason}".strip())
@@ -108,14 +112,14 @@ class ToolSteps(AbstractCapability[Any]):
 
 @dataclass
 class _RecordedToolset(WrapperToolset[Any]):
-    turn: Turn
+    tool_round: ToolRound
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
         @step(name=name)
         async def call() -> JSON:
-            turn.running.append(current_step().name)  # A long name loses the agent run's prefix.
+            tool_round.running.append(current_step().name)  # A long name loses the agent run's prefix.
             # Parallel calls share the run's usage, so count this call's part in a copy.
             before, usage = copy(ctx.usage), copy(ctx.usage)
             try:
@@ -127,16 +131,18 @@ class _RecordedToolset(WrapperToolset[Any]):
             [data] = _RESULTS.dump_python([result], mode="json", by_alias=True)
             return {**data, "is_plain": result is not value, **_dump_usage(usage - before)}
 
-        turn, is_durable = self.turn, tool.tool_def.durable is not False
-        if part := turn.calls.get(str(ctx.tool_call_id)):
-            if turn.needed_approval(part) and not ctx.tool_call_approved:
+        tool_round, is_durable = self.tool_round, tool.tool_def.durable is not False
+        if part := tool_round.calls.get(str(ctx.tool_call_id)):
+            if tool_round.needed_approval(part) and not ctx.tool_call_approved:
                 raise ApprovalRequired
-            if name in turn.missing:
-                turn.check_finished(part)
-            if (name in turn.missing or (is_durable and turn.is_over)) and not turn.has_started(part):
+            if name in tool_round.missing:
+                tool_round.check_finished(part)
+            if (
+                name in tool_round.missing or (is_durable and tool_round.is_over)
+            ) and not tool_round.has_started(part):
                 raise ToolFailed("The tool call was rejected and did not run.")
         try:
-            with turn.get_frame(str(ctx.tool_call_id)).entered():
+            with tool_round.get_frame(str(ctx.tool_call_id)).entered():
                 if not is_durable:
                     return await self.wrapped.call_tool(name, tool_args, ctx, tool)
                 data = await call()
@@ -145,7 +151,9 @@ class _RecordedToolset(WrapperToolset[Any]):
                 ctx.usage.incr(_USAGE.validate_python(getattr(error, _DELEGATED, {})))
             if not isinstance(error, ModelRetry | ToolFailed | ApprovalRequired):
                 # Pydantic AI is about to cancel the parallel calls, so let them be recorded first.
-                await require_attempt().coordinator.wait_for_steps((f"{turn.frame.path}/", *turn.running))
+                await require_attempt().coordinator.wait_for_steps(
+                    (f"{tool_round.frame.path}/", *tool_round.running)
+                )
             raise
         ctx.usage.incr(_USAGE.validate_python(data.get(_DELEGATED, {})))
         [result] = _RESULTS.validate_python([data])

@@ -17,9 +17,9 @@ from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.contract.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
+from django_belay.engine.context.activity import TASK_DELAY_S
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.blocks import block
-from django_belay.engine.context.coordinator import TASK_DELAY_S
 from django_belay.engine.context.fingerprints import fingerprint
 from django_belay.engine.context.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.context.steps import CostOption, StepSpec
@@ -60,7 +60,7 @@ class StepCall:
     """A call, which is numbered when it is created. For an async function, that is before it is awaited."""
 
     def __init__(self, attempt: Attempt, definition: StepDefinition, arguments: dict[str, str]) -> None:
-        self._job, self._definition = attempt, definition
+        self._attempt, self._definition = attempt, definition
         self._calls, self._steps, self._run = attempt.calls, attempt.steps, attempt.run
         self._codec = definition.codec  # This rejects an invalid annotation before any work is done.
         self._calls.begin_call()
@@ -76,9 +76,9 @@ class StepCall:
         self._inner_header = Header(
             parents=(*outer.parents, name), call=name, position=self._header.position, arguments=arguments
         )
-        self._attempt = 1
-        while self._steps.find(f"{RETRY}{name}:{self._attempt}"):
-            self._attempt += 1
+        self._number = 1
+        while self._steps.find(f"{RETRY}{name}:{self._number}"):
+            self._number += 1
         self._has_returned = False
         self._history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
         self._history.unreached.get(self._header.position, set()).discard(name)
@@ -86,7 +86,7 @@ class StepCall:
 
     def get_waited_s(self) -> float:
         """Return the time that does not count toward the step's timeout."""
-        return self._run.waited_s + self._job.get_waited_s(self._name)
+        return self._run.waited_s + self._attempt.get_waited_s(self._name)
 
     @property
     def _spec(self) -> StepSpec:  # Storing this would create a reference cycle.
@@ -96,16 +96,16 @@ class StepCall:
     def run(self, function: Callable[[], Any]) -> Any:
         with self._calls.durable():
             if self._is_recorded():
-                return self._job.run_step(self._name, self._replay)
+                return self._attempt.run_step(self._name, self._replay)
             for delay_s in self._delays_for_tasks():
                 time.sleep(delay_s)
             with self._noting_failure():
                 while True:
                     try:
-                        return self._job.run_step(self._name, partial(self._perform, function))
+                        return self._attempt.run_step(self._name, partial(self._perform, function))
                     except _BackOff as backoff:
                         create_timer = self._back_off(backoff)
-                    self._job.wait(create_timer)
+                    self._attempt.wait(create_timer)
 
     def _perform(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
@@ -115,15 +115,15 @@ class StepCall:
 
         self._prepare()
         try:
-            with self._job.in_step(self._new_frame()):
-                self._job.admit(self._definition.function)
+            with self._attempt.in_step(self._new_frame()):
+                self._attempt.admit(self._definition.function)
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
             self._retry(error)
             raise
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        coordinator = self._job.coordinator
+        coordinator = self._attempt.coordinator
         if self._calls.caught:
             async with coordinator.in_order():
                 await coordinator.call(self._calls.record_caught)
@@ -137,7 +137,7 @@ class StepCall:
                     return await coordinator.run_step(self._name, partial(self._perform_async, function))
                 except _BackOff as backoff:
                     create_timer = self._back_off(backoff)
-                await self._job.wait_async(create_timer)
+                await self._attempt.wait_async(create_timer)
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         async def body() -> Any:
@@ -145,24 +145,24 @@ class StepCall:
             self._has_returned = True
             return value
 
-        call = self._job.coordinator.call
+        call = self._attempt.coordinator.call
         await call(self._prepare)
         try:
-            with self._job.in_step(self._new_frame()):
-                await self._job.admit_async(self._definition.function)
-                return self._decode(await self._job.perform_async(self._spec, body))
+            with self._attempt.in_step(self._new_frame()):
+                await self._attempt.admit_async(self._definition.function)
+                return self._decode(await self._attempt.perform_async(self._spec, body))
         except Exception as error:
             await call(partial(self._retry, error))
             raise
 
     def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
-        if not self._job.root.live_tasks and not in_branch.get():
+        if not self._attempt.root.live_tasks and not in_branch.get():
             self._calls.stop = self._calls.stop or Snooze(backoff.until)
             self._calls.check_stop()
         self._calls.restart(self._name)
         self._steps.untrack_name(self._name)
-        return partial(Timer, self._job, backoff.until)
+        return partial(Timer, self._attempt, backoff.until)
 
     def _find_outer(self, arguments: dict[str, str]) -> Frame:
         frame = find_frame(self._calls.frame)
@@ -175,12 +175,12 @@ class StepCall:
         return frame
 
     def _new_frame(self) -> Frame:
-        step = RunningStep(self._name, self._attempt, self._make_idempotency_key)
+        step = RunningStep(self._name, self._number, self._make_idempotency_key)
         header = self._inner_header
         return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
 
     def _make_idempotency_key(self) -> str:
-        job = self._job.job
+        job = self._attempt.job
         # The insertion time distinguishes databases that share an account with a service.
         return f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, self._name])}"
 
@@ -250,7 +250,7 @@ class StepCall:
             self._skip_failed()
             await asyncio.sleep(seconds + TASK_DELAY_S)
         if self._steps.is_uncharged(self._name):
-            return await self._job.coordinator.call(self._replay)
+            return await self._attempt.coordinator.call(self._replay)
         return self._replay()
 
     def _skip_failed(self) -> None:
@@ -275,12 +275,12 @@ class StepCall:
     def _prepare(self) -> None:
         """Check that the function may run now."""
         self._calls.check_stop()
-        if self._job.has_returned and not self._outer.parents:
+        if self._attempt.has_returned and not self._outer.parents:
             raise LeaseLost
         with self._run.engine():
-            if retry := self._steps.find(f"{RETRY}{self._name}:{self._attempt - 1}"):
+            if retry := self._steps.find(f"{RETRY}{self._name}:{self._number - 1}"):
                 until = datetime.fromisoformat(read_value(retry)["until"])
-                if until > self._job.services.clock.now() and not self._steps.is_read_only:
+                if until > self._attempt.services.clock.now() and not self._steps.is_read_only:
                     raise _BackOff(until)
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
@@ -297,14 +297,14 @@ class StepCall:
             self._calls.defer_record(FAILED + self._name, self._inner_header, value, error, self._outer)
             raise
         except asyncio.CancelledError as error:
-            seconds = {"cancelled_after": round(time.monotonic() - (self._job.started or 0), 3)}
+            seconds = {"cancelled_after": round(time.monotonic() - (self._attempt.started or 0), 3)}
             self._calls.defer_record(FAILED + self._name, self._inner_header, seconds, error, self._outer)
             raise
 
     def _retry(self, error: Exception) -> None:
         """Record a failed attempt and back off, unless the failure is final."""
-        options, services = self._definition.retries, self._job.services
-        job = replace(self._run.job, attempt=self._attempt, max_attempts=options.max_attempts or 1)
+        options, services = self._definition.retries, self._attempt.services
+        job = replace(self._run.job, attempt=self._number, max_attempts=options.max_attempts or 1)
         if (
             self._has_returned
             or self._calls.stop
@@ -317,7 +317,7 @@ class StepCall:
         until = now + delay
         with self._run.engine():
             value = self._inner_header.wrap({"error": encode_exception(error), "until": iso(until)})
-            self._steps.record(f"{RETRY}{self._name}:{self._attempt}", value)
+            self._steps.record(f"{RETRY}{self._name}:{self._number}", value)
         worker_log.warning(
             "Step %r of job %s raised %s on attempt %s of %s; retrying in %.1f s.",
             self._name,
@@ -328,7 +328,7 @@ class StepCall:
             delay.total_seconds(),
             extra=job_log_fields(self._run.job),
         )
-        self._attempt += 1
+        self._number += 1
         raise _BackOff(until)
 
     def _encode(self, value: Any) -> Any:

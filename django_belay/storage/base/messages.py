@@ -52,7 +52,7 @@ class MessageStorage(Protocol):
 
     @write(repeatable=True)
     def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
-        """Attend to unread messages, at one address or at all, and return the number of addresses affected.
+        """Reconcile the unread messages of one address or of all addresses, and count the addresses affected.
 
         Send any wake-up signal that a sender lost by crashing. If the last job at an address succeeded, insert
         the job of the oldest message that can still start one.

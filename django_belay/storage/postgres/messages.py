@@ -70,17 +70,17 @@ class MessageMixin(SignalMixin):
         return from_row(Job, rows[0]) if rows else None
 
     def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
-        def attend(inbox: Inbox, name: str, start: JSON, transaction: Transaction) -> None:
+        def reconcile(inbox: Inbox, name: str, start: JSON, transaction: Transaction) -> None:
             lock(transaction, scopes=[inbox.scope], wait_ms=RESTART_WAIT_MS)
             if start is not None and transaction.run("lock_message", {"name": name}):
                 self._start(transaction.run, name, NewJob(**start), now)
 
         prefix = None if address is None else Inbox(address).prefix
-        rows = self.session.run("find_unattended_messages", {"prefix": prefix})
+        rows = self.session.run("find_stranded_messages", {"prefix": prefix})
         for found, name, start in rows:
             inbox = Inbox(found)
             with suppress(Contended):  # The next sweep tries again.
-                atomically(self.session, partial(attend, inbox, name, start), retry_lock_timeout=False)
+                atomically(self.session, partial(reconcile, inbox, name, start), retry_lock_timeout=False)
                 self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
         return len(rows)
 

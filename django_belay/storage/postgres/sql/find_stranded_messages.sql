@@ -1,4 +1,4 @@
--- find_unattended_messages · belay_signals and belay_jobs primary keys, belay_x_jobs_key_idx
+-- find_stranded_messages · belay_signals and belay_jobs primary keys, belay_x_jobs_key_idx
 -- Return a message for each address whose job is parked without a wake-up signal, or has succeeded although
 -- the message can start another. The recursion reads one message per address, however many are queued.
 WITH RECURSIVE oldest AS (

@@ -21,7 +21,7 @@ def get_prompt(call: ToolCallPart) -> str:
     return f"Call {call.tool_name} with {json.dumps(arguments, ensure_ascii=False)}?"
 
 
-class Turn:
+class ToolRound:
     """The records between the latest model response of an agent run and its next request.
 
     Attributes:
