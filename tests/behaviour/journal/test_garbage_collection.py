@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import tempfile
+from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -36,11 +37,17 @@ def test_requests_and_connections_leave_no_reference_cycles(
                     client.get_job(5)
 
         run_client()
-        gc.collect()
-        for _ in range(30):
-            run_client()
+        gc.freeze()  # The objects of earlier tests can become garbage at any time.
+        gc.set_debug(gc.DEBUG_SAVEALL)  # This includes the garbage that automatic collections find.
         try:
-            assert gc.collect() < 30  # Fewer than one per client. The test itself may leave a few.
+            for _ in range(30):
+                run_client()
+            gc.collect()
+            found = Counter(type(item).__qualname__ for item in gc.garbage)
+            assert found.total() < 30, found  # Fewer than one per client. The test itself may leave a few.
         finally:
+            gc.set_debug(0)
+            gc.garbage.clear()
+            gc.unfreeze()
             serving.stop()
             serving.store.close()
