@@ -80,11 +80,8 @@ class ToolSteps(AbstractCapability[Any]):
         try:
             return await handler(args)
         except Exception:
-            if not (
-                self.tool_round.has_started(call)
-                if ctx.tool_call_approved
-                else self.tool_round.was_accepted(call)
-            ):
+            is_known = self.tool_round.has_started if ctx.tool_call_approved else self.tool_round.was_accepted
+            if not is_known(call):
                 raise
         assert ctx.tool_manager is not None
         schema = (ctx.tool_manager.tools or {})[call.tool_name].args_validator
@@ -137,9 +134,8 @@ class _RecordedToolset(WrapperToolset[Any]):
                 raise ApprovalRequired
             if name in tool_round.missing:
                 tool_round.check_finished(part)
-            if (
-                name in tool_round.missing or (is_durable and tool_round.is_over)
-            ) and not tool_round.has_started(part):
+            is_closed = name in tool_round.missing or (is_durable and tool_round.is_over)
+            if is_closed and not tool_round.has_started(part):
                 raise ToolFailed("The tool call was rejected and did not run.")
         try:
             with tool_round.get_frame(str(ctx.tool_call_id)).entered():
