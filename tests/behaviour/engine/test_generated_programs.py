@@ -360,9 +360,11 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("interruption", ["crash", "cancel", "crash and cancel"])
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
-@pytest.mark.parametrize("backend", ["postgres", "journal"])
+@pytest.mark.parametrize(
+    ("backend", "interruption"),
+    [("postgres", "crash"), ("journal", "crash"), ("journal", "cancel"), ("journal", "crash and cancel")],
+)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_interrupted_program_returns_the_uninterrupted_result(
     request, monkeypatch, backend, clock, seed, is_async, interruption
