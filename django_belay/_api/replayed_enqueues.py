@@ -20,9 +20,10 @@ from django_belay.contract.step_history import ENQUEUED
 from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.context.attempt import Attempt, current_attempt
-from django_belay.engine.context.enqueues import Enqueues
+from django_belay.engine.context.side_effects import SideEffects
 from django_belay.engine.run import active_run
-from django_belay.exceptions import BelayError
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import BelayError, Park, Snooze
 from django_belay.storage.base import Inserted
 
 Insert: TypeAlias = Callable[[Sequence[NewJob]], Insertion]
@@ -34,19 +35,20 @@ def insert_once(insert: Insert, jobs: Sequence[NewJob], *, is_random_id: bool) -
     With ``is_random_id``, a workflow that differs only in its ID also matches. The result then has that ID.
     """
     attempt = current_attempt.get()
-    if attempt is None or not jobs or (enqueues := _get_enqueues(attempt)) is None:
+    if attempt is None or not jobs or (effects := _get_effects(attempt)) is None:
         return insert(jobs)
     workflow_id = jobs[0].workflow_id
-    call = enqueues.name_call(_digest(jobs, workflow_id if is_random_id else None))
-    if len(found := enqueues.find(call)) == len(jobs):
+    call, found = effects.find(_digest(jobs, workflow_id if is_random_id else None))
+    if len(found) == len(jobs):
         results = [Inserted(job_id=pk, state=state, duplicate=duplicate) for pk, state, duplicate, _ in found]
         return Insertion(results, workflow_id=found[0][3])
 
-    client, remember = storage_for_client(), enqueues.begin(call, jobs[0].kind)
+    _warn_if_replaying(attempt, jobs[0].kind)
+    client, remember = storage_for_client(), effects.begin(call)
     in_transaction = client.session.is_in_callers_transaction()
     # A duplicate would invalidate a workflow, or the IDs that the journal reserves until the commit.
     is_immediate = client.storage.capabilities.transactional_enqueue or not in_transaction
-    if workflow_id is None and is_immediate and (point := enqueues.get_restart_point()):
+    if workflow_id is None and is_immediate and (point := effects.get_restart_point()):
         insertion = _insert_with_keys(insert, jobs, f"{point}:{call}")
     else:
         insertion = insert(jobs)
@@ -63,23 +65,35 @@ def insert_once(insert: Insert, jobs: Sequence[NewJob], *, is_random_id: bool) -
             committed, using=connection.alias, description="noting an enqueue"
         )
         if is_test_block(connection, 0):
-            attempt.calls.before_call.append(lambda: _emulate_commit(connection, write))
+            effects.before_call.append(lambda: _emulate_commit(connection, write))
     return insertion
 
 
-def _get_enqueues(attempt: Attempt) -> Enqueues | None:
-    """Return the attempt's enqueues, or ``None`` if this call must insert its jobs regardless of them."""
+def _get_effects(attempt: Attempt) -> SideEffects | None:
+    """Return the attempt's side effects, or ``None`` if this call must insert its jobs regardless of them."""
     run = attempt.run
-    if run.is_interrupted or attempt.has_returned or run.definition.is_celery_task:
+    if run.is_interrupted or run.definition.is_celery_task:
         return None
     if run is not active_run() and not attempt.steps.is_read_only:  # The job has forked a process.
         return None
-    if attempt.parked_on:  # A finally block runs again when the job resumes.
-        attempt.calls.check_stop()
-    if Enqueues not in attempt.contexts:
-        attempt.contexts.setdefault(Enqueues, Enqueues(attempt))
-    enqueues: Enqueues = attempt.contexts[Enqueues]
-    return None if enqueues.is_full else enqueues
+    if isinstance(attempt.calls.stop, Park | Snooze) and not attempt.calls.is_polling:
+        attempt.calls.check_stop()  # A finally block runs again when the job resumes.
+    return None if attempt.has_returned or attempt.effects.is_full else attempt.effects
+
+
+def _warn_if_replaying(attempt: Attempt, kind: str) -> None:
+    effects, parents, history = attempt.effects, attempt.calls.frame.parents, attempt.steps.history
+    if effects.has_warned or effects.last_snooze or (attempt.root.live_tasks and not parents):
+        return
+    if any(history.unused(parents[-1])) if parents else history.is_replaying():
+        effects.has_warned = True
+        worker_log.warning(
+            "Job %s has resumed and is making an enqueue of %s that its earlier runs did not record. If the "
+            "arguments change between runs, compute them in a step or enqueue the job in a step.",
+            attempt.run.job.id,
+            kind,
+            extra=job_log_fields(attempt.run.job),
+        )
 
 
 def _digest(jobs: Sequence[NewJob], random_id: str | None) -> str:

@@ -25,9 +25,9 @@ FAILED: Final = "$failed:"
 #: A failed attempt of a ``@step`` call, with its ``error`` and the end of its backoff (``until``).
 RETRY: Final = "$retry:"
 #: A cost that is not stored with its step's value. The suffix is a number, or ``pending`` if the cost function
-#: failed and ``late`` once that is made up for.
+#: failed and ``late`` once a retry has charged it.
 COST: Final = "$cost:"
-#: Stands in for a zero cost of a step whose record depends on a transaction, so that every such call leaves a trace.
+#: Marks a free step that ran in a transaction, so that a later run can tell that it was rolled back.
 TRANSACTION: Final = "$transaction:"
 #: The result of ``patched()``.
 PATCH: Final = "$patch:"
@@ -37,9 +37,11 @@ CHILD: Final = "$child:"
 CHILD_FAILURES: Final = "$children:"
 #: The end of a sleep or of a wait for child jobs, if it had to be ordered among other outcomes.
 WOKE: Final = "$woke:"
-#: An event that one of several concurrent tasks has emitted, with its ``seq``.
-EMITTED: Final = "$emit:"
-#: The results of the enqueues that the job made since its last durable call.
+#: The results of the enqueues, events, published values and messages since the job's last durable call.
+EFFECTS: Final = "$effects:"
+#: A message that a cancelled task had received, and that was returned to the queue.
+RETURNED: Final = "$returned:"
+#: Not a record: the prefix of the unique key that a job gives to a job that it enqueues.
 ENQUEUED: Final = "$enqueue:"
 #: A link from a ``ctx.call()`` to its spawn, with a digest of the child job's ``input``.
 CALLED: Final = f"{NESTED}$call:"
@@ -54,8 +56,8 @@ HIDDEN: Final = (
     CHILD,
     CHILD_FAILURES,
     WOKE,
-    EMITTED,
-    ENQUEUED,
+    EFFECTS,
+    RETURNED,
     EARLY_WAKE,
 )
 

@@ -14,7 +14,7 @@ from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.cleanup import ERROR
 from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import Job
-from django_belay.contract.messages import Continue, find_continuation
+from django_belay.contract.messages import find_continuation
 from django_belay.contract.step_history import Header
 from django_belay.engine.context.blocking import Caller, call_sync
 from django_belay.engine.context.blocks import block
@@ -22,6 +22,7 @@ from django_belay.engine.context.calls import Calls, called_from_task
 from django_belay.engine.context.cleanup import CancelWait, TaskCancel
 from django_belay.engine.context.coordinator import Coordinator
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
+from django_belay.engine.context.side_effects import SideEffects
 from django_belay.engine.context.steps import Steps, StepSpec
 from django_belay.engine.context.stored_exceptions import encode_exception
 from django_belay.engine.context.tasks import track_tasks
@@ -47,13 +48,14 @@ class Attempt:
         root: The frame of the job's function.
         started: The monotonic time at which the job's function was called.
         has_returned: Whether the function has returned or raised. Tasks that it started may still be running.
-        contexts: The job's ``ctx`` objects and their helpers by class, while it runs.
+        contexts: The job's ``ctx`` objects by class, while it runs.
         caller: Runs the storage calls of async code.
         parked_on: The waits for which the run was suspended.
     """
 
     __slots__ = (
         "_calls",
+        "_continuation",
         "_coordinators",
         "_pinned_services",
         "_process_services",
@@ -111,6 +113,13 @@ class Attempt:
         return self.calls.steps
 
     @property
+    def effects(self) -> SideEffects:
+        calls = self.calls
+        with calls.numbering_lock:
+            calls.effects = calls.effects or SideEffects(self.run, calls)
+            return calls.effects
+
+    @property
     def coordinator(self) -> Coordinator:
         """The coordinator of the running event loop. A synchronous job can run several loops."""
         return self._get_coordinator(asyncio.get_running_loop())
@@ -133,54 +142,49 @@ class Attempt:
         """Call the job's function."""
         try:
             with self:
-                try:
-                    value = function()
-                except (Continue, BaseExceptionGroup) as error:
-                    if (value := find_continuation(error)) is None:
-                        raise
-        except Snooze as snooze:
-            self.calls.end(snooze)
+                value = function()
+        except (Exception, Park, Snooze) as error:
+            if self._calls:
+                self.calls.end(error)
             raise
         if self._calls:
             self.calls.end()
-        return value
+        return self._continuation or value
 
     async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Await the job's function."""
         track_tasks(asyncio.get_running_loop())
         try:
             with self:
-                try:
-                    value = await function()
-                except (Continue, BaseExceptionGroup) as error:
-                    if (value := find_continuation(error)) is None:
-                        raise
+                value = await function()
         except (Exception, BudgetStop, Park, Snooze) as error:
             self.root.owner = None
             if self._coordinators:  # Record the work in progress, so that a retry skips it.
                 await self.coordinator.wait_for_steps()
-            if isinstance(error, Snooze) and self.calls.on_end:
+            if self._calls and self.calls.effects:
                 await self.coordinator.call(partial(self.calls.end, error))
             raise
         finally:
             self.root.owner = None
-        for undo in list(self.calls.on_return) if self._calls else ():
-            await self.coordinator.call(undo)
-        if self._calls and (self.calls.caught or self.calls.on_end):
+        for wait in list(self.calls.receiving) if self._calls else ():
+            await self.coordinator.call(wait.give_back)
+        if self._calls and (self.calls.caught or self.calls.effects):
             await self.coordinator.call(self.calls.end)
-        return value
+        return self._continuation or value
 
     def __enter__(self) -> None:
         self.started, self.has_returned, self.root.owner = monotonic(), False, get_caller()
         self._tokens = current_attempt.set(self), current_frame.set(self.root)
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         self.has_returned = True
         current_frame.reset(self._tokens[1])
         current_attempt.reset(self._tokens[0])
         del self._tokens
+        self._continuation = None if error is None else find_continuation(error)
         if self._calls:
-            self.calls.finish(error)
+            self.calls.finish(None if self._continuation else error)
+        return self._continuation is not None
 
     def check_budget(self) -> None:
         """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O."""
@@ -200,12 +204,14 @@ class Attempt:
         if self._calls:
             self.calls.close()
 
-    def is_replaying(self) -> bool:
-        """Return whether an earlier run got past the calling code. Call this inside ``run.engine()``."""
-        if self.run.is_first:
-            return False
-        parents, history = self.calls.frame.parents, self.steps.history
-        return any(history.unused(parents[-1])) if parents else history.is_replaying()
+    def write(self, operation: Callable[..., T], *args: Any) -> T:
+        """Call a storage method with the current time, and retry it during an outage. This blocks."""
+
+        def call() -> T:
+            with self.services.gate:
+                return operation(*args, now=self.services.clock.now())
+
+        return self.steps.retry(call)
 
     def run_step(self, name: str, body: Callable[[], T]) -> T:
         """Call ``body``, which runs or replays a step, and return when it is the step's turn."""
@@ -256,12 +262,22 @@ class Attempt:
             if self._is_cancelled(function):
                 self.wait(self._create_cancel_wait)
             self.calls.cleanup.start()
+        if self._must_release():
+            self.effects.release()
 
     async def admit_async(self, function: Callable[..., Any]) -> None:
         if self.calls.cleanup.is_requested:
             if self._is_cancelled(function):
                 await self.wait_async(self._create_cancel_wait)
             await self.coordinator.call(self.calls.cleanup.start)
+        if self._must_release():
+            async with self.coordinator.in_order():
+                await self.coordinator.call(self.effects.release)
+
+    def _must_release(self) -> bool:
+        """Return whether a call is held, and the step that has just been entered has nothing to replay."""
+        calls = self.calls
+        return bool(calls.effects and calls.effects.held) and not calls.history.nested_in(calls.frame.path)
 
     def _is_cancelled(self, function: Callable[..., Any]) -> bool:
         cleanup, frame = self.calls.cleanup, self.calls.frame

@@ -10,11 +10,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from time import monotonic
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from django_belay.contract.cleanup import NEEDED
 from django_belay.contract.step_history import (
-    ENQUEUED,
+    EFFECTS,
     NESTED,
     PATCH,
     STARTED,
@@ -27,12 +27,16 @@ from django_belay.engine.context.blocks import block
 from django_belay.engine.context.cleanup import Cleanup
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
 from django_belay.engine.context.history import History
+from django_belay.engine.context.side_effects import SideEffects
 from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.context.tasks import find_frame, is_caller
 from django_belay.engine.context.waits import Blocked
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, LeaseLost, Park, Snooze
+
+if TYPE_CHECKING:
+    from django_belay.engine.context.messages import MessageWait
 
 #: Whether this thread is making a call for an asyncio task, which handles failures and suspension itself.
 called_from_task: ContextVar[bool] = ContextVar("belay_called_from_task", default=False)
@@ -89,10 +93,9 @@ class Calls:
         stop: The suspension or mismatch that ends the run, even if the job's code catches it.
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that later runs will raise again.
-        on_return: Blocking calls that undo what unfinished tasks have consumed, if the job's function returns.
+        receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
-        before_call: Functions to call at the start of each durable call. They must not block.
-        on_end: Functions to call when the job has returned or snoozed itself, with whether it snoozed.
+        effects: The run's side effects, once it has needed them.
         is_polling: Whether the job's own code has snoozed it.
     """
 
@@ -103,17 +106,16 @@ class Calls:
         self._lock = threading.RLock()
         self.spawn_of_child: dict[int, str] = {}
         self._deferred: dict[DeferredRecord, None] = {}
-        self._named_frames: dict[str, Frame] = {}
+        self.named_frames: dict[str, Frame] = {}
         self._highest: dict[str, int] = {}
         self.numbering_lock = threading.Lock()
         self.root = root
         self.stop: BaseException | None = None
         self.caught: list[DeferredRecord] = []
         self.recorded_errors: list[BaseException] = []
-        self.before_call: list[Callable[[], None]] = []
-        self.on_end: list[Callable[[bool], None]] = []
+        self.effects: SideEffects | None = None
         self.is_polling = False
-        self.on_return: list[Callable[[], None]] = []
+        self.receiving: set[MessageWait] = set()
 
     @property
     def history(self) -> History:
@@ -138,24 +140,23 @@ class Calls:
         if error is not self.stop and (error is None or not self._run.is_interrupted):
             self.check_stop()
         if error is None:
-            self.caught.extend(record for record in self._deferred if not record.name.startswith(ENQUEUED))
+            self.caught.extend(one for one in self._deferred if one.error or not one.name.startswith(EFFECTS))
         elif self.is_recorded(error):
             vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
 
-    def end(self, snooze: Snooze | None = None) -> None:
-        """Write what is left to write for a job that has returned or has raised ``snooze``."""
-        if snooze is None:
+    def end(self, error: BaseException | None = None) -> None:
+        """Write the pending records of a job that has returned or has raised ``error``."""
+        if error is None:
             self.record_caught()
-        elif snooze is self.stop and not self.is_polling:
-            return
-        for function in self.on_end:
-            with self._run.engine():
-                function(snooze is not None)
+        if self.effects:
+            self.effects.release()
+            if isinstance(error, Snooze) and (self.is_polling or error is not self.stop):
+                self.effects.record_snooze()
 
     def close(self) -> None:
         """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
         self._deferred, self.caught, self.recorded_errors = {}, [], []
-        self.before_call, self.on_end = [], []
+        self.effects = None
         self.stop = self.stop and LeaseLost()
 
     @block
@@ -177,7 +178,7 @@ class Calls:
         if isinstance(self.stop, Park | Snooze | Blocked):
             self.cleanup.note_refusal(self.frame)
         self.check_stop()
-        for function in self.before_call:
+        for function in self.effects.before_call if self.effects else ():
             function()
         if self.cleanup.begin_call():
             marker = DeferredRecord(
@@ -287,14 +288,14 @@ class Calls:
         self.drop_deferred(parent)
         for name in self.history.nested_in(parent):
             self.steps.untrack_name(name)
-            self._named_frames.pop(name, None)
+            self.named_frames.pop(name, None)
 
     def named_frame(self, name: str) -> Frame:
         """Return the frame of a ``ctx.step()`` call. A failed step that is repeated continues to count."""
         check_step_name(name)
         outer, name = self.frame, self.qualify(name)
         frame = Frame(outer=outer, path=name, parents=(*outer.parents, name), step=outer.step)
-        return self._named_frames.setdefault(name, frame)
+        return self.named_frames.setdefault(name, frame)
 
     def look_up(self, frame: Frame) -> RecordedValue | None:
         """Return the recorded value of a ``ctx.step()`` call, if any."""

@@ -10,17 +10,15 @@ from functools import partial
 from threading import Event
 from typing import TypeVar
 
-import orjson
-
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Signal
-from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.messages import MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox
 from django_belay.contract.outcome import iso
-from django_belay.contract.step_history import EMITTED, Header, read_value
+from django_belay.contract.payloads import check_payload
+from django_belay.contract.step_history import RETURNED
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.signal_waits import SignalWait, WaitOutcome
-from django_belay.exceptions import NoRecipient, PayloadTooLarge, SignalTimeout, Snooze
+from django_belay.exceptions import NoRecipient, SignalTimeout, Snooze
 from django_belay.storage.base import NewStep
 
 T = TypeVar("T")
@@ -51,7 +49,7 @@ class MessageWait(SignalWait):
         self._message: Signal | None = None
         self._taken: Signal | None = None
         super().__init__(attempt, MESSAGE_SIGNAL, timeout, self._inbox.scope)
-        while self._steps.find(EMITTED + self.name):  # An earlier run gave this record's message back.
+        while self._steps.find(RETURNED + self.name):  # An earlier run gave this record's message back.
             self._steps.find(self.name)
             self.name += ":1"
 
@@ -66,6 +64,10 @@ class MessageWait(SignalWait):
         services, lease = self._attempt.services, self._attempt.run.lease
         payload = {"id": message.payload["id"], "payload": message.payload["payload"]}
         value = {"payload": payload, "inserted_at": iso(self.get_end_time()), "version": 2}
+        effects = self._attempt.effects
+        effects.read_records()
+        if replies := [call for call, is_recorded in list(effects.replies.items()) if not is_recorded]:
+            value["replies"] = replies
         step = NewStep(name=self.name, value=envelope.encode(value))
 
         def take() -> bytes | None:
@@ -76,7 +78,7 @@ class MessageWait(SignalWait):
             return None if recorded is None else recorded.value
 
         with self._steps.write_lock:
-            if self._cancelled and self._cancelled.is_set():
+            if self._cancelled and (self._cancelled.is_set() or self._attempt.has_returned):
                 return None
             if (stored := self._steps.retry(take)) is None:
                 self._steps.check_status()
@@ -86,18 +88,12 @@ class MessageWait(SignalWait):
 
     def give_back(self) -> None:
         """Put the message that this run took, if any, back at the front of the queue."""
-        services, step = self._attempt.services, NewStep(name=EMITTED + self.name, value=b"null")
-
-        def put(record: JSON) -> None:
-            name = f"{self._inbox.prefix}{0:019}:{record['id']}"
-            with services.gate:
-                services.storage.return_message(
-                    self._attempt.run.lease, name, record, step, now=services.clock.now()
-                )
-
-        with self._attempt.run.engine(), self._steps.write_lock:
+        attempt, step = self._attempt, NewStep(name=RETURNED + self.name, value=b"null")
+        with attempt.run.engine(), self._steps.write_lock:
             if self._taken is not None:
-                self._steps.retry(partial(put, self._taken.payload))
+                record = self._taken.payload
+                name = f"{self._inbox.prefix}{0:019}:{record['id']}"
+                attempt.write(attempt.services.storage.return_message, attempt.run.lease, name, record, step)
                 self._steps.remember(step.name, b"null")
 
     def result(self) -> Message:
@@ -114,14 +110,9 @@ async def receive(attempt: Attempt, timeout: float | timedelta | None) -> Messag
 
     def create() -> MessageWait:
         waits.append(MessageWait(attempt, timeout, cancelled))
+        attempt.calls.receiving.update(waits)
         return waits[0]
 
-    def give_back() -> None:
-        cancelled.set()
-        for wait in waits:
-            wait.give_back()
-
-    attempt.calls.on_return.append(give_back)
     try:
         message: Message = await attempt.wait_async(create)
         if attempt.has_returned:
@@ -131,56 +122,45 @@ async def receive(attempt: Attempt, timeout: float | timedelta | None) -> Messag
         cancelled.set()
         if waits and not attempt.has_returned and attempt.calls.stop is None:
             async with attempt.coordinator.in_order():
-                await attempt.coordinator.call(give_back)
+                await attempt.coordinator.call(waits[0].give_back)
         raise
     finally:
-        attempt.calls.on_return.remove(give_back)
+        attempt.calls.receiving.difference_update(waits)
 
 
 def reply(attempt: Attempt, message: Message, value: JSON) -> None:
     """Store the reply to a message, unless an earlier run has."""
     if not isinstance(message, Message):
         raise TypeError(f"ctx.reply() expects a message from ctx.receive(), got {type(message).__name__}.")
-    job, services = attempt.job, attempt.services
-    data, limit = dump_jsonb(value, path="reply"), services.options.max_signal_bytes
-    if len(data) > limit:
-        raise PayloadTooLarge("the reply", size=len(data), limit=limit, setting="MAX_SIGNAL_BYTES")
-    name, receipt = Inbox.of(job).prefix + message.id, {"job": job.id, "reply": orjson.loads(data)}
-
-    def write() -> None:
-        with services.gate:
-            services.storage.write_signal(RECEIPT_SCOPE, name, receipt, now=services.clock.now())
-
-    def write_with_retries(_call: str) -> None:
-        with attempt.run.engine():
-            attempt.steps.retry(write)
-
-    send_once(attempt, "reply", write_with_retries, lambda _call: None)
-
-
-def send_once(attempt: Attempt, kind: str, send: Callable[[str], T], skip: Callable[[str], T]) -> T:
-    """Call ``send``, or ``skip`` if an earlier run got past this point. Both receive the name of the call.
-
-    A run that was interrupted just after sending calls ``send`` again, so it must be safe to repeat.
-    """
-    calls, steps = attempt.calls, attempt.steps
-    calls.check_stop()
+    job, services, effects = attempt.job, attempt.services, attempt.effects
+    receipt = {"job": job.id, "reply": check_payload(value, services.options, "the reply")}
+    attempt.calls.check_stop()
     with attempt.run.engine():
-        call, header = calls.local_name(kind), Header(parents=calls.frame.parents)
-        # The later records of other tasks do not show that this one got here.
-        needs_record = bool(attempt.root.live_tasks) and not header.parents
-        recorded = steps.find(EMITTED + call)
-        is_sent = recorded or steps.is_read_only or (not needs_record and attempt.is_replaying())
-    if recorded and (reason := read_value(recorded)):
-        raise NoRecipient(reason)
-    if is_sent:
-        return skip(call)
+        call, _ = effects.find(f"reply-{message.id}")
+        if not (effects.replies.get(call) or attempt.steps.is_read_only):
+            attempt.write(
+                services.storage.write_signal, RECEIPT_SCOPE, Inbox.of(job).prefix + message.id, receipt
+            )
+            effects.replies[call] = False
+
+
+def send_once(attempt: Attempt, content: str, send: Callable[[str], T], skip: Callable[[str], T]) -> T:
+    """Call ``send``, or ``skip`` if an earlier run has recorded this call. Both receive an idempotency key."""
+    attempt.calls.check_stop()
+    effects, watch = attempt.effects, attempt.services.hooks.watch_transactions
+    call, found = effects.find(content)
+    key, remember, effects.has_keys = effects.last_snooze + call, effects.begin(call), True
+    if found and found[0]:
+        raise NoRecipient(found[0])
+    if found or attempt.steps.is_read_only:
+        return skip(key)
     try:
-        value = send(call)
+        value = send(key)
     except NoRecipient as error:
-        calls.defer_record(EMITTED + call, header, str(error), error)
+        remember([str(error)], error)
         raise
-    if needs_record:
-        with attempt.run.engine():
-            steps.record(EMITTED + call, None)
+    if not (transactions := watch() if watch else ()):
+        remember([None])
+    elif len(transactions) == 1:  # Otherwise, only the key keeps the message from being repeated.
+        transactions[0].on_commit(partial(remember, [None]))
     return value

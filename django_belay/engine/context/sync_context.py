@@ -40,7 +40,7 @@ class JobContext:
         attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
     """
 
-    __slots__ = ("_attempt", "_debits", "_log", "_publisher", "attempt", "id", "job", "kind")
+    __slots__ = ("_attempt", "_debits", "_log", "attempt", "id", "job", "kind")
 
     def __init__(self, attempt: Attempt) -> None:
         self.job: Job = attempt.run.job
@@ -49,7 +49,6 @@ class JobContext:
         self.attempt = self.job.attempt
         self._attempt = attempt
         self._debits: Debits | None = None
-        self._publisher: events.Publisher | None = None
         self._log: logging.LoggerAdapter[logging.Logger] | None = None
 
     @property
@@ -307,8 +306,9 @@ class JobContext:
     def emit(self, payload: JSON) -> int:
         """Append an event to the job's stream and return its sequence number.
 
-        A call that a resumed job replays appends nothing and returns 0. An event after the job's last durable
-        call appears again if the job is retried, as may one that was written during an outage.
+        A call that an earlier run made with the same payload appends nothing and returns 0, unless the job has
+        snoozed. An event after the job's last durable call appears again if the job is retried, as may one
+        that was written during an outage.
 
         Raises:
             InvalidInput: The payload cannot be stored as JSON.
@@ -319,15 +319,13 @@ class JobContext:
     def publish(self, value: JSON) -> None:
         """Replace the job's current value, such as its progress, which ``handle.published()`` returns.
 
-        A call that a resumed job replays leaves the value unchanged.
+        A call that a resumed job replays leaves the value unchanged, unless the job has snoozed.
 
         Raises:
             InvalidInput: The value cannot be stored as JSON.
             PayloadTooLarge: The value exceeds ``MAX_SIGNAL_BYTES``.
         """
-        if self._publisher is None:
-            self._publisher = events.Publisher(self._attempt)
-        self._publisher.publish(value)
+        events.publish(self._attempt, value)
 
     def debit(self, amount: int, *, resource: str | None = None) -> bool:
         """Count actual usage, such as tokens or API calls, against a rate limit.

@@ -11,7 +11,7 @@ from django.db import transaction
 from django_belay import client, current_context, job, step
 from django_belay.batches import Batch
 from django_belay.db import storage_for_client
-from django_belay.engine.context import enqueues
+from django_belay.engine.context import side_effects
 from django_belay.exceptions import LeaseLost, Snooze
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import JobFilter
@@ -114,7 +114,7 @@ def test_resumed_job_gets_the_same_handles(way, place):
         assert seen == [seen[0]] * 3
         assert len(sent()) == count
         assert handle.replay().agrees
-    assert not [record for record in handle.steps() if "enqueue" in record.name]
+    assert not [record for record in handle.steps() if "effects" in record.name]
 
 
 def test_django_task_is_enqueued_once():
@@ -190,7 +190,7 @@ def test_trace_context_is_not_compared():
 
 
 def test_enqueues_beyond_the_memory_limit_are_repeated_instead_of_lost(monkeypatch):
-    monkeypatch.setattr(enqueues, "MAX_UNRECORDED", 2)
+    monkeypatch.setattr(side_effects, "MAX_UNRECORDED", 2)
     finish(lambda ctx: [[send.enqueue(value).id for value in (1, 2, 3)], ctx.sleep("nap", 5)])
     assert sent() == [1, 2, 3, 3]
 
@@ -387,7 +387,7 @@ def test_generated_id_that_the_job_has_read_is_never_replaced():
 
 
 def test_many_enqueues_share_their_records(monkeypatch):
-    monkeypatch.setattr(enqueues, "JOBS_PER_RECORD", 4)
+    monkeypatch.setattr(side_effects, "RESULTS_PER_RECORD", 4)
 
     def main(ctx):
         send.enqueue_many([{"value": n} for n in range(5)])
@@ -398,4 +398,4 @@ def test_many_enqueues_share_their_records(monkeypatch):
     handle = finish(main)
     assert sent() == list(range(10))
     steps = storage_for_client().storage.get_steps(handle.id)
-    assert len([record for record in steps if record.name.startswith("$enqueue:")]) == 3
+    assert len([record for record in steps if record.name.startswith("$effects:")]) == 3
