@@ -130,7 +130,10 @@ class SideEffects:
         )
         if self.last_snooze or not (last or self._calls.frame.parents):
             return None
-        self.has_keys = True
+        self.has_keys, frame = True, find_frame(self._calls.frame)
+        if any(outer.is_task for outer in frame.chain()):  # Other tasks may have recorded more since.
+            retries = tuple(f"{RETRY}{step}:" for step in frame.parents)
+            last = next((name for name in reversed(self._names) if name.startswith(retries)), None)
         errors = job.errors if isinstance(job.errors, list) else []
         failures = [one for one in errors if not isinstance(one, dict) or one.get("error") != "lease_expired"]
         return fingerprint([job.id, job.inserted_at, last, failures[-1:]])

@@ -11,6 +11,7 @@ from django.db import transaction
 
 from django_belay import current_context, get_job, job, step
 from django_belay.db import storage_for_client
+from django_belay.exceptions import LeaseLost
 from django_belay.testing import drain, simulated_time
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
@@ -291,3 +292,31 @@ def test_reply_that_an_earlier_run_withheld_is_made():
     receipts.append(handle.send(2))
     finish(handle)
     assert [receipt.reply(timeout=0) for receipt in receipts] == [0, 1, 2]
+
+
+def test_task_finds_its_unrecorded_enqueue_although_other_tasks_have_continued(clock):
+    ids, other = [], define(lambda: None)
+
+    async def main(ctx):
+        has_enqueued, has_recorded = asyncio.Event(), asyncio.Event()
+
+        async def task():
+            ids.append((await other.aenqueue()).id)
+            has_enqueued.set()
+            await has_recorded.wait()
+            if ctx.attempt == 1:
+                raise LeaseLost  # The attempt ends without an ack.
+
+        async def beside():
+            await has_enqueued.wait()
+            await ctx.step("beside", list)
+            has_recorded.set()
+
+        await ctx.step("first", list)
+        await asyncio.gather(task(), beside())
+
+    handle = define(main).enqueue()
+    for _ in range(3):
+        drain(with_scheduled=True)
+        clock.advance(3600)
+    assert (handle.refresh().state, ids) == ("succeeded", [ids[0]] * 2)
