@@ -20,6 +20,7 @@ from django_belay.contract.step_history import ENQUEUED
 from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.context.attempt import Attempt, current_attempt
+from django_belay.engine.context.pools import join_submitter
 from django_belay.engine.context.side_effects import SideEffects
 from django_belay.engine.run import active_run
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -34,7 +35,7 @@ def insert_once(insert: Insert, jobs: Sequence[NewJob], *, is_random_id: bool) -
 
     With ``is_random_id``, a workflow that differs only in its ID also matches. The result then has that ID.
     """
-    attempt = current_attempt.get()
+    attempt = current_attempt.get() or join_submitter()
     if attempt is None or not jobs or (effects := _get_effects(attempt)) is None:
         return insert(jobs)
     workflow_id = jobs[0].workflow_id

@@ -67,7 +67,8 @@ class SideEffects:
             keys = takewhile(self._results.__contains__, (f"{call}:{number}" for number in count()))
             found = [self._results[key][0] for key in keys]
             # In a task or a branch, the next record may belong to another one.
-            if not found or self._calls.root.live_tasks or in_branch.get() or not self._is_past(call):
+            is_concurrent = self._calls.root.live_tasks or self._calls.frame.is_task or in_branch.get()
+            if not found or is_concurrent or not self._is_past(call):
                 return call, found
 
     def read_records(self) -> None:

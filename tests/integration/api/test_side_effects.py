@@ -2,12 +2,13 @@
 
 import asyncio
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import transaction
+from django.db import connections, transaction
 
 from django_belay import current_context, get_job, job, step
 from django_belay.db import storage_for_client
@@ -320,3 +321,21 @@ def test_task_finds_its_unrecorded_enqueue_although_other_tasks_have_continued(c
         drain(with_scheduled=True)
         clock.advance(3600)
     assert (handle.refresh().state, ids) == ("succeeded", [ids[0]] * 2)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_pool_threads_enqueue_once():
+    ran = []
+    other = define(lambda ctx, number: ran.append(number))
+
+    def enqueue(number):
+        other.enqueue(number)
+        connections.close_all()
+
+    def main(ctx):
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(enqueue, range(4)))
+        ctx.sleep("nap", 5)
+
+    finish(define(main).enqueue())
+    assert sorted(ran) == [0, 1, 2, 3]
