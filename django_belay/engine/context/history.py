@@ -9,6 +9,7 @@ from functools import cached_property
 from django_belay.contract.job import Step
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, without_until
 from django_belay.contract.step_history import (
+    EFFECTS,
     FAILED,
     NESTED,
     RETRY,
@@ -153,9 +154,8 @@ class History:
 
     def has_later_calls(self) -> bool:
         """Return whether this run has recorded nothing and has yet to reach the last recorded call."""
-        last = next(
-            (name for name in reversed(self.steps) if not name.startswith((ATTEMPT_STEP, CHILDREN_WAIT))), ""
-        )
+        ignored = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS)
+        last = next((name for name in reversed(self.steps) if not name.startswith(ignored)), "")
         return last in self._loaded and self._is_unused_call(last)
 
     def is_replaying(self) -> bool:
