@@ -9,9 +9,9 @@ from typing import TypeVar
 from django_belay import conf
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
+from django_belay.contract import payloads
 from django_belay.contract.actions import Action, Cancel, Retry
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
-from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.messages import (
     INBOX_SCOPE,
     RECEIPT_SCOPE,
@@ -25,7 +25,7 @@ from django_belay.contract.validation import check_number
 from django_belay.contract.wait_record import HIDDEN_SIGNALS
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
-from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge
+from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound
 from django_belay.storage.base import Controlled, Storage
 from django_belay.utils.log import get_logger
 
@@ -220,12 +220,7 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
 
 
 def check_payload(payload: JSON) -> None:
-    config = conf.get()
-    data = dump_jsonb(payload, path="payload", max_depth=config.max_depth)
-    if len(data) > config.max_signal_bytes:
-        raise PayloadTooLarge(
-            "payload", size=len(data), limit=config.max_signal_bytes, setting='BELAY["MAX_SIGNAL_BYTES"]'
-        )
+    payloads.check_payload(payload, conf.get())
 
 
 def after_commit(
