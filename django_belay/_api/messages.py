@@ -23,6 +23,7 @@ from django_belay.deferred import Deferred
 from django_belay.engine.context.attempt import current_attempt
 from django_belay.engine.context.fingerprints import fingerprint
 from django_belay.engine.context.messages import send_once
+from django_belay.engine.context.pools import join_submitter
 from django_belay.exceptions import ConfigurationError, NoRecipient
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
@@ -140,7 +141,7 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     control.check_payload(payload)
     if key is not None:
         check_text("key", key)
-    attempt = current_attempt.get()
+    attempt = current_attempt.get() or join_submitter()
     if attempt is None or attempt.has_returned:
         return _send(to, payload, key)
     job, address = attempt.job, to.unique_key if isinstance(to, NewJob) else to()
