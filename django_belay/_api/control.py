@@ -25,6 +25,10 @@ from django_belay.contract.validation import check_number
 from django_belay.contract.wait_record import HIDDEN_SIGNALS
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
+from django_belay.engine.context.attempt import current_attempt
+from django_belay.engine.context.fingerprints import fingerprint
+from django_belay.engine.context.messages import send_once
+from django_belay.engine.context.pools import join_submitter
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound
 from django_belay.storage.base import Controlled, Storage
 from django_belay.utils.log import get_logger
@@ -191,7 +195,20 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
         raise InvalidInput(f"{scope!r} is reserved for messages.", path="scope")
     _check_key("name", name)
     check_payload(payload)
+    attempt = current_attempt.get() or join_submitter()
+    if attempt is None or attempt.has_returned or attempt.run.is_interrupted:
+        return _write_signal(target, name, payload, join=join)
+    return send_once(
+        attempt,
+        f"signal-{fingerprint([scope, name, payload])[:12]}",
+        lambda _key: _write_signal(target, name, payload, join=join),
+        lambda _key: [] if join else after_commit(list, description=f"skipping signal {name!r}"),
+    )
 
+
+def _write_signal(
+    target: int | str, name: str, payload: JSON, *, join: bool
+) -> list[int] | Deferred[list[int]]:
     def write(operation: Callable[..., T]) -> T:
         nonlocal target
         while True:

@@ -114,24 +114,22 @@ class JobActivity:
             self.reactions.append(Reaction(task, get_awaited(task), record.inserted_at if record else None))
         del self.reactions[:-MAX_REACTIONS]
 
-    def is_reacting(self, next_turn: Turn | None, next_record: Step | None) -> bool:
+    def is_reacting(self, next_record: Step | None) -> bool:
         """Return whether a task needs time to handle its last outcome before the job observes another."""
         while self.reactions:
             reaction = self.reactions[0]
-            if monotonic() < reaction.since + self._get_reaction_time(reaction, next_turn, next_record):
+            if monotonic() < reaction.since + self._get_reaction_time(reaction, next_record):
                 return True
             del self.reactions[0]
         return False
 
-    def _get_reaction_time(
-        self, reaction: Reaction, next_turn: Turn | None, next_record: Step | None
-    ) -> float:
+    def _get_reaction_time(self, reaction: Reaction, next_record: Step | None) -> float:
         task = reaction.task
         if task.done() or (activity := get_activity(task)) == "blocked" or task in self.steps.values():
             return 0
         is_in_thread = activity != "busy"
-        if is_in_thread and next_turn and next_turn.is_thread and get_awaited(task) is not reaction.awaited:
-            return 0  # The task's next call may be queued behind the thread that waits for its turn.
+        if activity == "sync" and self._thread_turns and get_awaited(task) is not reaction.awaited:
+            return 0  # The task's next call may be queued behind a thread that waits for its turn.
         gap_s = 0.0
         if next_record and next_record.inserted_at and reaction.recorded_at:
             # A replay allows as much time as passed between the two outcomes when they were recorded.
@@ -142,7 +140,8 @@ class JobActivity:
 
     def may_continue(self, *, has_timeout: bool) -> bool:
         """Return whether a replay should wait for the tasks to reach the next record."""
-        if not (has_timeout or self.has_running_step() or self._find_busy()):
+        is_working = self.has_running_step() and not self._thread_turns  # Otherwise it may need the thread.
+        if not (has_timeout or is_working or self._find_busy()):
             return False
         if monotonic() >= self.progressed_at + self.replay_timeout_s:
             self.replay_timeout_s = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from dataclasses import replace
 from functools import partial
 from time import monotonic
@@ -50,23 +50,13 @@ class Attempt:
         has_returned: Whether the function has returned or raised. Tasks that it started may still be running.
         contexts: The job's ``ctx`` objects by class, while it runs.
         caller: Runs the storage calls of async code.
+        variables: The context variables of an async job's function, if ``caller`` depends on them.
         parked_on: The waits for which the run was suspended.
     """
 
     __slots__ = (
-        "_calls",
-        "_continuation",
-        "_coordinators",
-        "_pinned_services",
-        "_process_services",
-        "_tokens",
-        "caller",
-        "contexts",
-        "has_returned",
-        "parked_on",
-        "root",
-        "run",
-        "started",
+        "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
+        "caller", "contexts", "has_returned", "parked_on", "root", "run", "started", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -74,6 +64,7 @@ class Attempt:
     ) -> None:
         self.run = run
         self.caller = caller
+        self.variables: Context | None = None
         self.root = Frame()
         self.started: float | None = None
         self.has_returned = False
@@ -156,6 +147,7 @@ class Attempt:
         track_tasks(asyncio.get_running_loop())
         try:
             with self:
+                self.variables = copy_context() if self.caller is call_sync else None
                 value = await function()
         except (Exception, BudgetStop, Park, Snooze) as error:
             self.root.owner = None
@@ -200,7 +192,7 @@ class Attempt:
     def close(self) -> None:
         """Forget the contexts, exceptions and tasks of a finished run, which refer back to it."""
         self.root.release_tasks()
-        self.contexts, self.parked_on, self._coordinators = {}, (), {}
+        self.contexts, self.parked_on, self._coordinators, self.variables = {}, (), {}, None
         if self._calls:
             self.calls.close()
 

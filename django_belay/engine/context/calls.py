@@ -235,7 +235,7 @@ class Calls:
             if parent in record.frame.parents:
                 self._deferred.pop(record, None)
 
-    def mark_survived(self) -> None:
+    def mark_caught_before_parking(self) -> None:
         """Mark the deferred records of a job that is about to suspend, unless their tasks ended with an error."""
         for record in list(self._deferred):
             if record.get_task_outcome() != "raised":

@@ -248,8 +248,12 @@ class Coordinator:
         elif is_queued:
             self._enqueue(turn)
         if self._task is None:
+            # A thread's variables would make sync_to_async() use an executor that is no longer served.
+            owner, variables = self._attempt.root.owner, self._attempt.variables
+            is_main_loop = isinstance(owner, asyncio.Task) and owner.get_loop() is self._loop
+            context = variables.copy() if variables and is_main_loop else copy_context()
             # Bypass the task factory, because this is not one of the job's own tasks.
-            self._task = asyncio.Task(self._serve(), loop=self._loop, context=copy_context())
+            self._task = asyncio.Task(self._serve(), loop=self._loop, context=context)
         self._note_progress()
 
     def _enqueue(self, turn: Turn, position: int | None = None) -> None:
@@ -296,7 +300,7 @@ class Coordinator:
         history.advance(self._claims)
         while self._queue and self._queue[0][2] not in self.activity.turns:
             heapq.heappop(self._queue)
-        if self.activity.is_reacting(self._queue[0][2] if self._queue else None, history.get_next_step()):
+        if self.activity.is_reacting(history.get_next_step()):
             return TICK_S
         has_outcome = bool(self._queue) and self._queue[0][0] <= history.position
         turns: dict[Wait[object], Turn] = {}
@@ -392,16 +396,19 @@ class Coordinator:
         finally:
             for wait in implied:
                 wait.is_contested = True
-        unrecorded = [
-            entry for entry in self._queue if entry[2].record is None and entry[2] in self.activity.turns
-        ]
-        if unrecorded and (is_cancelling or not is_claimed):
-            self._give(min(unrecorded)[2])
+        new = [entry for entry in self._queue if self._is_new(entry[2])]
+        if new and (is_cancelling or not is_claimed):
+            self._give(min(new)[2])
         elif is_claimed:
             return POLL_S
         else:
             history.position += 1
         return 0
+
+    def _is_new(self, turn: Turn) -> bool:
+        """Return whether a turn can go ahead of the replay: it has no record, or a new one and holds a thread."""
+        is_new = turn.record is None or (turn.is_thread and not self._calls.history.is_loaded(turn.record))
+        return is_new and turn in self.activity.turns
 
     def _new_poller(self) -> Poller:
         return Poller(self._attempt.run, self._attempt.services, self._calls.steps)
@@ -430,7 +437,7 @@ class Coordinator:
         if calls.stop is None and self._has_timeout():
             calls.stop = ConfigurationError(TIMEOUT_REFUSED)
         if calls.stop is None:
-            calls.mark_survived()
+            calls.mark_caught_before_parking()
             if not await self.call(prepare):
                 self._poller.reset()
                 return

@@ -103,6 +103,10 @@ class History:
         """Whether the run's concurrent tasks have moved past all records of earlier runs."""
         return self.position >= len(self._loaded)
 
+    def is_loaded(self, name: str) -> bool:
+        """Return whether an earlier run made a record."""
+        return name in self._loaded
+
     def advance(self, claimed: Container[str]) -> None:
         """Move past the records that no call is about to observe, up to one that the run has yet to reach."""
         while self.position < len(self._sequence):

@@ -339,3 +339,37 @@ def test_pool_threads_enqueue_once():
 
     finish(define(main).enqueue())
     assert sorted(ran) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("style", ["sync", "async", "tasks"])
+def test_signal_is_not_repeated_by_a_resume(style):
+    def waiter(ctx):
+        return [ctx.wait_signal("news", newer=True) for _ in range(2)]
+
+    target = define(waiter).enqueue()
+
+    async def code(ctx, call):
+        await call(target.signal, "news", 1)
+        await ctx.sleep("first", 5)
+        await ctx.sleep("second", 5)
+        await call(target.signal, "news", 2)
+
+    finish(start(style, code))
+    assert target.result() == [1, 2]
+
+
+def test_tasks_that_mix_synchronous_and_async_waits_finish_under_middleware():
+    """``drain()`` adds synchronous middleware, so that two executors of asgiref share the job's thread."""
+
+    @step
+    def save() -> None: ...
+
+    async def main(ctx):
+        async def task(name):
+            await sync_to_async(current_context().sleep)(name, 2)
+            await ctx.sleep(f"{name} again", 2)
+            await sync_to_async(save)()
+
+        await asyncio.gather(task("a"), task("b"))
+
+    finish(define(main).enqueue())
