@@ -72,6 +72,7 @@ def test_jobs_wait_out_a_full_disk(project):
     worker = project.start_worker("--until-empty")
     project.until(lambda: len(project.notes()) == 7)
     set_free_mib(project, 1)
+    time.sleep(0.1)  # The owner caches the free space for 10 ms.
     project.write("go")
     project.until(lambda: project.log().count("is waiting: Not enough disk space") == 5)
     time.sleep(TIMEOUT_S + 2)  # Outlast the timeouts, the leases and the retry period.
