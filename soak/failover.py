@@ -18,6 +18,7 @@ from uuid import uuid4
 
 import psycopg
 
+from django_belay.contract.step_history import EFFECTS
 from django_belay.testing.embedded import Cluster, start_cluster
 from soak.backends import migrate
 from soak.driver.checks import CheckResult
@@ -131,7 +132,8 @@ class FailoverBackend:
         violations = [
             f"the {label} of job {job_id} belongs to {read_value(value)}, not to {owner}"
             for job_id, owner, label, value in records
-            if read_value(value) != owner
+            # The record of a job's side effects has no room for the owner's token.
+            if read_value(value) != owner and not label.startswith(f"step {EFFECTS}")
         ]
         return [
             CheckResult("failover", self._interrupted, []),

@@ -202,7 +202,7 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
         attempt,
         f"signal-{fingerprint([scope, name, payload])[:12]}",
         lambda _key: _write_signal(target, name, payload, join=join),
-        lambda _key: [] if join else after_commit(list, description=f"skipping signal {name!r}"),
+        lambda _key: [] if join else after_commit(list[int], description=f"skipping signal {name!r}"),
     )
 
 

@@ -29,9 +29,11 @@ def test_cleanup_finishes_despite_a_killed_worker(site: Site, start_worker: Star
             site.started(f"{name}.refund")
     worker.kill_all()
 
+    worker = start_worker()
+    # An isolated job's process outlives its worker for a moment, and must not finish its cleanup then.
+    eventually(lambda: all(handle.refresh().job.state == "cancelled" for handle in handles.values()))
     for name in handles:
         site.release(f"{name}.refund")
-    worker = start_worker()
     eventually(lambda: len(client.list_jobs(states=["succeeded"])) == 9, what=lambda: worker.log[-3000:])
     for name, handle in handles.items():
         assert handle.refresh().job.state == "cancelled"
