@@ -16,7 +16,7 @@ from django_belay.storage.base import ClaimRound, Demand, Storage
 from django_belay.storage.postgres.transitions import MAX_SCOPE_LOCKS
 from django_belay.testing.clock import SimClock
 from tests.behaviour.interleaving import Operation
-from tests.behaviour.operations import LEASE_TTL, ack_job, add, add_running, claim, make_awaiting
+from tests.behaviour.operations import LEASE_TTL, ack_job, add, add_running, claim, make_ack, make_awaiting
 from tests.behaviour.workbench import Workbench
 
 _numbers = itertools.count(1)
@@ -162,6 +162,34 @@ def last_deps(store: Storage, clock: SimClock) -> Scenario:
     )
 
 
+def crossed_groups(store: Storage, clock: SimClock) -> Scenario:
+    """Two workers each ack members of the same two workflows, and children of the same two parents."""
+    workflows = [f"workflow {next(_numbers)}" for _ in range(2)]
+    parked, parking = parents = add_running(store, clock, 2, queue=workflows[0])
+    ack_job(store, clock, parked, make_awaiting(parked, "$children"))
+    a, b, c, d = (
+        add_running(store, clock, queue=f"{id_} {name}", workflow_id=id_, wf_name=name, parent_id=parent.id)[
+            0
+        ]
+        for id_ in workflows
+        for name, parent in zip("ab", parents, strict=True)
+    )
+    held = [add(store, clock, state="held", workflow_id=id_, wf_deps=("a", "b"))[0] for id_ in workflows]
+    first = [
+        make_ack(a),
+        make_ack(c, Failed(error={})),
+        make_ack(parking, make_awaiting(parking, "$children")),
+    ]
+    second = [make_ack(d), make_ack(b)]
+    return Scenario(
+        jobs=[*(job.id for job in (a, b, c, d, *parents)), *held],
+        scripts={
+            "worker 1": [lambda store: store.ack_group(first, now=clock.now())],
+            "worker 2": [lambda store: store.ack_group(second, now=clock.now())],
+        },
+    )
+
+
 def last_child(store: Storage, clock: SimClock) -> Scenario:
     """The last child job finishes while its parent is checking for unfinished children (§8.4)."""
 
@@ -223,4 +251,5 @@ def last_slot(store: Storage, clock: SimClock) -> Scenario:
 SCENARIOS: Final[tuple[MakeScenario, ...]] = (
     late_ack, late_child_ack, signal_to_other_scope, transactional_signal, signal_to_frozen_job,
     last_deps, last_child, cancel_while_parking, last_slot, signal_to_one_of_several, signal_to_one_of_many,
+    crossed_groups,
 )  # fmt: skip

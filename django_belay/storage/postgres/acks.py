@@ -17,7 +17,7 @@ from django_belay.contract.outcome import (
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.storage.postgres.changes import JobRow, serialize_error
-from django_belay.storage.postgres.grouping import create_wait_budget, send_grouped
+from django_belay.storage.postgres.grouping import MIXED_WAIT_SHARE, create_wait_budget, send_grouped
 from django_belay.storage.postgres.insert import insert_follow_ups
 from django_belay.storage.postgres.rows import from_row
 from django_belay.storage.postgres.session import (
@@ -32,6 +32,8 @@ from django_belay.storage.postgres.transitions import Intent, apply_transition
 # Parking a job holds one lock per signal scope until commit. The server's lock table is shared and by
 # default has room for 64 locks per connection.
 MAX_GROUP = 250
+# The most workflows and parents that a group locks.
+MAX_GROUP_LOCKS = 100
 
 
 class AckMixin(StoreMixin):
@@ -47,12 +49,18 @@ class AckMixin(StoreMixin):
     def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
         next_wait_ms = create_wait_budget(self.session)
 
+        def get_locks(index: int) -> tuple[str | None, int | None]:
+            return acks[index].lease.workflow_id, acks[index].lease.parent_id
+
         def send(indices: Sequence[int]) -> Mapping[int, AckResult | Exception]:
-            sent = self._send_acks([acks[index] for index in indices], wait_ms=next_wait_ms(), now=now)
+            wait_ms = next_wait_ms()
+            if wait_ms is not None and len(set(map(get_locks, indices))) > 1:
+                wait_ms = int(wait_ms * MIXED_WAIT_SHARE)
+            sent = self._send_acks([acks[index] for index in indices], wait_ms=wait_ms, now=now)
             return dict(zip(indices, sent, strict=True))
 
         results: dict[int, AckResult]
-        results, failures = send_grouped(_group_acks(acks), send)
+        results, failures = send_grouped(_group_acks(acks), send, get_locks)
         if failures:
             raise AckGroupError([results.get(index) for index in range(len(acks))], failures)
         return [results[index] for index in range(len(acks))]
@@ -72,7 +80,7 @@ class AckMixin(StoreMixin):
             written = (ack for ack in acks if ack.lease.job_id in applied.changes)
             follow_ups = [job for ack in written for job in _get_follow_ups(transaction, ack)]
             insert_follow_ups(transaction, follow_ups, poke=self.poke, now=now)
-            changes = ((ack.lease.job_id, applied.get_change(ack.lease.job_id)) for ack in acks)
+            changes = ((ack.lease.job_id, applied.changes.get(ack.lease.job_id)) for ack in acks)
             return [Applied(job_id, change.state) if change else Stale(job_id) for job_id, change in changes]
 
         return atomically(self.session, operation, retry_lock_timeout=False)
@@ -86,19 +94,24 @@ def _get_follow_ups(transaction: Transaction, ack: Ack) -> Sequence[NewJob]:
 def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:
     """Group the indices of acks that can share a transaction, with each job at most once per group.
 
-    A group contains either simple acks, or acks with the same workflow and parent.
+    Simple acks have their own groups. Those come first, because they never wait for a lock.
     """
-    open_groups: dict[object, tuple[list[int], set[int]]] = {}
-    groups: list[list[int]] = []
+    groups: dict[bool, list[dict[int, int]]] = {True: [{}], False: [{}]}  # Each maps job IDs to indices.
+    locks: set[str | int] = set()
     for index, ack in enumerate(acks):
-        key = "simple" if ack.is_simple else (ack.lease.workflow_id, ack.lease.parent_id)
-        group = open_groups.get(key)
-        if group is None or len(group[0]) >= MAX_GROUP or ack.lease.job_id in group[1]:
-            group = open_groups[key] = ([], set())
-            groups.append(group[0])
-        group[0].append(index)
-        group[1].add(ack.lease.job_id)
-    return groups
+        lease, is_simple = ack.lease, ack.is_simple
+        needed = {lock for lock in (lease.workflow_id, lease.parent_id) if lock is not None}
+        group = groups[is_simple][-1]
+        if (
+            len(group) >= MAX_GROUP
+            or lease.job_id in group
+            or len(locks) + len(needed - locks) > MAX_GROUP_LOCKS
+        ):
+            groups[is_simple].append(group := {})
+            locks = locks if is_simple else set()
+        group[lease.job_id] = index
+        locks |= needed
+    return [list(group.values()) for group in (*groups[True], *groups[False]) if group]
 
 
 def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> list[AckResult | Contended]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
 from psycopg import errors as pg
@@ -26,11 +26,22 @@ MAX_TIMEOUTS = 3
 MAX_WAIT_MS = 2_000
 # The lock timeout for the remaining transactions once a call has used up MAX_WAIT_MS.
 MIN_WAIT_MS = 50
+# A transaction for unrelated jobs waits for only this share of the time, because it delays all of them and
+# meanwhile holds their locks.
+MIXED_WAIT_SHARE = 1 / 8
 
 
 def chunks(items: Sequence[T], size: int) -> list[Sequence[T]]:
     """Split ``items`` into consecutive chunks of at most ``size`` items."""
     return [items[start : start + size] for start in range(0, len(items), size)]
+
+
+def group_by(indices: Iterable[int], get_key: Callable[[int], Hashable]) -> list[list[int]]:
+    """Split ``indices`` into groups with the same key, in order of first appearance."""
+    groups: dict[Hashable, list[int]] = {}
+    for index in indices:
+        groups.setdefault(get_key(index), []).append(index)
+    return list(groups.values())
 
 
 def create_wait_budget(session: Session) -> Callable[[], int | None]:
@@ -46,12 +57,15 @@ def create_wait_budget(session: Session) -> Callable[[], int | None]:
 
 
 def send_grouped(
-    groups: Sequence[Sequence[int]], send: Callable[[Sequence[int]], Mapping[int, R | Exception]]
+    groups: Sequence[Sequence[int]],
+    send: Callable[[Sequence[int]], Mapping[int, R | Exception]],
+    get_locks: Callable[[int], Hashable] = lambda index: None,
 ) -> tuple[dict[int, R], dict[int, Exception]]:
     """Call ``send`` for each group of indices, and return the results and the errors by index.
 
-    ``send`` may return an exception for individual members. If it raises, retry the members one by one.
-    During an outage that would only multiply the timeouts, so fail all remaining groups with the same error.
+    ``send`` may return an exception for individual members. If it raises, retry the members with the same
+    locks together, and then one by one. During an outage that would only multiply the timeouts, so fail all
+    remaining groups with the same error.
     """
     results: dict[int, R] = {}
     failures: dict[int, Exception] = {}
@@ -69,15 +83,16 @@ def send_grouped(
                     results[index] = result
         except Exception as error:
             timeouts += _is_timeout(error)
+            parts = group_by(group, get_locks)
             if is_outage(error) and not (len(group) > 1 and _is_timeout(error) and timeouts < MAX_TIMEOUTS):
                 failures.update(dict.fromkeys(group, error))
                 outage = None if _is_timeout(error) and timeouts < MAX_TIMEOUTS else error
-            elif isinstance(error, GroupContended):
+            elif isinstance(error, GroupContended) and len(parts) == 1:
                 failures.update(dict.fromkeys(group, error))
             elif len(group) == 1:
                 failures[group[0]] = error
             else:
-                succeeded, failed = send_grouped([[index] for index in group], send)
+                succeeded, failed = send_grouped(parts if len(parts) > 1 else chunks(group, 1), send)
                 results.update(succeeded)
                 failures.update(failed)
     return results, failures

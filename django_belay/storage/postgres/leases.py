@@ -20,7 +20,7 @@ from django_belay.storage.base import (
     no_follow_ups,
 )
 from django_belay.storage.postgres.changes import JobRow
-from django_belay.storage.postgres.grouping import create_wait_budget, is_outage, send_grouped
+from django_belay.storage.postgres.grouping import create_wait_budget, group_by, is_outage, send_grouped
 from django_belay.storage.postgres.insert import insert_follow_ups
 from django_belay.storage.postgres.read import read_job
 from django_belay.storage.postgres.rows import from_row
@@ -119,7 +119,8 @@ class LeaseMixin(StoreMixin):
 
             return atomically(self.session, operation, retry_lock_timeout=False)
 
-        results, failures = send_grouped(_group_jobs(candidates), send)
+        locks = [(job.workflow_id, job.parent_id) for job in candidates]
+        results, failures = send_grouped(group_by(range(len(locks)), locks.__getitem__), send)
         for index, error in failures.items():
             _log_failure(candidates[index], error)
         # Retry without follow-ups, so that a follow-up that cannot be inserted does not leave the job running.
@@ -140,13 +141,6 @@ class LeaseMixin(StoreMixin):
 
 def _renewal_params(keys: Sequence[LeaseKey], until: datetime) -> Params:
     return {"ids": [job_id for job_id, _ in keys], "leases": [holder for _, holder in keys], "until": until}
-
-
-def _group_jobs(candidates: Sequence[_ExpiredJob]) -> list[list[int]]:
-    groups: dict[object, list[int]] = {}
-    for index, job in enumerate(candidates):
-        groups.setdefault((job.workflow_id, job.parent_id), []).append(index)
-    return list(groups.values())
 
 
 def _build_intent(job: _ExpiredJob, *, now: datetime, backoff: Backoff) -> Intent:

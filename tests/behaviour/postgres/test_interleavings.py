@@ -91,6 +91,7 @@ def test_every_interleaving_is_serializable(runner: ScenarioRunner, make: MakeSc
         scenarios.signal_to_one_of_several,
         scenarios.signal_to_one_of_many,
         scenarios.last_deps,
+        scenarios.crossed_groups,
         scenarios.last_child,
         scenarios.last_slot,
     ],

@@ -144,6 +144,29 @@ def test_cancel_and_settlement_do_not_deadlock(
         drain_queues(store, clock)
 
 
+@pytest.mark.slow
+def test_groups_that_span_workflows_and_parents_do_not_deadlock(
+    race: Race, store: Storage, clock: SimClock, shuffle: Any
+) -> None:
+    for number in range(ROUNDS):
+        parents = add_running(store, clock, 5)
+        workflows = [f"{number}-{n}" for n in range(8)]
+        new = [
+            NewJob(kind="k", workflow_id=workflow, wf_name=name, parent_id=shuffle(parents)[0].id)
+            for workflow in workflows
+            for name in "abcd"
+        ]
+        store.insert_jobs(new, now=clock.now())
+        held = [
+            add(store, clock, state="held", workflow_id=id_, wf_deps=tuple("abcd"))[0] for id_ in workflows
+        ]
+        acks = [make_ack(job) for job in claim(store, clock)]
+        acks = shuffle([*acks, *(make_ack(job, make_awaiting(job, "$children")) for job in parents)])
+        race(*(lambda store, acks=acks[n::4]: send_all(store, clock, acks) for n in range(4)))
+        assert set(get_states(store, [*held, *{job.parent_id for job in new}])) == {"ready"}
+        drain_queues(store, clock)
+
+
 def park_parent(store: Storage, clock: SimClock, job: Job) -> int:
     ack_job(store, clock, job, make_awaiting(job, "$children"))
     return job.id

@@ -26,6 +26,7 @@ from django_belay.contract.outcome import (
 from django_belay.contract.state import State
 from django_belay.exceptions import Contended, StorageError
 from django_belay.storage.base import Ack, AckGroupError, Applied, JobFilter, Stale, Storage
+from django_belay.storage.postgres.acks import MAX_GROUP_LOCKS
 from django_belay.storage.postgres.grouping import MAX_WAIT_MS, MIN_WAIT_MS
 from django_belay.storage.postgres.pool import PoolSession
 from django_belay.storage.postgres.store import PostgresStore
@@ -236,17 +237,66 @@ def test_group_with_every_outcome(store: Storage, clock: SimClock) -> None:
     assert [result.state for result in results if isinstance(result, Applied)] == expected
 
 
-def test_each_workflow_is_acked_in_its_own_transaction(
+def test_workflows_parents_and_parks_share_one_transaction(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    first = add_running(store, clock, 2, workflow_id="one", wf_name="x")
-    second = add_running(store, clock, 2, workflow_id="two", wf_name="x")
-    store.ack_group([make_ack(job) for job in (first[0], second[0], first[1], second[1])], now=clock.now())
-    rows = connection.execute(
-        "SELECT workflow_id, count(DISTINCT xmin::text), count(*) FROM belay_jobs GROUP BY 1 ORDER BY 1"
-    ).fetchall()
-    assert rows == [("one", 1, 2), ("two", 1, 2)]
-    assert connection.execute("SELECT count(DISTINCT xmin::text) FROM belay_jobs").fetchone() == (2,)
+    members = [add_running(store, clock, workflow_id=name, wf_name="a")[0] for name in "vw"]
+    held = [
+        add(store, clock, state="held", workflow_id=name, wf_name="b", wf_deps=("a",))[0] for name in "vw"
+    ]
+    parents = add_running(store, clock, 2)
+    [child] = add_running(store, clock, parent_id=parents[0].id)
+    acks = [make_ack(members[0]), make_ack(members[1], Failed(error=ERROR)), make_ack(child)]
+    acks += [make_ack(parent, make_awaiting(parent, "$children")) for parent in parents]
+
+    store.ack_group(acks, now=clock.now())
+
+    assert get_states(store, held) == ["ready", "cancelled"]
+    assert get_states(store, [parent.id for parent in parents]) == ["ready", "awaiting"]
+    assert connection.execute("SELECT count(DISTINCT xmin::text) FROM belay_jobs").fetchone() == (1,)
+
+
+def test_group_locks_a_limited_number_of_workflows_and_parents(
+    store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
+) -> None:
+    new = [NewJob(kind="k", workflow_id=f"w{n}", parent_id=1000 + n) for n in range(MAX_GROUP_LOCKS // 2 + 3)]
+    store.insert_jobs(new, now=clock.now())
+    store.ack_group([make_ack(job) for job in claim(store, clock, len(new))], now=clock.now())
+    sizes = connection.execute("SELECT count(*) FROM belay_jobs GROUP BY xmin::text ORDER BY 1").fetchall()
+    assert sizes == [(3,), (MAX_GROUP_LOCKS // 2,)]
+
+
+def test_ack_is_stale_although_its_group_releases_the_job(store: Storage, clock: SimClock) -> None:
+    [first] = add_running(store, clock, workflow_id="w", wf_name="a")
+    [held] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
+    stale = Ack(Lease(job_id=held, attempt=1, leased_by="gone", workflow_id="w"), Succeeded())
+    results = store.ack_group([make_ack(first), stale], now=clock.now())
+    assert results == [Applied(first.id, "succeeded"), Stale(held)]
+    assert get_states(store, [held]) == ["ready"]
+
+
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "SELECT pg_advisory_xact_lock(hashtext('belay_wf:w1'))",
+        "SELECT pg_advisory_xact_lock(hashtext('belay_sig:job:1001'))",
+        "SELECT FROM belay_jobs WHERE workflow_id = 'w1' FOR UPDATE",
+    ],
+    ids=["workflow", "parent", "row"],
+)
+@pytest.mark.usefixtures("short_lock_timeouts")
+def test_held_lock_fails_only_its_own_acks_in_a_mixed_group(
+    postgres_store: PostgresStore, behaviour_params: dict[str, str], clock: SimClock, lock: str
+) -> None:
+    store = postgres_store
+    jobs = [add_running(store, clock, workflow_id=f"w{n % 3}", parent_id=1000 + n % 3)[0] for n in range(6)]
+    with psycopg.connect(**behaviour_params) as blocker:
+        blocker.execute(lock)
+        with pytest.raises(AckGroupError) as caught:
+            store.ack_group([make_ack(job) for job in jobs], now=clock.now())
+    assert list(caught.value.failures) == [1, 4]
+    assert all(isinstance(failure, Contended) for failure in caught.value.failures.values())
+    assert get_states(store, [job.id for job in jobs]) == ["succeeded", "running", "succeeded"] * 2
 
 
 @pytest.fixture
