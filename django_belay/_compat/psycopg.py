@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Sequence
 from functools import cached_property
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeAlias
 
 import psycopg
+from psycopg import adapt, generators
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus
+from psycopg.pq.abc import PGresult
+
+#: A function that sends one command through libpq, and optionally one that receives its result.
+Command: TypeAlias = tuple[Callable[[], None], Callable[[PGresult], None] | None]
 
 # The time allowed to send a cancel request, and then for the cancelled statement to stop.
 GRACE_S: Final = 5.0
@@ -29,6 +36,9 @@ class BoundedConnection(psycopg.Connection[Any]):
     statement_timeout_s: float | None = None
     connected_at: float = 0.0  # A time.monotonic() value.
     has_required_settings: bool = True  # Whether the session has the settings that the statements rely on.
+    can_prepare: bool = False
+    can_pipeline: bool = psycopg.capabilities.has_pipeline()  # It needs libpq 14.
+    prepared: set[str]
     _original: psycopg.Connection[Any]
 
     @classmethod
@@ -36,12 +46,49 @@ class BoundedConnection(psycopg.Connection[Any]):
         """Take over the session of ``original``, without its cursor class and type adapters."""
         connection = cls(original.pgconn)
         connection._original = original  # psycopg warns if it is garbage collected while the session is open
+        connection.prepared = set()
         return connection
 
     @cached_property
-    def raw_cursor(self) -> psycopg.RawCursor[Any]:
-        """A reusable cursor, which looks up its type adapters only once for a repeated statement."""
-        return psycopg.RawCursor(self)
+    def transformer(self) -> adapt.Transformer:
+        """Converts parameters and rows, and looks up each type's adapter only once."""
+        return adapt.Transformer(self)
+
+    def run_commands(self, commands: Sequence[Command]) -> None:
+        """Send commands in one round trip, and raise the first error. The server skips those after it.
+
+        psycopg's own pipeline writes each command separately. A thread that lost the GIL between two writes
+        would keep the first command's locks, and the server's idle timeout does not apply inside a pipeline.
+        """
+        for batch in [commands] if self.can_pipeline and commands else [[command] for command in commands]:
+            try:
+                results = self.wait(self._exchange(batch))
+            except BaseException:
+                self.pgconn.finish()  # Results may still be on their way.
+                raise
+            for index, result in enumerate(results):  # If the commit fails, there is one more result.
+                if result.status == ExecStatus.FATAL_ERROR:
+                    raise error_from_result(result, encoding=self.pgconn._encoding)
+                if receive := batch[index][1]:
+                    receive(result)
+
+    def _exchange(self, commands: Sequence[Command]) -> Generator[Any, Any, list[PGresult]]:
+        pgconn = self.pgconn
+        if len(commands) == 1:
+            commands[0][0]()
+            return (yield from generators.execute(pgconn))
+        pgconn.enter_pipeline_mode()
+        for send, _ in commands:
+            send()
+        pgconn.pipeline_sync()
+        yield from generators.send(pgconn)
+        results: list[PGresult] = []
+        while not results or results[-1].status != ExecStatus.PIPELINE_SYNC:
+            if not (received := (yield from generators.fetch_many(pgconn))):
+                raise psycopg.OperationalError("The connection was lost.")
+            results += received
+        pgconn.exit_pipeline_mode()
+        return results[:-1]
 
     def wait(self, gen: Generator[Any, Any, Any], *args: Any, **kwargs: Any) -> Any:
         if self.statement_timeout_s is not None:

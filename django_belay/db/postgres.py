@@ -48,6 +48,7 @@ from django_belay.storage.postgres.session import (
     Session,
     Transaction,
     atomically,
+    run_in_order,
     run_with_retries,
     translate_errors,
 )
@@ -61,7 +62,7 @@ _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
 _PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 
 
-class DjangoSession(CallersTransaction):
+class DjangoSession(CallersTransaction, Transaction):
     """A storage ``Session`` that uses the calling thread's Django connection, and so is thread-safe.
 
     Args:
@@ -130,7 +131,7 @@ class DjangoSession(CallersTransaction):
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
         if self.is_joined() or not self._can_pipeline():
-            return atomically(self, lambda transaction: [transaction.run(name, params) for name in names])
+            return run_in_order(self, names, params)
         return run_with_retries(self, lambda: self._run_pipeline(names, params))
 
     def _can_pipeline(self) -> bool:

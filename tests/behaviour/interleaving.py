@@ -96,7 +96,7 @@ class Actor:
 
 
 @dataclass(frozen=True, slots=True)
-class SteppedTransaction:
+class SteppedTransaction(Transaction):
     """A transaction that pauses before each statement and omits the statements in ``skip``."""
 
     transaction: Transaction

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from django_belay.exceptions import StorageError, Unavailable
-from django_belay.storage.postgres import pool
+from django_belay.storage.postgres import pipeline, pool
 from tests.integration.workers import eventually
 from tests.platforms.bouncer import Bouncer, supports_prepared_statements
 from tests.platforms.scenario import Scenario
@@ -64,8 +64,8 @@ def test_statements_ignore_the_defaults_of_the_database(
 ) -> None:
     settings = "SELECT current_setting('transaction_isolation'), current_setting('array_nulls')"
     texts = {"probe": (f"{settings}, $1::bytea[]", ("values",)), "fail": ("SELECT 1 / 0", ())}
-    monkeypatch.setattr(pool, "numbered_statement", texts.get)
-    monkeypatch.setattr(pool, "is_unprepared", lambda name: False)
+    monkeypatch.setattr(pipeline, "numbered_statement", texts.get)
+    monkeypatch.setattr(pipeline, "is_unprepared", lambda name: False)
     with scenario.connect() as connection:
         for setting in (
             "default_transaction_isolation = serializable",

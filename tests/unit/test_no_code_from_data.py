@@ -54,6 +54,7 @@ IMPORTS = {
     "conf/__init__.py:import_callable": "dotted paths in the BELAY setting",
 }
 SQL = {
+    "_compat/psycopg.py:_exchange": "waits for the packaged SQL files that pipeline.py has sent",
     "admin/job_query.py:_filter_ids": "one of two constant strings",
     "admin/job_query.py:_execute": "a column name and sort direction defined in the module",
     "db/job_connections/pool.py:inspect": "a module constant",
@@ -69,7 +70,6 @@ SQL = {
     "storage/journal/state/projection.py:_connect": "a packaged SQL file",
     "storage/journal/state/projection.py:_execute": "packaged SQL files",
     "storage/postgres/listen.py:_listen": "a channel name of letters, digits and underscores",
-    "storage/postgres/pool.py:_execute": "packaged SQL files, with numbered placeholders",
     "storage/postgres/schema.py:_apply": "packaged SQL files",
     "storage/postgres/schema.py:_build_concurrently": "packaged SQL files and their index names",
     "storage/postgres/schema.py:_needs_concurrent_build": "table names from packaged SQL files",

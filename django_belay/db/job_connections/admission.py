@@ -90,7 +90,7 @@ class Admission:
         """Open a transaction on a second server connection, and return it with the stack that ends it.
 
         Return ``None`` if that takes long and the caller can do without. Other clients may have filled the
-        pool while waiting for the caller's locks. Only ``BEGIN`` can be abandoned safely, so it goes first.
+        pool while waiting for the caller's locks. Only a read can be abandoned safely, so one goes first.
         """
         future: Future[tuple[ExitStack, Transaction]] = Future()
 
@@ -98,6 +98,7 @@ class Admission:
             with suppress(InvalidStateError, StorageError), ExitStack() as stack:
                 try:
                     opened = stack.enter_context(self.session.transaction())
+                    opened.run("read_clock")  # BEGIN is sent with the first statement.
                 except Exception as error:
                     future.set_exception(error)
                     return

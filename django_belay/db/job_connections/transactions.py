@@ -38,7 +38,7 @@ class _Write:
     savepoint: int
 
 
-class JobTransactions:
+class JobTransactions(Transaction):
     """Tracks the transactions of one Django connection.
 
     If the pool has no second server connection, the job's storage calls run in its transaction. Events,

@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -19,17 +19,17 @@ from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base.job_transaction import find_job_transaction
 from django_belay.storage.postgres.connect import ConnectionSource, connect
+from django_belay.storage.postgres.pipeline import PipelinedTransaction
 from django_belay.storage.postgres.pooler import is_pooled
-from django_belay.storage.postgres.rows import array_parameter, register_adapters
+from django_belay.storage.postgres.rows import register_adapters
 from django_belay.storage.postgres.session import (
     Params,
     Rows,
     Transaction,
-    atomically,
+    run_in_order,
     run_with_retries,
     translate_errors,
 )
-from django_belay.storage.postgres.statements import is_unprepared, numbered_statement
 from django_belay.utils.log import get_logger
 
 # psycopg-pool warns at every failed reconnection; the storage reports it once as Unavailable.
@@ -85,15 +85,16 @@ class PoolSession:
 
     def run(self, name: str, params: Params | None = None) -> Rows:
         if find_job_transaction():
-            return atomically(self, lambda transaction: transaction.run(name, params))
+            return self.run_together([name], params or {})[0]
         return run_with_retries(self, lambda: self._run(name, params))
 
     def _run(self, name: str, params: Params | None) -> Rows:
-        with translate_errors(), self._connection() as connection:
-            return _execute(connection, name, params, is_alone=True)
+        with translate_errors(), self._connection() as connection, PipelinedTransaction(connection) as opened:
+            reply = opened.send(name, params)
+        return reply()
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
-        return atomically(self, lambda transaction: [transaction.run(name, params) for name in names])
+        return run_in_order(self, names, params)
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
@@ -101,8 +102,8 @@ class PoolSession:
             with job_transaction.transaction() as transaction:
                 yield transaction
             return
-        with translate_errors(), self._connection() as connection, connection.transaction():
-            yield _PoolTransaction(connection)
+        with translate_errors(), self._connection() as connection, PipelinedTransaction(connection) as opened:
+            yield opened
 
     def is_joined(self) -> bool:
         return False
@@ -205,7 +206,8 @@ class PoolSession:
         connection.statement_timeout_s = self._options.statement_timeout_s
         register_adapters(connection)
         prepare, is_direct = self._options.prepare, not is_pooled(connection)
-        connection.prepare_threshold = 5 if prepare == "always" or (prepare and is_direct) else None
+        connection.can_prepare = prepare == "always" or (prepare and is_direct)
+        connection.prepare_threshold = None  # psycopg would deallocate all statements after a rollback.
         if is_direct:
             connection.execute(_SET_REQUIRED_SETTINGS)
         else:  # A session's settings would pass to the pooler's other clients.
@@ -229,41 +231,3 @@ def _check_socket(connection: BoundedConnection) -> None:
     """Raise an error if the server or a firewall closed the idle connection. This needs no round trip."""
     connection.pgconn.consume_input()
     connection.pgconn.consume_input()  # The first read may return only the server's final error message.
-
-
-@dataclass(slots=True)
-class _PoolTransaction:
-    connection: BoundedConnection
-
-    def run(self, name: str, params: Params | None = None) -> Rows:
-        return _execute(self.connection, name, params)
-
-
-def _execute(
-    connection: BoundedConnection, name: str, params: Params | None, *, is_alone: bool = False
-) -> Rows:
-    text, names = numbered_statement(name)
-    values = [params[key] for key in names] if params else []
-    values = [array_parameter(value) if type(value) is list else value for value in values]
-    with (
-        nullcontext()
-        if connection.has_required_settings
-        else _with_required_settings(connection, begin=is_alone)
-    ):
-        cursor = connection.raw_cursor.execute(text, values, prepare=False if is_unprepared(name) else None)
-    rows = [] if cursor.rownumber is None else cursor.fetchall()
-    if cursor.pgresult is not None:
-        cursor.pgresult.clear()  # An idle connection must not keep a large result in memory.
-    return rows
-
-
-@contextmanager
-def _with_required_settings(connection: BoundedConnection, *, begin: bool) -> Iterator[None]:
-    """Apply the settings to one statement's transaction, in the same round trip. The pool rolls back a failure."""
-    with connection.pipeline():
-        if begin:
-            connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED", prepare=False)
-        connection.execute("SET LOCAL array_nulls = on", prepare=False)
-        yield
-        if begin:
-            connection.execute("COMMIT", prepare=False)

@@ -21,6 +21,8 @@ Params: TypeAlias = Mapping[str, Any]
 Rows: TypeAlias = list[tuple[Any, ...]]
 #: The ``run`` method of a session or transaction.
 Run: TypeAlias = Callable[[str, Params], Rows]
+#: Returns the rows of a queued statement. If it has not been sent yet, this takes a round trip.
+Reply: TypeAlias = Callable[[], Rows]
 T = TypeVar("T")
 
 MAX_TRIES = 8
@@ -32,6 +34,21 @@ class Transaction(Protocol):
     def run(self, name: str, params: Params | None = None) -> Rows:
         """Execute ``sql/<name>.sql`` and return all its rows."""
         ...
+
+    def send(self, name: str, params: Params | None = None) -> Reply:
+        """Queue a statement, to share a round trip with the next one whose rows are needed, or with the commit.
+
+        Statements run in order, each with its own snapshot. The call that sends them raises their errors. This
+        default is for connections that cannot pipeline.
+        """
+        rows = self.run(name, params)
+        return lambda: rows
+
+
+def run_in_order(session: Session, names: Sequence[str], params: Params) -> list[Rows]:
+    """Implement ``Session.run_together()`` with a transaction."""
+    replies = atomically(session, lambda transaction: [transaction.send(name, params) for name in names])
+    return [reply() for reply in replies]
 
 
 class Session(Protocol):

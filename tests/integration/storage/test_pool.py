@@ -15,9 +15,11 @@ import psycopg
 import pytest
 
 from django_belay._compat import psycopg as bounded
-from django_belay.exceptions import StorageError, Unavailable
-from django_belay.storage.postgres import pool
+from django_belay._compat.psycopg import BoundedConnection
+from django_belay.exceptions import BelayError, StorageError, Unavailable
+from django_belay.storage.postgres import pipeline, pool
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
+from django_belay.storage.postgres.session import Transaction, atomically
 from django_belay.testing.postgres import PostgresServer
 from soak.proxy import Proxy, dial
 from tests.integration.workers import eventually
@@ -29,8 +31,8 @@ pytestmark = pytest.mark.postgres
 def statements(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the named SQL statements with a slow one and a quick one."""
     texts = {"slow": "SELECT pg_sleep(20)", "quick": "SELECT pg_backend_pid()"}
-    monkeypatch.setattr(pool, "numbered_statement", lambda name: (texts[name], ()))
-    monkeypatch.setattr(pool, "is_unprepared", lambda name: False)
+    monkeypatch.setattr(pipeline, "numbered_statement", lambda name: (texts[name], ()))
+    monkeypatch.setattr(pipeline, "is_unprepared", lambda name: False)
 
 
 @pytest.fixture
@@ -132,6 +134,7 @@ def test_idle_in_transaction_timeout_raises_unavailable(
     session = PoolSession(postgres_server.parameters, PoolOptions(size=1))
     before = session.run("quick")
     with pytest.raises(Unavailable), session.transaction() as transaction:  # noqa: PT012
+        transaction.run("quick")
         transaction.connection.execute("SET idle_in_transaction_session_timeout = 50")
         select.select([transaction.connection], [], [], 30)  # Wait for the server to disconnect.
         transaction.run("quick")
@@ -161,7 +164,7 @@ def test_exceeded_server_limit_is_not_an_outage(
 ) -> None:
     """Acks are retried during an outage, but this statement can never succeed."""
     text = "SELECT " + ", ".join(["1"] * 1665)  # PostgreSQL allows 1,664 columns (error class 54).
-    monkeypatch.setattr(pool, "numbered_statement", lambda name: (text, ()))
+    monkeypatch.setattr(pipeline, "numbered_statement", lambda name: (text, ()))
     with pytest.raises(StorageError) as caught:
         session.run("wide")
     assert not isinstance(caught.value, Unavailable)
@@ -228,7 +231,7 @@ def test_reconnects_back_off_if_the_server_disconnects_after_login() -> None:
 def test_read_only_connection_is_replaced(session: PoolSession, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failover, the former primary may keep its connections open."""
     monkeypatch.setattr(
-        pool,
+        pipeline,
         "numbered_statement",
         {"write": ("CREATE TABLE t ()", ()), "quick": ("SELECT pg_backend_pid()", ())}.get,
     )
@@ -238,3 +241,65 @@ def test_read_only_connection_is_replaced(session: PoolSession, monkeypatch: pyt
     with pytest.raises(Unavailable, match="read-only"):
         session.run("write")
     assert session.run("quick") != before
+
+
+@pytest.fixture(params=[True, False], ids=["pipeline", "old libpq"])
+def numbers(request: pytest.FixtureRequest, session: PoolSession, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Statements on a temporary table, whose unique constraint is checked at commit."""
+    texts = {
+        "create": ("CREATE TEMPORARY TABLE numbers (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)", ()),
+        "add": ("INSERT INTO numbers VALUES (10 / $1::int) RETURNING n", ("n",)),
+        "list": ("SELECT n FROM numbers ORDER BY n", ()),
+        "invalid": ("SELECT missing FROM numbers", ()),
+        "slow": ("SELECT pg_sleep(20)", ()),
+    }
+    monkeypatch.setattr(pipeline, "numbered_statement", texts.get)
+    monkeypatch.setattr(BoundedConnection, "can_pipeline", request.param)
+    session.run("create")
+
+
+@pytest.mark.usefixtures("numbers")
+def test_queued_statements_run_in_order(session: PoolSession) -> None:
+    with session.transaction() as transaction:
+        first = transaction.send("add", {"n": 1})
+        second = transaction.send("add", {"n": 2})
+        assert transaction.run("list") == [(5,), (10,)]
+        last = transaction.send("add", {"n": 5})
+    assert (first(), second(), last()) == ([(10,)], [(5,)], [(2,)])
+    assert session.run("list") == [(2,), (5,), (10,)]
+
+
+@pytest.mark.usefixtures("numbers")
+@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize(
+    ("name", "n", "message"),
+    [
+        ("add", 0, "division by zero"),
+        ("add", 1, "duplicate"),
+        ("invalid", 0, "missing"),
+        ("slow", 0, "cancel"),
+    ],
+)
+def test_failure_of_a_queued_statement_rolls_everything_back(
+    session: PoolSession, has_begun: bool, name: str, n: int, message: str
+) -> None:
+    def operation(transaction: Transaction) -> None:
+        (transaction.run if has_begun else transaction.send)("add", {"n": 1})
+        transaction.send(name, {"n": n})
+        transaction.send("list")
+
+    with pytest.raises(BelayError, match=message):
+        atomically(session, operation)
+    assert session.run_together(["add", "list"], {"n": 2}) == [[(5,)], [(5,)]]
+
+
+@pytest.mark.usefixtures("numbers")
+def test_transaction_cannot_commit_after_a_suppressed_error(session: PoolSession) -> None:
+    def operation(transaction: Transaction) -> None:
+        transaction.send("add", {"n": 1})
+        with suppress(psycopg.Error):
+            transaction.run("add", {"n": 0})
+
+    with pytest.raises(Unavailable, match="earlier statement"):
+        atomically(session, operation)
+    assert session.run("list") == []
