@@ -124,7 +124,7 @@ class Lease:
         return cls(job.id, job.attempt, job.leased_by, job.workflow_id, job.parent_id)
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+@dataclass(slots=True, frozen=True)
 class RunStatus:
     """The job's state, lease holder, cancel flag and budget, re-read before a step runs (§8.2)."""
 

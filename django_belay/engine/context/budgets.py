@@ -20,7 +20,7 @@ def has_budget(job: Job) -> bool:
 
 def put_step(storage: Storage, run: Run, step: NewStep, *, now: datetime) -> StepWritten:
     """Record a step and charge its cost to every budget that includes the job."""
-    ancestors = get_ancestors(run.job) if step.usd_micros or step.tokens else ()
+    ancestors = get_ancestors(run.job) if step.has_cost else ()
     return storage.put_step(run.job.id, step, ancestor_ids=ancestors, now=now)
 
 

@@ -24,6 +24,10 @@ class NewStep:
     usd_micros: int = 0
     tokens: int = 0
 
+    @property
+    def has_cost(self) -> bool:
+        return bool(self.usd_micros or self.tokens)
+
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class StepWritten:

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from copy import copy
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from typing import Any, NamedTuple
 
 from django_belay.contract.job import JSON, Event, RunStatus, Step
-from django_belay.exceptions import Contended, JobNotFound
+from django_belay.exceptions import Contended, JobNotFound, Unavailable
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.postgres.coalescing import Coalescer, RunSeparately
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
 from django_belay.storage.postgres.rows import from_row, json_text, to_params
-from django_belay.storage.postgres.session import Session
+from django_belay.storage.postgres.session import Rows, Session
 
 # An append is retried when a concurrent append to the same job takes its sequence number.
 MAX_TRIES = 100
 
 
-@dataclass(slots=True)
-class StepWrite:
+class StepWrite(NamedTuple):
     """The arguments of one ``put_step()`` call."""
 
     pin: Pin
@@ -56,15 +57,20 @@ class StepMixin(PinMixin):
         return histories
 
     def find_step(self, job_id: int, name: str) -> Step | None:
-        return _find_step(self.session, self._pin(job_id), name)
+        rows = self.session.run("find_step", {**self._pin(job_id).params, "name": name})
+        return from_row(Step, rows[0]) if rows else None
 
     def put_step(
         self, job_id: int, step: NewStep, *, ancestor_ids: Sequence[int] = (), now: datetime
     ) -> StepWritten:
         write = StepWrite(self._pin(job_id), step, now)
-        if self._step_writer is not None and not (step.usd_micros or step.tokens or ancestor_ids):
-            return self._step_writer.submit(write)
-        return _put_step(self.session, write, ancestor_ids)
+        if self._step_writer is None or ancestor_ids:
+            written = _put_step(self.session, write, ancestor_ids)
+        else:
+            written = self._step_writer.submit(write)
+        if not written.inserted and (recorded := self.find_step(job_id, step.name)):
+            return replace(written, value=recorded.value)
+        return written
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         params = {**self._pin(job_id).params, "payload": json_text(payload), "now": now}
@@ -85,43 +91,18 @@ class StepMixin(PinMixin):
 
 def _read_statuses(session: Session, job_ids: Sequence[int]) -> dict[int, RunStatus]:
     rows = session.run("get_run_statuses", {"job_ids": list(job_ids)})
-    return {row[0]: from_row(RunStatus, row[1:]) for row in rows}
+    return {row[0]: RunStatus(*row[1:]) for row in rows}
 
 
 def _read_status(session: Session, job_id: int) -> RunStatus:
     rows = session.run("get_run_status", {"job_id": job_id})
     if not rows:
         raise JobNotFound(job_id)
-    return from_row(RunStatus, rows[0])
+    return RunStatus(*rows[0])
 
 
 def _read_history(session: Session, pin: Pin) -> list[Step]:
     return [from_row(Step, row) for row in session.run("get_steps", pin.params)]
-
-
-def _find_step(session: Session, pin: Pin, name: str) -> Step | None:
-    rows = session.run("find_step", {**pin.params, "name": name})
-    return from_row(Step, rows[0]) if rows else None
-
-
-def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = ()) -> StepWritten:
-    params = {**write.pin.params, **to_params(write.step), "now": write.now}
-    if ancestor_ids:
-        _, rows = session.run_together(
-            ["charge_ancestors", "put_step"], {**params, "ids": list(ancestor_ids)}
-        )
-    else:
-        rows = session.run("put_step", params)
-    if not rows:
-        raise JobNotFound(write.pin.job_id)
-    inserted, value, is_visible, *status = rows[0]
-    if inserted:
-        value = write.step.value
-    elif not is_visible:
-        # Another attempt committed the step after the statement took its snapshot.
-        step = _find_step(session, write.pin, write.step.name)
-        value = None if step is None else step.value
-    return StepWritten(value=value, inserted=inserted, status=from_row(RunStatus, status))
 
 
 def create_status_reader(session: Session) -> Coalescer[int, RunStatus]:
@@ -147,33 +128,60 @@ def create_history_reader(session: Session) -> Coalescer[Pin, list[Step]]:
 
 
 def create_step_writer(session: Session) -> Coalescer[StepWrite, StepWritten]:
-    """Return a coalescer that batches step writes of different jobs. The steps must have no cost."""
-    return Coalescer(
-        partial(_put_step, session), partial(_put_steps, session), key=lambda write: write.pin.job_id
-    )
+    """Return a coalescer that batches step writes of different jobs."""
+
+    def write_batch(writes: Sequence[StepWrite]) -> list[StepWritten | Exception]:
+        try:
+            written = _read_written(session.run("put_steps", _build_params(writes)), writes)
+        except Unavailable as error:
+            # The batch may have committed, so repeating a paid step's write could charge it twice.
+            return [copy(error) if write.step.has_cost else RunSeparately() for write in writes]
+        return [one or RunSeparately() for one in written]
+
+    return Coalescer(partial(_put_step, session), write_batch, key=lambda write: write.pin.job_id)
 
 
-def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritten | Exception]:
+def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = ()) -> StepWritten:
+    """Write a batch of one step. If that skips the job, wait for its lock and write it again."""
+    step, params = write.step, _build_params([write])
+    rows = [] if ancestor_ids else session.run("put_steps", params)
+    if not rows:
+        names = ["charge_ancestors"] if ancestor_ids else []
+        names += ["lock_for_paid_step" if step.has_cost else "lock_for_free_step", "put_steps"]
+        params |= write.pin.params | to_params(step) | {"ids": list(ancestor_ids)}
+        rows = session.run_together(names, params)[-1]
+    [written] = _read_written(rows, [write])
+    if written is None:
+        raise JobNotFound(write.pin.job_id)
+    return written
+
+
+def _build_params(writes: Sequence[StepWrite]) -> dict[str, Any]:
     steps, data = [], bytearray()
-    for write in sorted(writes, key=lambda write: write.pin.job_id):  # A fixed order prevents deadlocks.
-        name, value = write.step.name, write.step.value
+    for (job_id, pinned_at), step, now in sorted(writes):  # A fixed order of jobs prevents deadlocks.
         steps.append(
             {
-                "id": write.pin.job_id,
-                "pinned_at": write.pin.pinned_at,
-                "name": name,
+                "id": job_id,
+                "pinned_at": pinned_at,
+                "name": step.name,
                 "start": len(data) + 1,
-                "size": len(value),
-                "now": write.now.isoformat(),
+                "size": len(step.value),
+                "usd_micros": step.usd_micros,
+                "tokens": step.tokens,
+                "now": now,
             }
         )
-        data += value
-    rows = session.run("put_steps", {"steps": json_text(steps), "data": data})
-    statuses = {row[0]: from_row(RunStatus, row[1:]) for row in rows}
-    # Without a row, the job is locked or deleted, or the step exists. _put_step() handles each case.
-    return [
-        StepWritten(value=write.step.value, inserted=True, status=statuses[write.pin.job_id])
-        if write.pin.job_id in statuses
-        else RunSeparately()
-        for write in writes
-    ]
+        data += step.value
+    return {"steps": json_text(steps), "data": data}
+
+
+def _read_written(rows: Rows, writes: Sequence[StepWrite]) -> list[StepWritten | None]:
+    """Return each write's result, without the value of an earlier record, or ``None`` if it was skipped."""
+    values = {write.pin.job_id: write.step.value for write in writes}
+    written = {
+        job_id: StepWritten(
+            value=values[job_id] if inserted else None, inserted=inserted, status=RunStatus(*status)
+        )
+        for job_id, inserted, *status in rows
+    }
+    return [written.get(job_id) for job_id in values]

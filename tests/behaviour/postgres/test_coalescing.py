@@ -10,11 +10,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from django_belay.exceptions import JobNotFound, StorageError
+from django_belay.exceptions import JobNotFound, StorageError, Unavailable
 from django_belay.storage.base import NewStep
 from django_belay.storage.postgres import coalescing
 from django_belay.storage.postgres.pins import Pin
-from django_belay.storage.postgres.steps import StepWrite, _put_steps
+from django_belay.storage.postgres.steps import StepWrite, create_step_writer
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import add
@@ -64,17 +64,20 @@ def run_in_threads(work: Callable[[int], None], count: int = THREADS) -> list[Ba
     return errors
 
 
+@pytest.mark.parametrize("paid_every", [1, 2, THREADS + 1])
 def test_steps_are_batched_and_recorded_in_order(
-    coalescing_store: PostgresStore, clock: SimClock, statements: Counter[str]
+    coalescing_store: PostgresStore, clock: SimClock, statements: Counter[str], paid_every: int
 ) -> None:
     ids = add(coalescing_store, clock, THREADS)
 
     def work(number: int) -> None:
+        cost = 0 if (number + 1) % paid_every else number + 1
         for step in range(STEPS):
-            assert coalescing_store.get_run_status(ids[number]).spent_tokens == 0
-            new = NewStep(name=f"s{step}", value=str(number).encode())
+            assert coalescing_store.get_run_status(ids[number]).spent_tokens == cost * step
+            new = NewStep(name=f"s{step}", value=str(number).encode(), usd_micros=2 * cost, tokens=cost)
             written = coalescing_store.put_step(ids[number], new, now=clock.now())
             assert (written.inserted, written.value) == (True, str(number).encode())
+            assert written.status.spent_usd_micros == 2 * cost * (step + 1)
 
     assert run_in_threads(work) == []
     for number, job_id in enumerate(ids):
@@ -82,8 +85,24 @@ def test_steps_are_batched_and_recorded_in_order(
         assert [(step.seq, step.name, step.value) for step in steps] == [
             (n + 1, f"s{n}", str(number).encode()) for n in range(STEPS)
         ]
-    assert statements["put_steps"] > 0
-    assert statements["put_step"] + statements["put_steps"] < THREADS * STEPS
+    assert 0 < statements["put_steps"] < THREADS * STEPS
+
+
+def test_batch_with_lost_response_does_not_charge_twice(
+    coalescing_store: PostgresStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [job_id] = add(coalescing_store, clock, 1)
+    run = coalescing_store.session.run
+
+    def lose_response(name: str, params: Any) -> Any:
+        monkeypatch.undo()
+        run(name, params)
+        raise Unavailable("The connection was lost.")
+
+    monkeypatch.setattr(coalescing_store.session, "run", lose_response)
+    with pytest.raises(Unavailable):
+        coalescing_store.put_step(job_id, NewStep(name="s", value=b"1", tokens=3), now=clock.now())
+    assert coalescing_store.get_run_status(job_id).spent_tokens == 3
 
 
 def test_batch_keeps_names_and_values_apart(coalescing_store: PostgresStore, clock: SimClock) -> None:
@@ -92,7 +111,7 @@ def test_batch_keeps_names_and_values_apart(coalescing_store: PostgresStore, clo
         StepWrite(Pin(job_id, None), NewStep(name=name, value=values[name]), clock.now())
         for job_id, name in zip(reversed(add(coalescing_store, clock, 3)), values, strict=True)
     ]
-    _put_steps(coalescing_store.session, writes)
+    create_step_writer(coalescing_store.session)._run_batch(writes)
     for write in writes:
         [step] = coalescing_store.get_steps(write.pin.job_id)
         assert (step.name, step.value, step.inserted_at) == (write.step.name, write.step.value, write.now)
@@ -134,8 +153,13 @@ def test_missing_job_or_invalid_step_does_not_fail_batch(
     assert [len(coalescing_store.get_steps(job_id)) for job_id in ids[2:]] == [5] * (THREADS - 2)
 
 
+@pytest.mark.parametrize(("tokens", "lock"), [(0, "UPDATE"), (1, "NO KEY UPDATE")])
 def test_locked_rows_do_not_block_steps_of_other_jobs(
-    coalescing_store: PostgresStore, clock: SimClock, connection: psycopg.Connection[Any]
+    coalescing_store: PostgresStore,
+    clock: SimClock,
+    connection: psycopg.Connection[Any],
+    tokens: int,
+    lock: Any,
 ) -> None:
     ids = add(coalescing_store, clock, THREADS)
     locked = ids[: coalescing.MAX_IN_FLIGHT + 2]
@@ -143,7 +167,8 @@ def test_locked_rows_do_not_block_steps_of_other_jobs(
 
     def work(number: int) -> None:
         for step in range(STEPS):
-            coalescing_store.put_step(ids[number], NewStep(name=f"s{step}", value=b"1"), now=clock.now())
+            new = NewStep(name=f"s{step}", value=b"1", tokens=tokens)
+            coalescing_store.put_step(ids[number], new, now=clock.now())
         done.release()
 
     def work_or_unlock(number: int) -> None:
@@ -156,9 +181,10 @@ def test_locked_rows_do_not_block_steps_of_other_jobs(
         blocker.rollback()
 
     with psycopg.connect(connection.info.dsn, password=connection.info.password) as blocker:
-        blocker.execute("SELECT FROM belay_jobs WHERE id = ANY(%s) FOR UPDATE", [locked])
+        blocker.execute("SELECT FROM belay_jobs WHERE id = ANY(%s) FOR " + lock, [locked])
         assert run_in_threads(work_or_unlock, THREADS + 1) == []
     assert [len(coalescing_store.get_steps(job_id)) for job_id in ids] == [STEPS] * THREADS
+    assert {one.spent_tokens for one in coalescing_store.get_run_statuses(ids).values()} == {tokens * STEPS}
 
 
 def test_batched_signal_lookups_keep_their_scope_order(

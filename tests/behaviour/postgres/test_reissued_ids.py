@@ -137,7 +137,7 @@ def test_pinned_storage_finds_nothing_of_the_new_job(failover):
             signals._find_signals(store.session, [query])[0],
             steps._read_history(store.session, pin),
             store._history_reader._run_batch([pin])[0],
-            not isinstance(steps._put_steps(store.session, [write])[0], RunSeparately),
+            not isinstance(store._step_writer._run_batch([write])[0], RunSeparately),
         ]
 
     assert not any(read(lost))

@@ -68,7 +68,7 @@ class StepOperations(Operations):
             StorageError: The job's total spending would overflow its column.
         """
         row = txn.get(job_id)
-        if step.usd_micros or step.tokens:
+        if step.has_cost:
             row = txn.edit(row)
             for charged in (
                 row,
