@@ -30,7 +30,7 @@ POLL_INTERVAL_S = 0.001
 # rows, so their order cannot affect the result.
 NO_PAUSE = frozenset(
     {
-        "apply_changes", "deliver_signals", "send_notifications", "find_current_leases", "find_leaseless",
+        "apply_changes", "signal_parents", "send_notifications", "find_current_leases", "find_leaseless",
         "find_wait_records", "get_steps", "get_run_status", "find_step", "put_step", "child_outcomes",
     }
 )  # fmt: skip
@@ -119,7 +119,7 @@ class SteppedSession:
     skip: Collection[str]
 
     def run(self, name: str, params: Params | None = None) -> Rows:
-        self.actor.pause_before(name)
+        self.actor.pause_before(f"{name} and {COMMIT}" if name == "apply_changes" else name)
         return self.session.run(name, params)
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:

@@ -14,9 +14,10 @@ from django_belay.contract.outcome import (
     Snoozed,
     apply_outcome,
 )
+from django_belay.contract.state import State
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
-from django_belay.storage.postgres.changes import JobRow, serialize_error
+from django_belay.storage.postgres.changes import JobRow, encode_changes
 from django_belay.storage.postgres.grouping import MIXED_WAIT_SHARE, create_wait_budget, send_grouped
 from django_belay.storage.postgres.insert import insert_follow_ups
 from django_belay.storage.postgres.rows import from_row
@@ -115,13 +116,13 @@ def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:
 
 
 def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> list[AckResult | Contended]:
-    """Write simple acks in a single statement. This fast path does not need to read the rows first.
+    """Write simple acks, which need no lock or read before the write.
 
     An unwritten ack is either stale or blocked by a row lock, held for example by a lease renewal or an
     operator's transaction. Return ``Contended`` for blocked acks so that the caller retries them.
     """
     params = simple_ack_params(acks, now=now)
-    written = {row[0] for row in session.run("ack_simple", params)}
+    written = {row[0] for row in session.run("apply_changes", params)}
     current = session.run("find_current_leases", params) if len(written) < len(acks) else []
     results: list[AckResult | Contended] = []
     for job_id, state in zip(params["ids"], params["states"], strict=True):
@@ -137,16 +138,15 @@ def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> lis
 
 
 def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> dict[str, Any]:
-    """Return the parameters of ``sql/_ack.sql``."""
-    changes = [apply_outcome(ack.outcome, now=now, cancel_requested=False) for ack in acks]
+    """Return the parameter of ``sql/_ack.sql``, with the jobs' ``ids`` and new ``states``."""
+    changes: list[tuple[int, State, Lease, Changes]] = [
+        (ack.lease.job_id, "running", ack.lease, apply_outcome(ack.outcome, now=now, cancel_requested=False))
+        for ack in acks
+    ]
     return {
+        "changes": encode_changes(changes),
         "ids": [ack.lease.job_id for ack in acks],
-        "attempts": [ack.lease.attempt for ack in acks],
-        "leases": [ack.lease.leased_by for ack in acks],
-        "states": [change.state for change in changes],
-        "results": [change.result for change in changes],
-        "errors": [serialize_error(change.error) for change in changes],
-        "now": now,
+        "states": [change.state for _, _, _, change in changes],
     }
 
 
@@ -166,6 +166,7 @@ def _build_intent(ack: Ack, now: datetime) -> Intent:
         parent_id=lease.parent_id,
         decide=decide,
         park=outcome if isinstance(outcome, Awaiting) else None,
+        likely_state=apply_outcome(outcome, now=now, cancel_requested=False).state,
     )
 
 

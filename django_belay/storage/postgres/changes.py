@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+import orjson
+
 from django_belay.contract.error_entry import storable_entry
-from django_belay.contract.job import JSON
+from django_belay.contract.fence import Fence
 from django_belay.contract.outcome import Changes
 from django_belay.contract.state import State
 from django_belay.storage.postgres.locks import timeout_params
@@ -66,32 +68,45 @@ def lock_rows(
     return _by_id(transaction.run("lock_rows", params))
 
 
-def apply(transaction: Transaction, changes: Mapping[int, Changes]) -> None:
-    """Write changes to job rows that this transaction has locked."""
-    if not changes:
-        return
-    ordered = list(changes.values())
-    transaction.run(
-        "apply_changes",
-        {
-            "ids": list(changes),
-            "states": [change.state for change in ordered],
-            "attempt_deltas": [change.attempt_delta for change in ordered],
-            "ready_ats": [change.ready_at for change in ordered],
-            "keep_ready_ats": [change.keep_ready_at for change in ordered],
-            "results": [change.result for change in ordered],
-            "errors": [serialize_error(change.error) for change in ordered],
-            "finished_ats": [change.finished_at for change in ordered],
-            "await_scopes": [change.await_scope for change in ordered],
-            "await_names": [change.await_name for change in ordered],
-            "keep_awaits": [change.keep_await for change in ordered],
-        },
-    )
+def apply(transaction: Transaction, rows: Mapping[int, JobRow], changes: Mapping[int, Changes]) -> None:
+    """Queue changes to job rows that this transaction has locked."""
+    if changes:
+        fenced = ((pk, rows[pk].state, rows[pk], change) for pk, change in changes.items())
+        transaction.send("apply_changes", {"changes": encode_changes(fenced)})
 
 
-def serialize_error(entry: Mapping[str, JSON] | None) -> str | None:
-    """Serialize an error entry, replacing any content that ``jsonb`` would reject."""
-    return None if entry is None else json_text(storable_entry(entry))
+def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> str:
+    """Return the parameter of ``sql/_ack.sql``, given each job's ID, expected state and lease, and changes.
+
+    Values that are the same as for a plain success are omitted, because the server parses every key.
+    """
+    records = []
+    for job_id, state, fence, change in changes:
+        record: dict[str, object] = {
+            "id": job_id,
+            "attempt": fence.attempt,
+            "leased_by": fence.leased_by,
+            "state": change.state,
+            "finished_at": change.finished_at,
+        }
+        if state != "running":
+            record["old_state"] = state
+        if change.result is not None:
+            record["result"] = f"\\x{change.result.hex()}"
+        if change.error is not None:
+            record["error"] = json_text(storable_entry(change.error))
+        if change.attempt_delta:
+            record["attempt_delta"] = change.attempt_delta
+        if not change.keep_ready_at:
+            record.update(set_ready_at=True, ready_at=change.ready_at)
+        if change.keep_await:
+            record["keep_await"] = True
+        elif change.await_name is not None:
+            record.update(await_scope=change.await_scope, await_name=change.await_name)
+        records.append(record)
+    return orjson.dumps(
+        records, default=datetime.isoformat
+    ).decode()  # orjson rejects subclasses of datetime.
 
 
 def _by_id(rows: Sequence[tuple[object, ...]]) -> dict[int, JobRow]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from django_belay.contract import names
-from django_belay.storage.postgres.session import Transaction
+from django_belay.storage.postgres.session import Reply, Transaction
 
 # Advisory locks get a longer timeout than row locks. All acks for the same workflow or parent queue up for
 # one lock (§7), so under load the wait can be long even though each holds it for only milliseconds.
@@ -38,9 +38,10 @@ def lock(
     scopes: Iterable[str] = (),
     all_scopes: bool = False,
     wait_ms: int | None = None,
-) -> None:
+) -> Reply:
     """Lock workflows and then signal scopes, each in hash order, until the transaction ends (§7, §8.1).
 
+    The request is sent with the transaction's next statement, or when the returned function is called.
     If a transaction calls this twice, pass all workflows in the first call and all scopes in the second.
     ``all_scopes`` excludes this SDK's senders from every scope. That suffices for a job that waits for several
     signals, because no other sender wakes it.
@@ -53,12 +54,8 @@ def lock(
     keys |= {(_SCOPE, names.scope_lock(scope)) for scope in scopes}
     if all_scopes:
         keys.add((_ALL_SCOPES, _ALL_SCOPES_LOCK))
-    if keys:
-        transaction.run(
-            "lock_advisory",
-            {
-                "classes": [key[0] for key in keys],
-                "names": [key[1] for key in keys],
-                **timeout_params(None if wait_ms is None else wait_ms * ADVISORY_WAIT_FACTOR),
-            },
-        )
+    if not keys:
+        return list
+    timeouts = timeout_params(None if wait_ms is None else wait_ms * ADVISORY_WAIT_FACTOR)
+    params = {"classes": [key[0] for key in keys], "names": [key[1] for key in keys], **timeouts}
+    return transaction.send("lock_advisory", params)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 
 from django_belay.contract.notification import Poke, PokePolicy, encode_notification
-from django_belay.storage.postgres.session import Run
+from django_belay.storage.postgres.session import Params
 
 # A longer payload makes PostgreSQL abort the whole transaction.
 MAX_PAYLOAD_BYTES = 7999
@@ -19,14 +19,8 @@ def build_payloads(queues: Iterable[str]) -> dict[str, str]:
 
 
 def send(
-    run: Run,
-    *,
-    poke: PokePolicy,
-    queues: Collection[str] = (),
-    finished: Collection[int] = (),
-    now: datetime,
+    run: Callable[[str, Params], object], *, poke: PokePolicy, queues: Iterable[str], now: datetime
 ) -> None:
-    """Notify workers of due jobs in ``queues``, and notify clients waiting for the ``finished`` jobs."""
-    pokes = list(build_payloads(poke.due(queues, now=now)).values())
-    if pokes or finished:
-        run("send_notifications", {"pokes": pokes, "ended": list(finished)})
+    """Notify workers of due jobs in ``queues``."""
+    if pokes := list(build_payloads(poke.due(queues, now=now)).values()):
+        run("send_notifications", {"pokes": pokes})

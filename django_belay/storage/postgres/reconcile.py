@@ -40,9 +40,9 @@ class ReconcileMixin(StoreMixin):
             rows = lock_rows(transaction, ids, wait_ms=wait_ms)
             still_waiting = transaction.run("find_unblocked_parents", {"ids": list(ids), "limit": len(ids)})
             woken = [row[0] for row in still_waiting if row[0] in rows]
-            apply(transaction, {job_id: transition.wake(now) for job_id in woken})
+            apply(transaction, rows, {job_id: transition.wake(now) for job_id in woken})
             notify.send(
-                transaction.run, poke=self.poke, queues={rows[job_id].queue for job_id in woken}, now=now
+                transaction.send, poke=self.poke, queues={rows[job_id].queue for job_id in woken}, now=now
             )
             return len(woken)
 

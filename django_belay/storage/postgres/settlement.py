@@ -15,7 +15,7 @@ from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal
 from django_belay.exceptions import Contended
 from django_belay.storage.postgres.changes import JobRow
-from django_belay.storage.postgres.session import Rows, Run, Transaction
+from django_belay.storage.postgres.session import Reply, Rows, Run, Transaction
 
 
 @dataclass(slots=True)
@@ -29,7 +29,12 @@ class SettlementPlan:
     written: Mapping[int, State] = field(default_factory=dict)
     members: Mapping[str, Mapping[int, Member]] = field(default_factory=dict)
     parents: Mapping[int, int] = field(default_factory=dict)
-    moved: frozenset[int] = frozenset()
+    settlement: Settlement = field(default_factory=Settlement)
+
+    @property
+    def moved(self) -> tuple[int, ...]:
+        """The members that may be released or cancelled. Their rows must be locked too."""
+        return self.settlement.releases + self.settlement.dooms
 
     @property
     def moved_parents(self) -> set[int]:
@@ -37,31 +42,37 @@ class SettlementPlan:
         return {self.parents[job_id] for job_id in self.moved if job_id in self.parents}
 
 
+def send_affected(transaction: Transaction, finished: Mapping[int, State]) -> Reply:
+    """Queue a read of the held members that jobs finishing in these states affect, and of their dependencies."""
+    params = {"ids": list(finished), "states": list(finished.values())}
+    return transaction.send("affected_members", params) if finished else list
+
+
 def plan_settlement(
     transaction: Transaction,
     rows: Mapping[int, JobRow],
     changes: Mapping[int, Changes],
     *,
-    workflows: Collection[str] = (),
+    workflows: Collection[str],
+    read_ahead: tuple[Mapping[int, State], Reply],
 ) -> SettlementPlan:
     """Plan the settlement of ``changes``, reading only the affected members where possible.
 
     Args:
         workflows: Workflows to read in full regardless of the changes.
+        read_ahead: The argument and result of an earlier :func:`send_affected`, used if it guessed correctly.
     """
     written = _get_new_states(rows, changes)
     reheld = [job_id for job_id, state in written.items() if state == "held"]
     read_in_full = {_get_workflow_id(rows[job_id]) for job_id in reheld} | set(workflows)
-    finished = [row for job_id in written if _get_workflow_id(row := rows[job_id]) not in read_in_full]
-    loaded = _read_affected(transaction.run, finished, written)
+    finished = {pk: state for pk, state in written.items() if rows[pk].workflow_id not in read_in_full}
+    loaded = _read_affected(transaction, finished, written, read_ahead)
     if loaded is None:
-        read_in_full |= {_get_workflow_id(row) for row in finished}
+        read_in_full |= {_get_workflow_id(rows[job_id]) for job_id in finished}
         loaded = _MemberSet()
     if read_in_full:
         loaded.add(_read_members(transaction.run, sorted(read_in_full), reheld))
-    settlement = _settle(loaded.members, written)
-    moved = frozenset(settlement.releases + settlement.dooms)
-    return SettlementPlan(written=written, members=loaded.members, parents=loaded.parents, moved=moved)
+    return SettlementPlan(written, loaded.members, loaded.parents, _settle(loaded.members, written))
 
 
 def confirm_settlement(
@@ -75,7 +86,7 @@ def confirm_settlement(
     written = _get_new_states(rows, changes)
     if not written.items() <= plan.written.items():
         raise Contended("A workflow member changed before it could be locked. Retry the operation.")
-    settlement = _settle(plan.members, written)
+    settlement = plan.settlement if written == plan.written else _settle(plan.members, written)
     result: dict[int, Changes] = {}
     for job_id in settlement.releases + settlement.dooms:
         row = rows.get(job_id)
@@ -133,42 +144,28 @@ class _MemberSet:
                 self.parents[job_id] = parent_id
 
 
-def _read_affected(run: Run, finished: Sequence[JobRow], written: Mapping[int, State]) -> _MemberSet | None:
+def _read_affected(
+    transaction: Transaction,
+    finished: dict[int, State],
+    written: Mapping[int, State],
+    read_ahead: tuple[Mapping[int, State], Reply],
+) -> _MemberSet | None:
     """Read the held members that the finished jobs affect, and their dependencies.
 
     Repeat for members that will be cancelled, since they affect their own dependents. Return ``None`` if the
     whole workflow should be read instead.
     """
     loaded = _MemberSet()
-    terminal = {
-        row.id: (_get_workflow_id(row), row.wf_name, written[row.id])
-        for row in finished
-        if row.wf_name is not None
-    }
+    guess, reply = read_ahead
     for _ in range(MAX_DEPTH):
-        if not terminal:
-            return loaded
-        if len(terminal) > MAX_FINISHED:
+        if len(finished) > MAX_FINISHED:
             return None
-        workflow_ids, member_names, states = zip(*terminal.values(), strict=True)
-        params = {"workflow_ids": list(workflow_ids), "names": list(member_names), "states": list(states)}
-        loaded.add(run("affected_members", {**params, "ids": list(terminal)}))
-        doomed = _find_doomed(loaded, written)
-        if doomed.keys() <= terminal.keys():
+        loaded.add(reply() if finished == guess else send_affected(transaction, finished)())
+        doomed = _settle(loaded.members, written).dooms
+        if finished.keys() >= set(doomed):
             return loaded
-        terminal |= doomed
+        finished = finished | dict.fromkeys(doomed, "cancelled")
     return None
-
-
-def _find_doomed(loaded: _MemberSet, written: Mapping[int, State]) -> dict[int, tuple[str, str, State]]:
-    """Return the members that will be cancelled and that have a name for others to depend on."""
-    dooms = set(_settle(loaded.members, written).dooms)
-    return {
-        job_id: (workflow_id, member.name, "cancelled")
-        for workflow_id, members in loaded.members.items()
-        for job_id, member in members.items()
-        if job_id in dooms and member.name is not None
-    }
 
 
 def _read_members(run: Run, workflow_ids: Sequence[str], reheld: Sequence[int]) -> Rows:

@@ -1,14 +1,18 @@
 """Change the state of jobs and apply all side effects in one transaction.
 
-Every operation that can finish a job, hold it or settle its workflow uses :func:`apply_transition`, except
-the simple acks that :mod:`~django_belay.storage.postgres.acks` writes in a single statement.
+Every operation that can finish a job, hold it or settle its workflow uses :func:`apply_transition`. Only a
+simple ack, which has no side effects, goes directly to the write.
+
+A transition usually takes three round trips, however many jobs it changes. The first locks the workflows and
+reads their members, and is omitted if there are none. The second locks signal scopes and rows. The writes are
+left queued, so the third is the caller's commit.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 
 from psycopg import errors as pg
@@ -16,12 +20,12 @@ from psycopg import errors as pg
 from django_belay.contract import names
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Changes
-from django_belay.contract.state import is_terminal
+from django_belay.contract.state import TERMINAL, State, is_terminal
 from django_belay.storage.postgres import notify, settlement
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows, read_rows
 from django_belay.storage.postgres.grouping import GroupContended
 from django_belay.storage.postgres.locks import lock
-from django_belay.storage.postgres.session import Transaction
+from django_belay.storage.postgres.session import Reply, Transaction
 from django_belay.storage.postgres.waits import store_waits
 
 # The server's lock table is shared, so a transaction locks at most about this many scopes for parking jobs.
@@ -36,7 +40,8 @@ class Intent:
 
     ``workflow_id`` and ``parent_id`` never change, so their locks can be taken before the row is locked.
     ``decide`` receives the row and whether the signal in ``park`` exists. It returns the changes, or ``None``
-    to leave the row unchanged, and may be called both before and after the row is locked.
+    to leave the row unchanged, and may be called both before and after the row is locked. A correct
+    ``likely_state`` saves a round trip.
     """
 
     job_id: int
@@ -44,6 +49,7 @@ class Intent:
     parent_id: int | None
     decide: Decide
     park: Awaiting | None = None
+    likely_state: State | None = None
 
 
 @dataclass(slots=True)
@@ -55,7 +61,7 @@ class TransitionResult:
 
     rows: Mapping[int, JobRow]
     changes: dict[int, Changes]
-    settled: dict[int, Changes] = field(default_factory=dict)
+    settled: dict[int, Changes]
 
     def get_change(self, job_id: int) -> Changes | None:
         """Return the final change written to a job, or ``None`` if it was not changed."""
@@ -82,44 +88,42 @@ def apply_transition(
     parents |= plan.moved_parents
     parent_scopes = [names.job_scope(parent) for parent in parents]
     parks = {intent.job_id: intent.park for intent in intents if intent.park is not None}
-    with _group_contention(not parks and len({intent.parent_id for intent in intents} | parents) == 1):
-        _lock_scopes(transaction, parent_scopes, parks, wait_ms=wait_ms)
-    present = find_present_signals(transaction, parks)
-    rows = lock_rows(
-        transaction,
-        [*(intent.job_id for intent in intents), *plan.moved],
-        parents=list(parents),
-        scopes=parent_scopes,
-        wait_ms=wait_ms,
-    )
-    changes = _decide(intents, rows, present)
-    result = TransitionResult(rows, changes, settlement.confirm_settlement(plan, rows, changes, now=now))
-    apply(transaction, {**result.changes, **result.settled})
-    store_waits(transaction.run, rows, changes, now)
-    _signal_and_notify(transaction, result, poke=poke, now=now)
-    return result
+    is_shared = not parks and len({intent.parent_id for intent in intents} | parents) == 1
+    with _group_contention(is_shared):
+        scopes_locked = _lock_scopes(transaction, parent_scopes, parks, wait_ms=wait_ms)
+    present = _find_present_signals(transaction, parks)
+    ids = [*(intent.job_id for intent in intents), *plan.moved]
+    with _group_contention(is_shared, unless=scopes_locked):
+        rows = lock_rows(transaction, ids, parents=list(parents), scopes=parent_scopes, wait_ms=wait_ms)
+    changes = _decide(intents, rows, {job_id for (job_id,) in present()})
+    settled = settlement.confirm_settlement(plan, rows, changes, now=now)
+    written = changes | settled
+    apply(transaction, rows, written)
+    store_waits(transaction, rows, changes, now)
+    _signal_and_notify(transaction, rows, written, poke=poke, now=now)
+    return TransitionResult(rows, changes, settled)
 
 
-def find_present_signals(transaction: Transaction, parks: Mapping[int, Awaiting]) -> frozenset[int]:
-    """Return the IDs of the jobs whose awaited signal exists. The caller must hold the scope locks."""
+def _find_present_signals(transaction: Transaction, parks: Mapping[int, Awaiting]) -> Reply:
+    """Queue a read of the IDs of the jobs whose awaited signal exists. Lock their scopes first."""
     lookups = [(job_id, *signal) for job_id, park in parks.items() for signal in park.list_signals()]
     if not lookups:
-        return frozenset()
+        return list
     columns = map(list, zip(*lookups, strict=True))
     params = dict(zip(("job_ids", "scopes", "names", "newer_thans"), columns, strict=True))
-    return frozenset(job_id for (job_id,) in transaction.run("find_present_signals", params))
+    return transaction.send("find_present_signals", params)
 
 
 def _lock_scopes(
     transaction: Transaction, scopes: Iterable[str], parks: Mapping[int, Awaiting], *, wait_ms: int | None
-) -> None:
+) -> Reply:
     """Lock the given scopes, and those in which a signal would wake one of the parking jobs."""
     read = _read_scopes(parks.values())
     if is_too_many := len(read) > MAX_SCOPE_LOCKS:
         # A job's own scope is still needed, because a finishing child job takes only that lock.
         read = _read_scopes(park for park in parks.values() if not park.others)
         read.update(map(names.job_scope, parks))
-    lock(transaction, scopes=[*scopes, *read], all_scopes=is_too_many, wait_ms=wait_ms)
+    return lock(transaction, scopes=[*scopes, *read], all_scopes=is_too_many, wait_ms=wait_ms)
 
 
 def _lock_and_plan(
@@ -133,22 +137,38 @@ def _lock_and_plan(
     if not members and not workflows:
         return settlement.SettlementPlan()
     touched = {*(str(intent.workflow_id) for intent in members), *workflows}
+    likely = {intent.job_id: state for intent in members if (state := intent.likely_state) in TERMINAL}
     with _group_contention(len(touched) == 1 and len(members) == len(intents)):
         lock(transaction, workflows=touched, wait_ms=wait_ms)
-    rows = read_rows(transaction, [intent.job_id for intent in members]) if members else {}
+        affected = settlement.send_affected(transaction, likely)
+        rows = read_rows(transaction, [intent.job_id for intent in members])
     changes = _decide(members, rows, frozenset())
-    return settlement.plan_settlement(transaction, rows, changes, workflows=workflows)
+    return settlement.plan_settlement(
+        transaction, rows, changes, workflows=workflows, read_ahead=(likely, affected)
+    )
 
 
 @contextmanager
-def _group_contention(needed_by_all: bool) -> Iterator[None]:
-    """Convert a lock timeout to ``GroupContended`` if every intent needs the lock."""
+def _group_contention(needed_by_all: bool, *, unless: Reply | None = None) -> Iterator[None]:
+    """Convert a lock timeout to ``GroupContended`` if every intent needs the lock.
+
+    Args:
+        unless: The reply of that lock's statement, if a later one in the round trip can time out too.
+    """
     try:
         yield
     except pg.LockNotAvailable as error:
-        if not needed_by_all:
+        if not needed_by_all or (unless is not None and _has_succeeded(unless)):
             raise
         raise GroupContended("Another transaction holds the lock on the workflow or parent job.") from error
+
+
+def _has_succeeded(reply: Reply) -> bool:
+    try:
+        reply()
+    except pg.Error:
+        return False
+    return True
 
 
 def _decide(
@@ -166,29 +186,28 @@ def _decide(
 
 
 def _signal_and_notify(
-    transaction: Transaction, result: TransitionResult, *, poke: PokePolicy, now: datetime
+    transaction: Transaction,
+    rows: Mapping[int, JobRow],
+    written: Mapping[int, Changes],
+    *,
+    poke: PokePolicy,
+    now: datetime,
 ) -> None:
-    """Deliver one ``$children`` signal to each parent of a finished job, and send notifications."""
-    written = {**result.changes, **result.settled}
-    finished = [job_id for job_id, change in written.items() if is_terminal(change.state)]
-    queues = {
-        result.rows[job_id].queue
-        for job_id, change in written.items()
-        if is_due(result.rows[job_id], change, now)
-    }
-    parents = {parent for job_id in finished if (parent := result.rows[job_id].parent_id) is not None}
-    if parents:
-        ids = sorted(parents)
-        params = {
-            "scopes": [names.job_scope(parent) for parent in ids],
-            "names": [names.CHILDREN_SIGNAL] * len(ids),
-            "payloads": ["{}"] * len(ids),
-            "job_ids": ids,
-            "workflow_ids": [None] * len(ids),
-            "now": now,
-        }
-        queues |= {queue for _, queue in transaction.run("deliver_signals", params)}
-    notify.send(transaction.run, poke=poke, queues=queues, finished=finished, now=now)
+    """Deliver one ``$children`` signal to each parent of a finished job, and notify the queues of due jobs."""
+    queues = {rows[job_id].queue for job_id, change in written.items() if is_due(rows[job_id], change, now)}
+    finished = (rows[job_id] for job_id, change in written.items() if is_terminal(change.state))
+    if parents := {row.parent_id for row in finished if row.parent_id is not None}:
+        scopes = set(map(names.job_scope, parents))
+        # Every job that the signals can wake is among the locked rows. Some may have just parked.
+        waiting = [
+            job_id
+            for job_id, row in rows.items()
+            if (latest := written.get(job_id, row)).state == "awaiting"
+            and (job_id in parents or latest.await_scope in scopes)
+        ]
+        transaction.send("signal_parents", {"scopes": list(scopes), "ids": waiting, "now": now})
+        queues.update(rows[job_id].queue for job_id in waiting)
+    notify.send(transaction.send, poke=poke, queues=queues, now=now)
 
 
 def is_due(row: JobRow, change: Changes, now: datetime) -> bool:

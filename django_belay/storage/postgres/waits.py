@@ -15,10 +15,12 @@ from django_belay.contract.wait_record import (
 )
 from django_belay.storage.postgres.changes import JobRow
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Run
+from django_belay.storage.postgres.session import Run, Transaction
 
 
-def store_waits(run: Run, rows: Mapping[int, JobRow], changes: Mapping[int, Changes], now: datetime) -> None:
+def store_waits(
+    transaction: Transaction, rows: Mapping[int, JobRow], changes: Mapping[int, Changes], now: datetime
+) -> None:
     """Store the waits of the jobs that the changes park on several signals."""
     signals = [
         (scope, name, json_text(payload))
@@ -28,7 +30,7 @@ def store_waits(run: Run, rows: Mapping[int, JobRow], changes: Mapping[int, Chan
     ]
     if signals:
         scopes, names, payloads = map(list, zip(*signals, strict=True))
-        run("store_waits", {"scopes": scopes, "names": names, "payloads": payloads, "now": now})
+        transaction.send("store_waits", {"scopes": scopes, "names": names, "payloads": payloads, "now": now})
 
 
 def read_waits(run: Run, jobs: Sequence[JobRow]) -> dict[int, Awaiting | None]:

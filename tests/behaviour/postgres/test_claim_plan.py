@@ -208,7 +208,7 @@ def test_plan_prepared_for_empty_table_does_not_scan_later_backlog(
     session: PoolSession, connection: psycopg.Connection[Any]
 ) -> None:
     connection.execute("VACUUM ANALYZE belay_jobs")
-    params = {**make_params("ack_simple"), **claim_params(takes=[1]), "ids": [2**40]}
+    params = {**make_params("apply_changes"), **claim_params(takes=[1])}
     rows_read = (
         "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'belay_jobs'"
     )
@@ -227,17 +227,20 @@ def test_plan_prepared_for_empty_table_does_not_scan_later_backlog(
 
 
 FREQUENT_STATEMENTS = (
-    "ack_simple",
     "affected_members",
     "apply_changes",
+    "find_present_signals",
     "find_signal",
     "get_short_histories",
     "get_run_statuses",
+    "lock_advisory",
+    "lock_rows",
     "read_rows",
     "put_signal",
     "put_step",
     "put_steps",
     "renew_leases",
+    "signal_parents",
 )
 
 
@@ -259,10 +262,10 @@ def make_params(name: str) -> dict[str, Any]:
     """Return parameters that run the statement on a job that does not exist."""
     param_names = re.findall(r"%\((\w+)\)s", statement(name))
     values: dict[str, Any] = {
-        "ids": [0], "attempts": [1], "leases": ["n:1:1"], "states": ["succeeded"], "results": [None],
-        "errors": [None], "until": NOW, "now": NOW, "attempt_deltas": [0], "ready_ats": [None],
-        "keep_ready_ats": [False], "finished_ats": [None], "await_scopes": [None], "await_names": [None],
-        "keep_awaits": [False], "job_ids": [0], "names": ["s"], "data": b"1",
+        "ids": [0], "leases": ["n:1:1"], "states": ["succeeded"], "until": NOW, "now": NOW,
+        "changes": '[{"id": 0, "attempt": 1, "leased_by": "n:1:1"}]',
+        "parents": [0], "classes": [1], "wait_ms": "1000", "idle_ms": "60000", "newer_thans": [None],
+        "job_ids": [0], "names": ["s"], "data": b"1",
         "steps": '[{"id": 0, "name": "s", "start": 1, "size": 1}]',
         "scopes": ["job:0"], "scope": "job:0", "name": "go", "newer_than": None, "payload": "1",
         "to_job": True, "job_id": 0, "workflow_id": None,
@@ -333,7 +336,7 @@ def test_lookups_by_id_do_not_scan_running_jobs(connection: psycopg.Connection[A
         "SELECT 'k', 'q', 'running', 1, 'n:1:1', %(now)s, %(now)s FROM generate_series(1, 1000)",
         {"now": NOW},
     )
-    for name in ("ack_simple", "find_current_leases", "flag_cancel", "renew_leases"):
+    for name in ("apply_changes", "find_current_leases", "flag_cancel", "renew_leases"):
         for get_plan in (explain, explain_generic):
             for node in get_plan(connection, name, {**make_params(name), "ids": [1]}):
                 rows = node["Actual Rows"] * max(node["Actual Loops"], 1)
@@ -364,8 +367,6 @@ def test_settlement_reads_only_affected_members(connection: psycopg.Connection[A
         "SELECT id, wf_name FROM belay_jobs WHERE state = 'ready' ORDER BY id LIMIT 20"
     ).fetchall()
     params = {
-        "workflow_ids": ["w"] * len(finished),
-        "names": [name for _, name in finished],
         "states": ["succeeded"] * len(finished),
         "ids": [job_id for job_id, _ in finished],
     }

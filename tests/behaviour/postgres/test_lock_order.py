@@ -413,7 +413,7 @@ def test_deadlock_with_external_transaction_is_retried(
     eventually(lambda: count_deadlocks(connection) > before)
 
 
-def hang(hung: PostgresStore, lock: Callable[[Transaction], None], meanwhile: Callable[[], object]) -> None:
+def hang(hung: PostgresStore, lock: Callable[[Transaction], object], meanwhile: Callable[[], object]) -> None:
     """Take a lock with a short idle timeout, then leave the transaction idle while ``meanwhile`` runs."""
     with hung.session.transaction() as transaction:
         with mock.patch.object(locks, "MAX_IDLE_MS", 100):
@@ -436,7 +436,9 @@ def test_stalled_transaction_loses_its_locks(
         return store.claim_limited(round_, demand=demand, limits=limits, local_limit=1, now=clock.now())
 
     with pytest.raises(Unavailable):
-        hang(hung, lambda t: locks.lock(t, workflows=["w"], wait_ms=1), lambda: ack_job(store, clock, member))
+        hang(
+            hung, lambda t: locks.lock(t, workflows=["w"], wait_ms=1)(), lambda: ack_job(store, clock, member)
+        )
     with pytest.raises(Unavailable):
         hang(hung, lambda t: lock_queue(t, "default", limits, wait_ms=1), claim_limited)
     assert get_states(store, [member.id]) == ["succeeded"]

@@ -1,4 +1,4 @@
--- affected_members · contract §8.3 · belay_x_jobs_held_deps_idx, belay_x_jobs_member_idx
+-- affected_members · contract §8.3 · belay_jobs primary key, belay_x_jobs_held_deps_idx, belay_x_jobs_member_idx
 -- Return the held members that the given finished members may release or cancel, and all their dependencies.
 -- A member with an unfinished dependency is affected only by a failure or cancellation that it does not
 -- ignore. If several members of a workflow share a name, the newest counts.
@@ -6,9 +6,10 @@
 -- indexes regardless of table statistics.
 -- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
 WITH ended AS MATERIALIZED (
-  SELECT n.workflow_id, n.name, n.state
-    FROM unnest((SELECT %(workflow_ids)s::text[]), (SELECT %(names)s::text[]), (SELECT %(states)s::text[]))
-           AS n(workflow_id, name, state)
+  SELECT e.workflow_id, e.wf_name AS name, n.state
+    FROM unnest((SELECT %(ids)s::bigint[]), (SELECT %(states)s::text[])) AS n(id, state),
+         LATERAL (SELECT e.workflow_id, e.wf_name FROM belay_jobs AS e WHERE e.id = n.id OFFSET 0) AS e
+   WHERE e.wf_name IS NOT NULL
 ), asked AS MATERIALIZED (
   SELECT ended.workflow_id, array_agg(ended.name) AS names,
          array_agg((hashtext(ended.name) # hashtext(ended.workflow_id)) & 1048575)
