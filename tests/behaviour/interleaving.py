@@ -31,7 +31,7 @@ POLL_INTERVAL_S = 0.001
 NO_PAUSE = frozenset(
     {
         "apply_changes", "signal_parents", "send_notifications", "find_current_leases", "find_leaseless",
-        "find_wait_records", "get_steps", "get_run_status", "find_step", "put_step", "child_outcomes",
+        "find_wait_records", "get_steps", "get_run_status", "find_step", "put_steps", "child_outcomes",
     }
 )  # fmt: skip
 COMMIT, RETRY = "commit", "retry"

@@ -50,9 +50,9 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "job identity after a failover",
-        f"{_SQL}/put_step.sql",
-        " AND {same_job}",
-        "",
+        f"{_SQL}/put_steps.sql",
+        " AND j.inserted_at = COALESCE(g.pinned_at, j.inserted_at)\n                     FOR NO KEY",
+        " FOR NO KEY",
         "tests/behaviour/postgres/test_reissued_ids.py::test_lost_run_stops_without_reaching_the_new_job[cost]",
     ),
     Protection(

@@ -237,7 +237,6 @@ FREQUENT_STATEMENTS = (
     "lock_rows",
     "read_rows",
     "put_signal",
-    "put_step",
     "put_steps",
     "renew_leases",
     "signal_parents",
@@ -266,7 +265,7 @@ def make_params(name: str) -> dict[str, Any]:
         "changes": '[{"id": 0, "attempt": 1, "leased_by": "n:1:1"}]',
         "parents": [0], "classes": [1], "wait_ms": "1000", "idle_ms": "60000", "newer_thans": [None],
         "job_ids": [0], "names": ["s"], "data": b"1",
-        "steps": '[{"id": 0, "name": "s", "start": 1, "size": 1}]',
+        "steps": '[{"id": 0, "name": "s", "start": 1, "size": 1, "usd_micros": 0, "tokens": 0}]',
         "scopes": ["job:0"], "scope": "job:0", "name": "go", "newer_than": None, "payload": "1",
         "to_job": True, "job_id": 0, "workflow_id": None,
         "workflow_ids": ["w"], "pinned_at": NOW, "pinned_ats": [NOW], "usd_micros": 0, "tokens": 0, "value": b"1",
@@ -287,7 +286,7 @@ def test_recording_a_step_does_not_read_a_long_history(connection: psycopg.Conne
         **make_params("put_steps"), "job_id": 0, "name": "a", "value": b"1", "usd_micros": 0, "tokens": 0,
         "now": NOW, "leased_by": "n", "scope": "s", "step": "b", "sent_at": None, "pinned_at": None,
     }  # fmt: skip
-    for name in ("put_step", "put_steps", "clear_signal_in_run"):
+    for name in ("put_steps", "clear_signal_in_run"):
         assert_reads_few_rows(explain(connection, name, params))
 
 
