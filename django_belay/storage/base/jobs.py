@@ -112,7 +112,7 @@ class JobStorage(Protocol):
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         """Insert all jobs or none, notify their queues and return the results in input order (§5).
 
-        Join the caller's transaction if one is open.
+        Join the caller's transaction if one is open. If an insert of child jobs fails, some may remain (§8.4).
 
         Raises:
             Conflict: A job was neither inserted nor identified as a duplicate.

@@ -9,13 +9,16 @@ from operator import attrgetter
 from typing import Any
 
 from django_belay.contract.job import NewJob
+from django_belay.contract.names import workflow_lock
 from django_belay.contract.notification import PokePolicy
+from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, JobNotFound
 from django_belay.storage.base import Inserted
 from django_belay.storage.postgres import notify
+from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.pins import UNPINNED, Pin, PinMixin
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Run, Transaction, atomically
+from django_belay.storage.postgres.session import Params, Rows, Run, Transaction, atomically
 
 # An insert is retried when it conflicts on a unique key but the job holding the key is not visible, for
 # example because that job has just finished.
@@ -49,10 +52,28 @@ class InsertMixin(PinMixin):
         pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
         parent = self._find_pin([jobs[0].parent_id])
         insert = _insert_uniform if _are_uniform(jobs) else partial(insert_rows, parent=parent)
-        # One statement needs no transaction of its own, which saves round trips.
-        if len(jobs) == 1 or (insert is _insert_uniform and not self.session.is_joined()):
+        # Jobs without a key take one statement, and a spawn completes a partial insert when it is repeated (§8.4).
+        needs_transaction = insert is not _insert_uniform and any(
+            _get_key(job) is not None and job.parent_id is None for job in jobs
+        )
+        if len(jobs) == 1 or not (needs_transaction or self.session.is_joined()):
             return insert(self.session.run, jobs, pokes=pokes, now=now)
         return atomically(self.session, lambda opened: insert(opened.run, jobs, pokes=pokes, now=now))
+
+    def insert_workflow(self, jobs: Sequence[NewJob], workflow_id: str, *, now: datetime) -> list[Inserted]:
+        """Insert the members of a new workflow. If any has a unique key, the caller must open a transaction."""
+        # The lock serializes inserts with the same workflow ID, so that the second one sees the first.
+        lock = {"classes": [0], "names": [workflow_lock(workflow_id)], **timeout_params(None)}
+
+        def run(name: str, params: Params) -> Rows:
+            return self.session.run_together(["lock_advisory", name], {**lock, **params})[1]
+
+        pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
+        inserted = insert_rows(run, jobs, pokes=pokes, now=now, new_workflow=workflow_id)
+        for job, result in zip(jobs, inserted, strict=True):
+            if result.duplicate:
+                raise duplicate_member_error(job, result.job_id, result.state)
+        return inserted
 
 
 def insert_follow_ups(
@@ -89,36 +110,46 @@ def _insert_uniform(
         poke=notify.build_payloads(pokes).get(jobs[0].queue) if pokes else None,
         now=now,
     )
+    rows = _run_insert(run, "insert_uniform", params)
+    return [Inserted(job_id=job_id, state="ready") for job_id, _ in sorted(rows)]
+
+
+def _run_insert(run: Run, name: str, params: Params) -> Rows:
     try:
-        return [Inserted(job_id=job_id, state="ready") for job_id, _ in sorted(run("insert_uniform", params))]
+        return run(name, params)
     except Conflict as error:
         raise Conflict(_ID_CONFLICT) from error
 
 
 def insert_rows(
-    run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime, parent: Pin = UNPINNED
+    run: Run,
+    jobs: Sequence[NewJob],
+    *,
+    pokes: Sequence[str],
+    now: datetime,
+    parent: Pin = UNPINNED,
+    new_workflow: str | None = None,
 ) -> list[Inserted]:
     results: dict[int, Inserted] = {}
     pending = list(range(len(jobs)))
     payloads = notify.build_payloads(pokes)
     params = {"poked": list(payloads), "pokes": list(payloads.values()), "now": now, **parent.params}
     for _ in range(MAX_TRIES):
-        rows = run("insert_jobs", {**params, "rows": json_text([_build_row(jobs[n]) for n in pending])})
-        if not rows:
-            raise JobNotFound(parent.job_id)
+        params["rows"] = json_text([_build_row(jobs[n]) for n in pending])
+        if not (rows := _run_insert(run, "insert_jobs", {**params, "new_workflow": new_workflow})):
+            raise duplicate_workflow_error(new_workflow) if new_workflow else JobNotFound(parent.job_id)
+        new_workflow = None  # A retry would find the members that were just inserted.
         for n, (job_id, added, holder_id, holder_state, _) in zip(pending, rows, strict=True):
             if added:
                 results[n] = Inserted(job_id=job_id, state=jobs[n].state)
             elif holder_id is not None:
                 results[n] = Inserted(job_id=holder_id, state=holder_state, duplicate=True)
-            elif _get_key(jobs[n]) is None:
-                raise Conflict(_ID_CONFLICT)
         pending = [n for n in pending if n not in results]
         if not pending:
             return [results[n] for n in range(len(jobs))]
     raise Conflict(
         f"Could not insert the job with key {_get_key(jobs[pending[0]])!r} or find its duplicate after "
-        f"{MAX_TRIES} tries (jobs affected: {len(pending)}). Nothing was inserted. If this happens again, "
+        f"{MAX_TRIES} tries (jobs affected: {len(pending)}). If this happens again, "
         "check that the sequence of belay_jobs.id is not behind the table's highest ID."
     )
 

@@ -402,6 +402,11 @@ def test_insert_uses_one_round_trip(
     store.insert_jobs([unique_job("a")], now=clock.now())
     store.insert_jobs([NewJob(kind="k")] * 2, now=clock.now())
     assert statements == ["insert_jobs", "insert_jobs", "insert_uniform"]
+    statements.clear()
+    store.insert_jobs([NewJob(kind="k"), NewJob(kind="other")], now=clock.now())
+    children = [NewJob(kind="k", parent_id=1, unique_key=key, unique_mode="always") for key in "bc"]
+    store.insert_jobs(children, now=clock.now())
+    assert statements == ["insert_jobs", "insert_jobs"]
 
 
 def test_plain_insert_stores_the_same_rows_as_a_mixed_batch(store: Storage, clock: SimClock) -> None:

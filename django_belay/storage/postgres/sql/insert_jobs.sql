@@ -3,7 +3,8 @@
 -- IDs are allocated in input order before the insert, so results do not depend on the order of RETURNING and
 -- known duplicates consume no ID. Rows are inserted in key order, so that concurrent batches with the same
 -- keys cannot deadlock. If several input rows share a key, the first is inserted.
--- Returns no rows if the jobs are the children of a pinned job that no longer exists.
+-- Returns no rows if the jobs are the children of a pinned job that no longer exists, or if new_workflow
+-- already has a member (belay_jobs_workflow_idx).
 WITH given AS MATERIALIZED (
   SELECT g.*
     FROM ROWS FROM (
@@ -20,6 +21,7 @@ WITH given AS MATERIALIZED (
       cron_slot, unique_key, unique_mode, parent_id,
       budget_usd_micros, budget_tokens, n)
    WHERE {same_job}
+     AND NOT EXISTS (SELECT FROM belay_jobs AS j WHERE j.workflow_id = (SELECT %(new_workflow)s::text))
 ),
 drawn AS MATERIALIZED (
   SELECT g.*, h.id AS holder_id, h.state AS holder_state,
@@ -62,6 +64,13 @@ added AS (
             CASE WHEN d.unique_key IS NULL THEN d.cron_slot END, d.n
   ON CONFLICT DO NOTHING
   RETURNING id, queue, state, ready_at
+),
+-- A job without a key was skipped because its ID is in use. Inserting it again fails the whole statement.
+refused AS (
+  INSERT INTO belay_jobs (id, kind, queue, inserted_at)
+  SELECT d.id, d.kind, d.queue, %(now)s::timestamptz
+    FROM drawn AS d
+   WHERE d.unique_key IS NULL AND d.cron_name IS NULL AND d.id NOT IN (SELECT a.id FROM added AS a)
 )
 SELECT d.id, a.id IS NOT NULL, d.holder_id, d.holder_state,
        (SELECT count(pg_notify({channel}, p.payload))
