@@ -80,21 +80,26 @@ class Receipt:
                 "message. Wait after the atomic() block."
             )
         sent = self._get_sent()
-        # The job is read first, so that a reply just before it finished is not missed.
+        if reply := _find_reply(sent):
+            return reply
         job = _find_recipient(sent.inbox)
         if sent.inbox.first_id is None and job is not None and job.state == "succeeded":
             client.storage.resettle_messages(address=sent.inbox.address, now=conf.clock().now())
             job = _find_recipient(sent.inbox)
-        receipt = client.storage.find_signal([RECEIPT_SCOPE], sent.inbox.prefix + sent.message_id)
-        if receipt is not None and "reply" in receipt.payload:
-            return receipt
+        if job is not None and not is_terminal(job.state):
+            return job
+        if reply := _find_reply(sent):  # The job may have replied just before it finished.
+            return reply
         if job is None or job.state == "succeeded":
             raise NoRecipient("The job finished without replying to the message.")
-        if is_terminal(job.state):
-            raise job_error(
-                job.id, job.kind, job.state, job.errors, attempt=job.attempt, max_attempts=job.max_attempts
-            )
-        return job
+        raise job_error(
+            job.id, job.kind, job.state, job.errors, attempt=job.attempt, max_attempts=job.max_attempts
+        )
+
+
+def _find_reply(sent: _Sent) -> Signal | None:
+    receipt = storage_for_client().storage.find_signal([RECEIPT_SCOPE], sent.inbox.prefix + sent.message_id)
+    return receipt if receipt is not None and "reply" in receipt.payload else None
 
 
 def _find_recipient(inbox: Inbox) -> Job | None:

@@ -58,17 +58,23 @@ class MessageWait(SignalWait):
         message = self._message = self._steps.retry(lambda: services.storage.find_message(self._inbox))
         return None if message is None else WaitOutcome(inserted_at=message.inserted_at)
 
+    def _describe(self) -> dict[str, JSON]:
+        return self._add_replies(super()._describe())
+
+    def _add_replies(self, value: dict[str, JSON]) -> dict[str, JSON]:
+        """Add the replies that have no record yet, so that later runs skip them."""
+        effects = self._attempt.effects
+        effects.read_records()
+        replies = [call for call, is_recorded in list(effects.replies.items()) if not is_recorded]
+        return {**value, "replies": replies} if replies else value
+
     def record(self) -> None:
         if (message := self._message) is None:
             return super().record()
         services, lease = self._attempt.services, self._attempt.run.lease
         payload = {"id": message.payload["id"], "payload": message.payload["payload"]}
         value = {"payload": payload, "inserted_at": iso(self.get_end_time()), "version": 2}
-        effects = self._attempt.effects
-        effects.read_records()
-        if replies := [call for call, is_recorded in list(effects.replies.items()) if not is_recorded]:
-            value["replies"] = replies
-        step = NewStep(name=self.name, value=envelope.encode(value))
+        step = NewStep(name=self.name, value=envelope.encode(self._add_replies(value)))
 
         def take() -> bytes | None:
             with services.gate:

@@ -36,7 +36,7 @@ class SideEffects:
     Attributes:
         last_snooze: The name of the record that marks the job's latest snooze, if any.
         has_keys: Whether the run has derived keys from its calls, which must change after a snooze.
-        replies: Whether each reply that the job has made is recorded. The next message's record lists them.
+        replies: Whether each reply that the job has made is recorded. The next wait for a message lists them.
         held: A call that differs from its record, a function that makes it, and whether tasks ran beside it.
         before_call: Functions to call at the start of each durable call. They must not block.
     """
@@ -82,7 +82,7 @@ class SideEffects:
                 elif name.startswith(EFFECTS):
                     unfinished = (results := read_value(steps[name])).pop("unfinished")
                     self._results |= {key: (result, index, unfinished) for key, result in results.items()}
-                elif name.startswith(f"$await:{MESSAGE_SIGNAL}:") and name == without_until(name):
+                elif name.startswith(f"$await:{MESSAGE_SIGNAL}:"):
                     self.replies |= dict.fromkeys(read_value(steps[name]).get("replies", ()), True)
 
     def _is_past(self, call: str) -> bool:

@@ -92,10 +92,13 @@ class SignalWait(Wait[JSON]):
         if (self.deadline and self.deadline <= self._attempt.services.clock.now()) or self._is_forced():
             return True
         if not self._steps.find(self._start):
-            attempt, newer_than = self._attempt.run.job.attempt, self.signal.newer_than
-            value = wait_record(until=self.deadline, newer_than=newer_than, attempt=attempt)
-            self.deadline = _read_record(self._steps.record_step(self._start, value)).until
+            self.deadline = _read_record(self._steps.record_step(self._start, self._describe())).until
         return False
+
+    def _describe(self) -> dict[str, JSON]:
+        """Return the record that the wait makes before it first parks."""
+        attempt = self._attempt.run.job.attempt
+        return wait_record(until=self.deadline, newer_than=self.signal.newer_than, attempt=attempt)
 
     def find(self) -> WaitOutcome | None:
         """Return the signal that ends the wait, if it has arrived."""

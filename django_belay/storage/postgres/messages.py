@@ -8,6 +8,7 @@ from functools import partial
 
 from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
 from django_belay.contract.messages import MESSAGE_SIGNAL, Inbox, message_record
+from django_belay.contract.state import is_terminal
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
@@ -33,16 +34,26 @@ class MessageMixin(SignalMixin):
         now: datetime,
     ) -> list[Inserted] | None:
         record = json_text(message_record(inbox, message_id, payload, start))
-        params = {"prefix": inbox.prefix, "id": message_id, "record": record, "is_keyed": is_keyed}
+        params = {
+            "prefix": inbox.prefix,
+            "id": message_id,
+            "record": record,
+            "is_keyed": is_keyed,
+            "now": now,
+        }
 
-        def put(run: Run) -> list[Inserted] | None:
-            if not (rows := run("put_message", {**params, "now": now})):
-                return None
-            return [] if start is None else [self._start(run, rows[0][0], start, now)]
+        def put_and_start(job: NewJob, transaction: Transaction) -> list[Inserted] | None:
+            rows = transaction.run("put_message", params)
+            return [self._start(transaction.run, rows[0][0], job, now)] if rows else None
 
-        inserted = (
-            atomically(self.session, lambda opened: put(opened.run)) if start else put(self.session.run)
-        )
+        # If the holder finishes without reading the message, resettle_messages() starts the next job.
+        holder = start and self.find_last_job(inbox)
+        if start and (holder is None or is_terminal(holder.state)):
+            inserted = atomically(self.session, partial(put_and_start, start))
+        elif self.session.run("put_message", params):
+            inserted = [Inserted(job_id=holder.id, state=holder.state, duplicate=True)] if holder else []
+        else:
+            inserted = None
         if wake:
             self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
         return inserted

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -23,6 +24,7 @@ from django_belay.contract.messages import (
 from django_belay.contract.outcome import Awaiting, Continued, Failed
 from django_belay.storage.base import Applied, NewStep, Stale, Storage
 from django_belay.storage.journal.rpc import dispatcher
+from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running, claim, claim_one, make_ack
 from tests.integration.workers import eventually
@@ -215,3 +217,13 @@ def test_sweeper_works_with_an_older_owner(
     monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
     del dispatcher.OPERATIONS["resettle_messages"]
     assert remote_store.resettle_messages(now=clock.now()) == 0
+
+
+def test_message_for_an_unfinished_job_needs_no_transaction_to_start_one(
+    postgres_store: PostgresStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [holder] = postgres_store.insert_jobs([START], now=clock.now())
+    monkeypatch.setattr(postgres_store.session, "transaction", lambda: pytest.fail("Unexpected transaction."))
+    inserted = postgres_store.put_message(ANYONE, next(ids), 1, start=START, wake=False, now=clock.now())
+    assert inserted == [replace(holder, duplicate=True)]
+    assert postgres_store.find_message(ANYONE).payload["start"]["kind"] == START.kind

@@ -15,6 +15,7 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_belay import Budget, Cost, Unique, Workflow, client, job, step
+from django_belay._api import messages
 from django_belay.contract.messages import INBOX_SCOPE, RECEIPT_SCOPE
 from django_belay.db import storage_for_client
 from django_belay.engine.context import history
@@ -96,6 +97,20 @@ def test_messages_arrive_in_order_and_get_their_replies(collector):
     assert [receipt.reply() for receipt in receipts] == [1, 2, 3, 4]
     assert async_to_sync(receipts[0].areply)() == 1
     assert handle.replay().agrees
+
+
+@pytest.mark.postgres
+def test_reading_a_stored_reply_takes_one_query(collector, django_assert_num_queries):
+    receipt = collector.using(unique="chat").send("a", input={"count": 2})
+    run()
+    with django_assert_num_queries(1):
+        assert receipt.reply() == 1
+
+
+def test_reply_between_the_reads_of_a_poll_is_not_missed(collector, monkeypatch):
+    receipt, find = collector.enqueue(count=1).send("a"), messages._find_recipient
+    monkeypatch.setattr(messages, "_find_recipient", lambda inbox: (run(), find(inbox))[1])
+    assert receipt.reply(timeout=0) == 1
 
 
 def test_idempotency_key_outlasts_the_job(collector):
