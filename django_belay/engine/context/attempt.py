@@ -36,6 +36,7 @@ from django_belay.engine.context.waits import (
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import BudgetStop, Park, Snooze
+from django_belay.storage.base import ChildOutcome
 from django_belay.storage.base.job_transaction import WatchedTransaction
 
 T = TypeVar("T")
@@ -52,11 +53,12 @@ class Attempt:
         caller: Runs the storage calls of async code.
         variables: The context variables of an async job's function, if ``caller`` depends on them.
         parked_on: The waits for which the run was suspended.
+        succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.
     """
 
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
-        "caller", "contexts", "has_returned", "parked_on", "root", "run", "started", "variables",
+        "caller", "contexts", "has_returned", "parked_on", "root", "run", "started", "succeeded", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -70,6 +72,7 @@ class Attempt:
         self.has_returned = False
         self.contexts: dict[type, Any] = {}
         self.parked_on: Sequence[Wait[object]] = ()
+        self.succeeded: dict[int, ChildOutcome] | None = None
         self._process_services = services
         self._pinned_services: Services | None = None
         self._calls = [] if steps is None else [Calls(run, services, steps, self.root)]

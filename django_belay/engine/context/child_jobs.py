@@ -27,6 +27,7 @@ from django_belay.exceptions import (
     Snooze,
     SpawnChanged,
 )
+from django_belay.storage.base import Inserted
 
 #: Rows per insert. The first child jobs can run while later ones are still being inserted.
 INSERT_BATCH = 1_000
@@ -52,17 +53,14 @@ class ChildJobs:
             step_name = names.spawn_step(name)
             self._calls.link(step_name)
             self._steps.track_name(step_name)
-            step = self._steps.find(step_name)
-            if step is None:
+            if self._steps.find(step_name) is None:
                 self._steps.check_status()
                 self._calls.check_cancel()
                 # An outage may end in a failover that loses the children, so a retry starts with the insert.
                 self._steps.retry(
                     lambda: self._steps.record_once(step_name, self._insert(name, job, input_list))
                 )
-                step = self._steps.find(step_name)
-                assert step is not None
-            ids = read_ids(step)
+            ids = read_ids(self._steps.history.steps[step_name])
             # A failover can lose the children of an earlier spawn and give their IDs to this one's.
             if lost := [n for n in ids if self._calls.spawn_of_child.setdefault(n, name) != name]:
                 self.raise_gone(lost)
@@ -78,8 +76,16 @@ class ChildJobs:
                 path=f"spawn {name!r}",
             )
         rows = self._build_rows(name, job, inputs)
+        inserted: list[Inserted] = []
         for start in range(0, len(rows), INSERT_BATCH):
-            self._steps.retry(partial(self._insert_chunk, rows[start : start + INSERT_BATCH]))
+            inserted += self._steps.retry(partial(self._insert_chunk, rows[start : start + INSERT_BATCH]))
+        # One statement that added every row is not a partial insert, and no earlier run can have added more.
+        if (
+            self._run.is_first
+            and 0 < len(rows) <= INSERT_BATCH
+            and not any(one.duplicate for one in inserted)
+        ):
+            return [one.job_id for one in inserted]
         return self._find_child_ids(name, len(rows))
 
     def _build_rows(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[NewJob]:
@@ -101,7 +107,7 @@ class ChildJobs:
             return [replace(row, meta=meta) for row in rows]
         return rows
 
-    def _insert_chunk(self, rows: Sequence[NewJob]) -> None:
+    def _insert_chunk(self, rows: Sequence[NewJob]) -> Sequence[Inserted]:
         services = self._services
         with wrap_insert(rows, services.options.meta_sources) as pending, services.gate:
             try:
@@ -109,6 +115,7 @@ class ChildJobs:
             except JobNotFound:
                 raise LeaseLost from None
         call_hook(services.hooks.jobs_enqueued, rows, pending.inserted)
+        return pending.inserted
 
     def _find_child_ids(self, name: str, count: int) -> list[int]:
         """Look up the child ids by unique key, and check that no earlier attempt spawned more children."""

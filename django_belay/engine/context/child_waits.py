@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import datetime
 
@@ -26,6 +26,7 @@ from django_belay.contract.step_history import (
     WOKE,
     Header,
     join_path,
+    read_header,
     read_value,
 )
 from django_belay.contract.wait_record import wait_record
@@ -35,6 +36,9 @@ from django_belay.engine.context.history import CHILDREN_WAIT
 from django_belay.engine.context.waits import Wait
 from django_belay.exceptions import ChildrenFailed, JobError
 from django_belay.storage.base import ChildOutcome
+
+#: For up to this many child jobs, reading their outcomes replaces the query for an unfinished one.
+FEW_CHILDREN = 10
 
 
 class ChildrenWait(Wait[list[JSON]]):
@@ -50,7 +54,14 @@ class ChildrenWait(Wait[list[JSON]]):
         self.name, self._failures = WOKE + call, CHILD_FAILURES + call
         self.signal = _get_signal(attempt)
         self._header = Header(parents=self._calls.frame.parents)
-        self._ids = [n for spawn in self._spawns for n in read_ids(steps[names.spawn_step(spawn)])]
+        self._ids = _list_ids(attempt, self._spawns)
+        # Whether the run has recorded nothing since it spawned the children, which are then rarely finished.
+        latest = next(reversed(steps), "")
+        self._is_new = (
+            bool(self._ids)
+            and self._spawns == [latest.removeprefix(SPAWN)]
+            and not self._steps.history.is_loaded(latest)
+        )
         self._outcomes = {n: _read_outcome(step) for n in self._ids if (step := steps.get(f"{CHILD}{n}"))}
         recorded = [fields for step in self._list_failure_records() for fields in read_value(step)]
         self._outcomes |= {fields["job_id"]: ChildOutcome(**fields) for fields in recorded}
@@ -91,16 +102,23 @@ class ChildrenWait(Wait[list[JSON]]):
     def poll(self) -> bool:
         attempt, job = self._attempt, self._attempt.job
         if ids := [job_id for job_id in self._ids if job_id not in self._outcomes]:
-            if not self._has_recorded_failures and _has_unfinished(attempt, self._spawns):
+            if self._is_new and not self.is_contested:
+                return False  # The children are checked before the job parks.
+            is_large = len(ids) > FEW_CHILDREN and not self._has_recorded_failures
+            if is_large and _has_unfinished(attempt, self._spawns):
                 return False
-            outcomes = self._steps.retry(lambda: attempt.services.storage.child_outcomes(job.id, ids))
-            by_id = {outcome.job_id: outcome for outcome in outcomes}
-            if missing := [job_id for job_id in ids if job_id not in by_id]:
+            outcomes = _read_outcomes(attempt, ids)
+            if not all(is_terminal(outcome.state) for outcome in outcomes.values()):
+                return False
+            if missing := [job_id for job_id in ids if job_id not in outcomes]:
                 ChildJobs(attempt).raise_gone(missing)
-            if not all(is_terminal(outcome.state) for outcome in outcomes):
-                return False  # A child job was retried between the two queries.
-            self._outcomes |= by_id
-        if get_child_meta(job):
+            self._outcomes |= outcomes
+            for job_id in ids:
+                (attempt.succeeded or {}).pop(job_id, None)
+        is_replayed = self._steps.history.is_replaying() and all(
+            one.state == "succeeded" for one in self._outcomes.values()
+        )
+        if get_child_meta(job) and not is_replayed:
             # Stop before the job can act on failures that a higher budget would undo.
             self._steps.check_status()
         return True
@@ -112,8 +130,18 @@ class ChildrenWait(Wait[list[JSON]]):
             steps = (names.await_until_step(names.CHILDREN_SIGNAL, number) for number in itertools.count(1))
             step = next(step for step in steps if step not in self._steps.history.steps)
             self._steps.record(step, {**wait_record(until=None), "spawns": self._spawns})
+        is_new, self._is_new = self._is_new, False
+        if is_new and is_alone and self._has_no_finished_child():
+            return False
         _clear_wake_up(self._attempt)
         return True
+
+    def _has_no_finished_child(self) -> bool:
+        """Return true if all of the job's children are unfinished, so that there is no signal to clear."""
+        if len(self._ids) > FEW_CHILDREN or len(ChildJobs(self._attempt).list_spawns()) > 1:
+            return False
+        outcomes = _read_outcomes(self._attempt, self._ids).values()
+        return sum(not is_terminal(outcome.state) for outcome in outcomes) == len(self._ids)
 
     def get_end_time(self) -> datetime:
         storage, job = self._attempt.services.storage, self._attempt.job
@@ -149,10 +177,46 @@ class ChildrenWait(Wait[list[JSON]]):
 def park_again(attempt: Attempt) -> Awaiting | None:
     """Return the wait of a job that was woken although the children that it alone waits for are unfinished."""
     last = None if attempt.run.is_first else _find_last_wait(attempt)
-    if last is None or not (spawns := _read_spawns(last)) or not _has_unfinished(attempt, spawns):
+    if not (spawns := _read_spawns(last)):
+        return None
+    ids = _list_ids(attempt, spawns)
+
+    def must_wait() -> bool:
+        if len(ids) > FEW_CHILDREN:
+            return _has_unfinished(attempt, spawns)
+        return not all(is_terminal(outcome.state) for outcome in _read_outcomes(attempt, ids).values())
+
+    if not must_wait():
         return None
     _clear_wake_up(attempt)
-    return _get_signal(attempt) if _has_unfinished(attempt, spawns) else None
+    return _get_signal(attempt) if must_wait() else None
+
+
+def _list_ids(attempt: Attempt, spawns: Iterable[str]) -> list[int]:
+    steps = (attempt.steps.history.steps.get(names.spawn_step(spawn)) for spawn in spawns)
+    return [job_id for step in steps if step for job_id in read_ids(step)]
+
+
+def _read_outcomes(attempt: Attempt, ids: Sequence[int]) -> dict[int, ChildOutcome]:
+    """Return the outcomes of those child jobs that exist. A run's first query includes the calls it replays."""
+    storage, parent_id, steps = attempt.services.storage, attempt.job.id, attempt.steps.history.steps
+    succeeded, replayed = attempt.succeeded, []
+    if succeeded is None:
+        succeeded = attempt.succeeded = {}
+        calls = {name: read_header(steps[name]) for name in list(steps) if name.startswith(CALLED)}
+        # The calls inside a finished step are not made again.
+        replayed = [
+            name.removeprefix(CALLED)
+            for name, header in calls.items()
+            if header and steps.keys().isdisjoint(header.parents)
+        ]
+    outcomes = {job_id: outcome for job_id in ids if (outcome := succeeded.get(job_id))}
+    if unread := [job_id for job_id in ids if job_id not in outcomes]:
+        unread += _list_ids(attempt, replayed)
+        found = attempt.steps.retry(lambda: storage.child_outcomes(parent_id, unread))
+        succeeded |= {outcome.job_id: outcome for outcome in found if outcome.state == "succeeded"}
+        outcomes |= {outcome.job_id: outcome for outcome in found}
+    return {job_id: outcomes[job_id] for job_id in ids if job_id in outcomes}
 
 
 def _find_last_wait(attempt: Attempt) -> Step | None:

@@ -18,14 +18,17 @@ from tests.behaviour.workbench import Workbench
 def bench(store: Storage, clock: SimClock) -> Workbench:
     bench = Workbench(store, clock)
     bench.define(lambda ctx: ctx.map_children("fan", "child", [{}]), "parent")
+    bench.define(lambda ctx: [ctx.map_children(name, "child", [{}]) for name in "ab"], "two_spawns")
     bench.define(lambda: None, "child")
-    bench.add("parent")
     return bench
 
 
 def test_parent_rechecks_children_after_clearing_the_signal(
     bench: Workbench, store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    bench.add("two_spawns")
+    bench.run()
+    bench.run()  # The first child leaves a signal.
     clear = store.clear_signal_in_run
 
     def finish_child_then_clear(*args: Any, **kwargs: Any) -> Any:
@@ -38,6 +41,26 @@ def test_parent_rechecks_children_after_clearing_the_signal(
     assert store.find_signal([f"job:{parent.id}"], "$children") is None
 
 
+def test_first_child_that_finishes_after_the_check_wakes_the_parent(bench: Workbench, store: Storage) -> None:
+    parent_id = bench.add("parent")
+    park = bench.execute()
+    assert bench.run().parent_id == parent_id
+    bench.write(park)
+    assert bench.run().state == store.get_job(parent_id).state == "succeeded"
+
+
+@pytest.mark.parametrize(("count", "state"), [(1, "succeeded"), (2, "awaiting")])
+def test_child_that_finishes_before_the_wait_causes_no_extra_run(
+    bench: Workbench, store: Storage, clock: SimClock, count: int, state: str
+) -> None:
+    def parent(ctx: Any) -> None:
+        ctx.spawn_many("fan", "child", [{}] * count)
+        ack_job(store, clock, claim_one(store, clock))
+        ctx.wait_children()
+
+    assert bench.run_once(parent).state == state
+
+
 def test_sweeper_wakes_parent_that_received_no_signal(
     bench: Workbench,
     store: Storage,
@@ -46,6 +69,7 @@ def test_sweeper_wakes_parent_that_received_no_signal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(store, "read_clock", clock.now)
+    bench.add("parent")
     parent = bench.run()
     assert parent.state == "awaiting"
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE parent_id = %s", (parent.id,))

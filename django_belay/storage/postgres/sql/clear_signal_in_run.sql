@@ -2,7 +2,7 @@
 -- Delete the signal and record the step atomically, only if the attempt still holds its lease.
 WITH job AS MATERIALIZED (
   SELECT j.id FROM belay_jobs AS j
-   WHERE j.id = %(job_id)s::bigint AND j.state = 'running' AND j.leased_by = %(leased_by)s::text
+   WHERE j.id = %(job_id)s::bigint AND j.state || '' = 'running' AND j.leased_by = %(leased_by)s::text
      AND NOT EXISTS (SELECT 1 FROM belay_steps AS s
                       WHERE s.job_id = %(job_id)s::bigint AND s.name = %(step)s::text)
      FOR KEY SHARE

@@ -3,7 +3,7 @@
 -- and erasing, but not lease renewals.
 WITH job AS MATERIALIZED (
   SELECT j.id FROM belay_jobs AS j
-   WHERE j.id = %(job_id)s::bigint AND j.state = 'running' AND j.leased_by = %(leased_by)s::text
+   WHERE j.id = %(job_id)s::bigint AND j.state || '' = 'running' AND j.leased_by = %(leased_by)s::text
      FOR KEY SHARE
 )
 INSERT INTO belay_signals AS s (scope, name, payload, inserted_at)
