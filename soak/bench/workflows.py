@@ -1,6 +1,6 @@
 """Compare the time to run workflows of several shapes with the time to run as many independent jobs.
 
-The target is a ratio below 3 at every count. A ratio that grows with the count indicates a superlinear cost.
+A ratio that grows with the count indicates a superlinear cost.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import os
 import time
 from collections.abc import Callable, Mapping
 
-from soak.bench.children import truncate_tables
+import psycopg
+
 from soak.bench.site import add_postgres_option, bench_site, time_drain
 
 #: Maps each member's name to the names of its dependencies.
@@ -54,7 +55,12 @@ SHAPES: Mapping[str, Callable[[int], Shape]] = {
     "fan": fan,
     "pairs": pairs,
 }
-NAMES = [*SHAPES, "batch"]
+NAMES = [*SHAPES, "batch", "children"]
+
+
+def truncate_tables(dsn: str) -> None:
+    with psycopg.connect(dsn, autocommit=True) as connection:
+        connection.execute("TRUNCATE belay_jobs, belay_steps, belay_signals")
 
 
 def enqueue_workflow(shape: Shape) -> float:
@@ -82,8 +88,19 @@ def enqueue_batch(count: int) -> float:
     return time.perf_counter() - before
 
 
+def enqueue_parent(count: int) -> float:
+    """Enqueue a parent that makes ``count`` jobs with its children, and return the elapsed seconds."""
+    from soak.bench.jobs import parent
+
+    before = time.perf_counter()
+    parent.enqueue(count=count - 1)
+    return time.perf_counter() - before
+
+
 def enqueue(name: str, count: int) -> float:
-    return enqueue_batch(count) if name == "batch" else enqueue_workflow(SHAPES[name](count))
+    if name in SHAPES:
+        return enqueue_workflow(SHAPES[name](count))
+    return enqueue_batch(count) if name == "batch" else enqueue_parent(count)
 
 
 def main() -> None:

@@ -8,21 +8,23 @@ from xml.etree import ElementTree
 
 import pytest
 
-from soak.bench.peers import chart, page
+from soak.bench.peers import chart, page, readme
+from soak.bench.peers.deployment import DISTANT, PERSISTENT
 from soak.bench.peers.measurements import check_acks
 from soak.bench.peers.results import RESULTS, Results
-from soak.bench.peers.scenarios import schedule
+from soak.bench.peers.scenarios import SCENARIOS, schedule, with_baselines
 from soak.bench.peers.servers import MeasurementError
-from soak.bench.peers.systems import ASYNCPG, BELAY, PSYCOPG
+from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, PROCRASTINATE, PSYCOPG, TASKS_DB
 from soak.bench.site import ROOT
 
 OURS, PEER = BELAY.name, ASYNCPG.name
+SETUP = {"Date": "2020-01-01", "Commit": "aaa", "Machine": "Z80, 2 cores", "Scale": "1"}
 
 
 def make_results(scenarios: dict[str, dict[str, list[dict[str, Any]]]]) -> Results:
     results = Results()
     for name, cases in scenarios.items():
-        results.begin(name, {"Commit": "aaa", "Scale": "1"}, planned=0)
+        results.begin(name, SETUP)
         for case, runs in cases.items():
             for metrics in runs:
                 results.add(name, case, metrics)
@@ -47,20 +49,30 @@ def test_latency_percentiles_pool_all_runs() -> None:
     assert results.summary("latency", OURS, "p99") == (297, 99, 299)
 
 
-def test_targets_are_computed() -> None:
-    scenarios = {
-        "drain-100": {OURS: [{"rate": 1050, "worker_rss": 61, "worker_pss": 50}], PEER: rates(1000)},
-        "async": {OURS: rates(1100)},
-        "latency": {OURS: [{"latencies": [2, 2, 5]}], PEER: [{"latencies": [4]}]},
-    }
-    text = page.render(make_results(scenarios))
-    assert f"| Drain, concurrency 10 | At least 1 × {PEER} | – | **Not measured** |" in text
-    assert f"| Drain, concurrency 100 | At least 1.1 × {PEER} | 1.05 | **Missed** |" in text
-    assert f"| Async jobs, concurrency 100 | At least 1.1 × {PEER} | 1.10 | Met |" in text
-    assert f"p50 | At most 1 × {PEER} | 0.50 | Met |" in text
-    assert "p99 | At most 2 × p50 | 2.50 | **Missed** |" in text
-    assert "RSS, concurrency 100 | At most 60 MiB | 61.00 | **Missed** |" in text
-    assert "PSS, concurrency 100 | At most 60 MiB | 50.00 | Met |" in text
+def test_shapes_show_their_share_beside_the_peers() -> None:
+    runs = [{"rate": 400, "percent": 40}, {"rate": 900, "percent": 30}, {"rate": 500, "percent": 55}]
+    cases = {OURS: runs, OURS + DISTANT: rates(70), PEER + DISTANT: [{"rate": 60, "percent": 6}]}
+    text = page.render(make_results({"global": cases}))
+    assert f"| `global` | 500 (400–900) **40%** | – | {PEER}: – |" in text
+    assert f"| `global` | 70 | {PEER}: 60 **6%** |" in text
+    assert "*Measured" not in text
+
+
+def test_every_shape_has_a_baseline_that_is_measured_first() -> None:
+    assert with_baselines(["paid", "noisy-10k"]) == ["drain-10", "steps", "paid", "io", "noisy-10k"]
+    for name, scenario in SCENARIOS.items():
+        if scenario.baseline:
+            assert with_baselines([name])[-2:] == [scenario.baseline, name]
+            assert scenario.cases.keys() <= SCENARIOS[scenario.baseline].cases.keys()
+
+
+def test_readme_quotes_the_orm_rates_with_persistent_connections() -> None:
+    cases = {OURS: rates(900), OURS + PERSISTENT: rates(600)}
+    for peer, rate in ((CELERY, 1200), (PROCRASTINATE, 300), (TASKS_DB, 200)):
+        cases |= {peer.name: rates(100), peer.name + PERSISTENT: rates(rate)}
+    text = " ".join(readme.render(make_results({"orm": cases}), readme.PATH.read_text("utf-8")).split())
+    assert "0.5 times that of Celery (Redis), 2.0 times that of Procrastinate and 3.0 times" in text
+    assert "no-op jobs" not in text
 
 
 def test_sizing_guide_is_computed() -> None:
@@ -85,12 +97,15 @@ def test_sizing_guide_is_computed() -> None:
 def test_repeating_a_scenario_replaces_only_its_results(tmp_path: Path) -> None:
     make_results({name: {OURS: rates(1)} for name in ("orm", "async", "steps")}).save(tmp_path / "saved.json")
     results = Results.load(tmp_path / "saved.json")
-    results.begin("orm", {"Commit": "bbb", "Scale": "0.5"}, planned=3)
+    results.begin("orm", SETUP | {"Commit": "bbb", "Scale": "0.5"})
+    results.begin_run("orm", cases=3)
     results.add("orm", OURS, {"rate": 2})
     results.mark_measured("orm")
     assert [results.values(name, OURS, "rate") for name in ("orm", "steps")] == [[2], [1]]
     text = page.render(results)
     assert "| Commit | aaa; bbb for `orm` |" in text
+    assert "*Measured on 2020-01-01 at commit `bbb` (Z80, 2 cores).*" in text
+    assert "at commit `aaa` (Z80, 2 cores); `orm` on 2020-01-01 at commit `bbb`" in text
     assert "`orm` was interrupted. Measurements left: 2." in text
     assert "`orm` used 0.5 times" in text
 
@@ -100,6 +115,8 @@ def test_published_page_matches_the_saved_results() -> None:
     results, path = Results.load(RESULTS), ROOT / "docs/reference/performance.md"
     assert path.read_text(encoding="utf-8") == page.render(results)
     assert path.with_suffix(".svg").read_text(encoding="utf-8") == chart.render(results)
+    text = readme.PATH.read_text(encoding="utf-8")
+    assert text == readme.render(results, text)
 
 
 def test_bars_are_proportional_to_the_medians() -> None:
@@ -110,8 +127,8 @@ def test_bars_are_proportional_to_the_medians() -> None:
 
 def test_systems_alternate_and_the_sustained_run_is_last() -> None:
     *order, last = schedule(["latency", "sustained"], runs=2)
-    assert [case for _, case in order] == [OURS, PEER, PSYCOPG.name, PEER, PSYCOPG.name, OURS]
-    assert last == ("sustained", OURS)
+    assert [cases for _, cases in order] == [[OURS, PEER, PSYCOPG.name], [PEER, PSYCOPG.name, OURS]]
+    assert last == ("sustained", [OURS])
 
 
 def test_jobs_that_were_not_acked_fail_the_measurement() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from html import escape
 
+from soak.bench.peers.comparisons import CHARTED, Comparison
 from soak.bench.peers.results import Results, format_number
 from soak.bench.peers.systems import BELAY
-from soak.bench.peers.targets import COMPARISONS, Comparison
 
 PANEL_WIDTH, PANEL_HEIGHT, ROW_HEIGHT, MARGIN = 400, 110, 22, 16
 BAR_LEFT, BAR_WIDTH = 138, 190
@@ -22,14 +22,14 @@ text { fill: var(--text) } path { stroke: var(--text) }
 
 def render(results: Results) -> str:
     width = 2 * PANEL_WIDTH + MARGIN
-    height = (len(COMPARISONS) + 1) // 2 * PANEL_HEIGHT + ROW_HEIGHT + MARGIN
+    height = (len(CHARTED) + 1) // 2 * PANEL_HEIGHT + ROW_HEIGHT + MARGIN
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" role="img">',
         "<title>django_belay compared with other job queues</title>",
         f"<style>{STYLE}</style>",
         f'<rect class="background" width="{width}" height="{height}" rx="6"/>',
     ]
-    for index, comparison in enumerate(COMPARISONS):
+    for index, comparison in enumerate(CHARTED):
         x, y = MARGIN + index % 2 * PANEL_WIDTH, MARGIN + index // 2 * PANEL_HEIGHT
         lines += [f'<g transform="translate({x} {y})">', *_panel(results, comparison), "</g>"]
     return "\n".join([*lines, "</svg>\n"])

@@ -7,9 +7,11 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -18,12 +20,25 @@ import psutil
 import psycopg
 from psycopg import sql
 
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Connector
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from soak.bench.peers import servers
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.servers import HOST, MeasurementError
 from soak.bench.peers.systems import BELAY, CELERY, DRIVERS, JOURNAL, RAW_SQL, System
 from soak.bench.site import ROOT
+from soak.distance import Distance
+from soak.proxy import dial
+
+DISTANCE_MS = 2
+DISTANT, PERSISTENT = f", {DISTANCE_MS} ms away", ", persistent connections"
+LIMITS: Mapping[str, Mapping[str, Any]] = {
+    "": {},
+    "global": {"global_limit": 10},
+    "rate": {"rate": {"allowed": probe.RATE_LIMIT, "period": 60}},
+    "tenant": {"global_limit": probe.TENANT_LIMIT, "partition": ["input", "tenant"]},
+}
 
 
 @dataclass(frozen=True)
@@ -35,6 +50,22 @@ class Case:
     concurrency: int = 10
     processes: int = 1
     backlog: int = 30_000
+    limit: str = ""  # A key of LIMITS. Each peer's driver translates it.
+    is_distant: bool = False
+    is_persistent: bool = False
+
+    @property
+    def label(self) -> str:
+        return self.system.name + DISTANT * self.is_distant + PERSISTENT * self.is_persistent
+
+    @property
+    def ticks_per_job(self) -> int:
+        return probe.STEPS if self.job in ("steps", "paid", "messages") else 1
+
+    @property
+    def template(self) -> tuple[str, str, int]:
+        """Return a key that is equal for cases that start from the same stored data."""
+        return (BELAY if self.system is RAW_SQL else self.system).name, self.job, self.backlog
 
 
 @dataclass
@@ -92,6 +123,16 @@ class Deployment:
     def count(self, query: str) -> int:
         return int(self.connection.execute(query).fetchall()[0][0])
 
+    def count_succeeded(self) -> int:
+        if self.case.system is not JOURNAL:
+            return self.count(self.case.system.succeeded_sql)
+        # A journal does not count its succeeded jobs. They are those that ran, less the unacked and the failed.
+        directory = JournalDirectory(self.directory / "journal")
+        with closing(RemoteStore(Connector(directory, start=None))) as store:
+            queues = store.queue_stats(now=datetime.now(UTC))
+        ran = sum(self.counters().values()) // self.case.ticks_per_job
+        return ran - sum(queue.running + queue.scheduled + queue.failed for queue in queues)
+
 
 @dataclass
 class Testbed:
@@ -100,14 +141,26 @@ class Testbed:
     port: int
     directory: Path
     interpreters: Mapping[str, Path]
-    templates: dict[tuple[str, str, int], str] = field(default_factory=dict)
+    templates: dict[tuple[str, str, int], Future[str]] = field(default_factory=dict)
 
-    def dsn(self, database: str = "postgres") -> str:
-        return f"postgresql://postgres@{HOST}:{self.port}/{database}"
+    def dsn(self, database: str = "postgres", port: int | None = None) -> str:
+        return f"postgresql://postgres@{HOST}:{port or self.port}/{database}"
+
+    def build_templates(self, cases: Iterable[Case]) -> Iterator[tuple[int, int]]:
+        """Build the cases' templates and yield how many of how many are done. ``deploy()`` raises any errors."""
+        executor = ThreadPoolExecutor(min(4, (os.cpu_count() or 1) + 1))
+        try:
+            for case in sorted(cases, key=lambda case: -case.backlog):
+                if case.template not in self.templates:
+                    self.templates[case.template] = executor.submit(self._build_template, case)
+            for number, _ in enumerate(as_completed(self.templates.values()), 1):
+                yield number, len(self.templates)
+        finally:
+            executor.shutdown(cancel_futures=True)
 
     @contextmanager
     def deploy(self, case: Case) -> Iterator[Deployment]:
-        template = self._template(replace(case, system=BELAY) if case.system is RAW_SQL else case)
+        template = self.templates[case.template].result()
         name = uuid4().hex[:8]
         skip = shutil.ignore_patterns("log", "run")
         shutil.copytree(self.directory / template, self.directory / name, ignore=skip)
@@ -120,33 +173,42 @@ class Testbed:
             self._execute("DROP DATABASE {} WITH (FORCE)", name)
             shutil.rmtree(self.directory / name, ignore_errors=True)
 
-    def _template(self, case: Case) -> str:
-        key = (case.system.name, case.job, case.backlog)
-        if key not in self.templates:
-            name = uuid4().hex[:8]
-            (self.directory / name).mkdir()
-            self._execute("CREATE DATABASE {}", name)
-            with self._open(case, name, is_template=True) as deployment:
-                deployment.call("fill", case.job, case.backlog)
-                # Like autovacuum, skip empty tables: their statistics would mislead the planner.
-                used = "SELECT schemaname, relname FROM pg_stat_user_tables WHERE pg_relation_size(relid) > 0"
-                for table in deployment.connection.execute(used).fetchall():
-                    deployment.connection.execute(sql.SQL("VACUUM ANALYZE {}").format(sql.Identifier(*table)))
-            self.templates[key] = name
-        return self.templates[key]
+    def _build_template(self, case: Case) -> str:
+        case = replace(case, system=BELAY if case.system is RAW_SQL else case.system, is_distant=False)
+        name = uuid4().hex[:8]
+        (self.directory / name).mkdir()
+        self._execute("CREATE DATABASE {}", name)
+        with self._open(case, name, is_template=True) as deployment:
+            deployment.call("fill", case.job, case.backlog, timeout=420)
+            # Like autovacuum, skip empty tables: their statistics would mislead the planner.
+            used = "SELECT schemaname, relname FROM pg_stat_user_tables WHERE pg_relation_size(relid) > 0"
+            for table in deployment.connection.execute(used).fetchall():
+                deployment.connection.execute(sql.SQL("VACUUM ANALYZE {}").format(sql.Identifier(*table)))
+        return name
 
     @contextmanager
     def _open(self, case: Case, name: str, *, is_template: bool = False) -> Iterator[Deployment]:
         system, directory = case.system, self.directory / name
         (directory / "log").touch()
-        # Inherit no variables that could configure a system or point it at another server.
-        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "BENCH_DSN": self.dsn(name)}
-        if system.apps is not None:
-            environment["DJANGO_SETTINGS_MODULE"] = f"{DRIVERS}.settings"
-            environment["BENCH_SETTINGS"] = json.dumps(self._settings(system, name))
         with ExitStack() as cleanup:
+
+            def reach(port: int) -> int:
+                """Return the port through which the system reaches a server."""
+                if not case.is_distant:
+                    return port
+                proxy = Distance(lambda: dial({"host": HOST, "port": port}), DISTANCE_MS / 1000)
+                return cleanup.enter_context(proxy).port
+
+            port = reach(self.port)
+            # Inherit no variables that could configure a system or point it at another server.
+            environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}
+            environment |= {"BENCH_DSN": self.dsn(name, port), "BENCH_LIMIT": case.limit}
+            if system.apps is not None:
+                environment["DJANGO_SETTINGS_MODULE"] = f"{DRIVERS}.settings"
+                environment["BENCH_SETTINGS"] = json.dumps(self._settings(case, name, port))
             if system is CELERY:
-                environment["BENCH_REDIS"] = cleanup.enter_context(servers.redis(directory, save=is_template))
+                redis_port = cleanup.enter_context(servers.redis(directory, save=is_template))
+                environment["BENCH_REDIS"] = f"redis://{HOST}:{reach(redis_port)}"
             if system is JOURNAL:
                 cleanup.callback(_stop_owner, JournalDirectory(directory / "journal"))
             connection = cleanup.enter_context(psycopg.connect(self.dsn(name), autocommit=True))
@@ -158,17 +220,20 @@ class Testbed:
                 error.add_note((directory / "log").read_text(errors="replace")[-3000:])
                 raise
 
-    def _settings(self, system: System, name: str) -> dict[str, Any]:
-        address = {"HOST": HOST, "PORT": self.port, "USER": "postgres", "NAME": name}
-        settings: dict[str, Any] = {
-            "DATABASES": {"default": {"ENGINE": "django.db.backends.postgresql", **address}},
-            "INSTALLED_APPS": [*(system.apps or ()), DRIVERS],
-            **system.settings,
-        }
+    def _settings(self, case: Case, name: str, port: int) -> dict[str, Any]:
+        system = case.system
+        database = {"HOST": HOST, "PORT": port, "USER": "postgres", "NAME": name}
+        database["CONN_MAX_AGE"] = None if case.is_persistent else 0
+        belay = {"QUEUES": {"default": {"limit": case.concurrency, **LIMITS[case.limit]}}}
         if system is JOURNAL:
             options = {"directory": str(self.directory / name / "journal"), "validated_filesystem": True}
-            settings["BELAY"] = {"STORAGE": {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}}
-        return settings
+            belay["STORAGE"] = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
+        return {
+            "DATABASES": {"default": {"ENGINE": "django.db.backends.postgresql", **database}},
+            "INSTALLED_APPS": [*(system.apps or ()), DRIVERS],
+            **system.settings,
+            "BELAY": belay | system.settings.get("BELAY", {}),
+        }
 
     def _execute(self, statement: str, *names: str) -> None:
         with psycopg.connect(self.dsn(), autocommit=True) as connection:

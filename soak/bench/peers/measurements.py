@@ -7,25 +7,30 @@ from collections.abc import Iterator
 from typing import Any
 
 import psutil
+import psycopg
 
 from soak.bench.peers.deployment import Deployment
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.servers import MeasurementError
-from soak.bench.peers.systems import DRIVERS, JOURNAL
+from soak.bench.peers.systems import CELERY, DRIVERS
 
 Metrics = dict[str, Any]
 
 WARM_UP_S = 0.3
+MAX_WARM_UP_S = 3.0
 DRAIN_S = 2.0
 ENQUEUE_S = 1.0
 LATENCY_JOBS = 80
 SUSTAINED_MINUTES = 10
+SNAPSHOT_S = 60
+SNAPSHOT_WINDOW_S = 10
 MIB = 2**20
 
 CONNECTIONS = """
     SELECT count(*) FROM pg_stat_activity
      WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
 """
+SESSIONS = "SELECT sessions FROM pg_stat_database WHERE datname = current_database()"
 TABLE_STATS = """
     SELECT pg_total_relation_size(relid), n_tup_del, autovacuum_count
       FROM pg_stat_user_tables WHERE relname = 'belay_jobs'
@@ -35,24 +40,60 @@ UNSUCCESSFUL = "SELECT count(*) FROM belay_jobs WHERE state <> 'succeeded' OR at
 
 def drain(deployment: Deployment, scale: float) -> Iterator[Metrics]:
     case = deployment.case
-    ticks_per_job = probe.STEPS if case.job == "steps" else 1
-    total = case.backlog * ticks_per_job
+    total = case.backlog * case.ticks_per_job
     deployment.start_workers()
     # Each process starts threads and opens connections during its first jobs.
-    start, first = _observe(deployment, WARM_UP_S * max(1, case.processes / 2), 0.25 * total)
+    _observe(deployment, WARM_UP_S * max(1, case.processes / 2), 0.25 * total)
+    first_jobs = case.concurrency * case.processes * max(2, case.ticks_per_job)
+    start, first = _observe(deployment, MAX_WARM_UP_S, min(first_jobs + 1, 0.25 * total))
+    # Much of the cost of these jobs is in their acks, which can fall behind, so only stored outcomes count.
+    counts_stored = case.job in ("flow", "children") and case.system is not CELERY
+    if counts_stored:
+        first, start = deployment.count_succeeded(), time.perf_counter()
     end, last = _observe(deployment, DRAIN_S * scale, 0.9 * total)
-    if case.system is JOURNAL:
-        usage = _usage(deployment)
-        succeeded = case.backlog - deployment.call("count_not_succeeded")
+    if counts_stored:
+        last, end = deployment.count_succeeded(), time.perf_counter()
     else:
-        succeeded = deployment.count(case.system.succeeded_sql)
-        usage = _usage(deployment)
+        _check_work(deployment, last)
     if last <= first:
         raise MeasurementError("No jobs ran during the measurement.")
-    check_acks(last // ticks_per_job, succeeded, slots=case.concurrency * case.processes)
-    if case.job == "orm" and deployment.count("SELECT sum(value) FROM drivers_counter") < last:
+    yield {"rate": (last - first) / (end - start), **_usage(deployment)}
+
+
+def snapshot(deployment: Deployment, scale: float) -> Iterator[Metrics]:
+    """Measure a drain before another session opens a transaction, and again once that has been open for a while."""
+    window, limit = SNAPSHOT_WINDOW_S * scale, 0.98 * deployment.case.backlog
+
+    def rate() -> float:
+        (start, first), (end, last) = _sample(deployment), _observe(deployment, window, limit)
+        if last >= limit:
+            raise MeasurementError("The backlog ran out.")
+        return (last - first) / (end - start)
+
+    deployment.start_workers()
+    time.sleep(WARM_UP_S)
+    before = rate()
+    with psycopg.connect(deployment.environment["BENCH_DSN"]) as report:
+        report.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        report.execute("SELECT count(*) FROM pg_class")
+        time.sleep(SNAPSHOT_S * scale - window)
+        after = rate()
+    _check_work(deployment, _sample(deployment)[1])
+    yield {"before": before, "rate": after, "percent": 100 * after / before}
+
+
+def _check_work(deployment: Deployment, ticks: int) -> None:
+    case = deployment.case
+    if case.system is CELERY:
+        if "Traceback" in (deployment.directory / "log").read_text():
+            raise MeasurementError("The worker logged an error.")
+    else:
+        slots = case.concurrency * case.processes
+        check_acks(ticks // case.ticks_per_job, deployment.count_succeeded(), slots=slots)
+    if case.job in ("orm", "aorm") and deployment.count("SELECT sum(value) FROM drivers_counter") < ticks:
         raise MeasurementError("Some of the jobs' writes are missing.")
-    yield {"rate": (last - first) / (end - start), **usage}
+    if case.is_persistent and deployment.count(SESSIONS) > 50 + 0.05 * ticks:
+        raise MeasurementError("The connections were not persistent.")
 
 
 def check_acks(ran: int, succeeded: int, *, slots: int) -> None:

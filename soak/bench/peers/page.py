@@ -6,16 +6,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from string import Template
 
-from soak.bench.peers import chart, measurements, sizing, targets
-from soak.bench.peers.deployment import Case
+from soak.bench.peers import chart, comparisons, measurements, sizing
+from soak.bench.peers.deployment import DISTANCE_MS, DISTANT, PERSISTENT, Case
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.results import Results, Summary, format_number
 from soak.bench.peers.scenarios import PROCESSES, RETENTION_S, SCENARIOS
 from soak.bench.peers.servers import MAX_CONNECTIONS
-from soak.bench.peers.systems import ASYNCPG, BELAY, DBOS_POLL_S, JOURNAL, PSYCOPG, RAW_SQL
+from soak.bench.peers.systems import ASYNCPG, BELAY, DBOS_POLL_S, JOURNAL, PSYCOPG, RAW_SQL, System
 
 MISSING = "–"
 Cell = Summary | float | str | None
+SHAPES = ("drain-10", "small-flows", "children", "global", "rate", "tenants", "steps", "paid", "messages", "io", "noisy-10k", "orm", "aorm")  # fmt: skip
 
 
 def write(results: Results, directory: Path) -> Path:
@@ -28,23 +29,40 @@ def write(results: Results, directory: Path) -> Path:
 
 def render(results: Results) -> str:
     template = Template(Path(__file__).with_name("page.md.in").read_text(encoding="utf-8"))
+
+    def table(rows: Iterable[Sequence[Cell]], *scenarios: str) -> str:
+        return _table(rows) + _source(results, scenarios)
+
+    advice = "\n".join(f"- {line}" for line in sizing.advice(results))
     return template.substitute(
         warnings=_warnings(results),
-        targets=_table(_targets(results)),
-        pgqueuer=_table(_pgqueuer(results)),
-        steps=_table(_comparison(results, targets.STEPS)),
-        orm=_table(_comparison(results, targets.ORM)),
-        backends=_table(_backends(results)),
-        backlogs=_table(_backlogs(results)),
-        sustained=_table(_sustained(results)),
-        scaling=_table(_scaling(results, "scaling")),
-        scaling_io=_table(_scaling(results, "scaling-io")),
-        sizing="\n".join(f"- {line}" for line in sizing.advice(results)),
+        drains=table(
+            _rows(results, comparisons.DRAINS, JOURNAL), *(row.scenario for row in comparisons.DRAINS)
+        ),
+        clients=table(_rows(results, comparisons.CLIENTS), "enqueue", "latency"),
+        shapes=table(_shapes(results, ""), *SHAPES),
+        distant_shapes=table(_shapes(results, DISTANT), *SHAPES),
+        snapshot=table(_snapshot(results), "snapshot"),
+        orm=table(_orm(results), "orm"),
+        memory=table(_memory(results), "drain-10", "drain-100"),
+        sustained=table(_sustained(results), "sustained"),
+        scaling=table(_scaling(results, "scaling"), "scaling"),
+        scaling_io=table(_scaling(results, "scaling-io"), "scaling-io"),
+        sizing=advice + _source(results, ("scaling", "scaling-io", "sustained")),
         setup=_table(_setup(results)),
         backlog=f"{Case.backlog:,}",
         batch=probe.BATCH,
         step_count=probe.STEPS,
         io_wait=f"{1000 * probe.IO_WAIT_S:g}",
+        short_wait=f"{1000 * probe.SHORT_WAIT_S:g}",
+        children=probe.CHILDREN,
+        tenants=f"{probe.TENANTS:,}",
+        quiet_tenants=f"{probe.QUIET_TENANTS:,}",
+        tenant_limit=probe.TENANT_LIMIT,
+        distance=DISTANCE_MS,
+        snapshot_backlog=f"{SCENARIOS['snapshot'].cases[BELAY.name].backlog:,}",
+        snapshot_seconds=measurements.SNAPSHOT_S,
+        snapshot_window=measurements.SNAPSHOT_WINDOW_S,
         warm_up=measurements.WARM_UP_S,
         drain_seconds=f"{measurements.DRAIN_S:g}",
         enqueue_seconds=f"{measurements.ENQUEUE_S:g}",
@@ -81,45 +99,84 @@ def _warnings(results: Results) -> str:
     return f'\n!!! warning "Incomplete results"\n\n{items}' if lines else ""
 
 
-def _targets(results: Results) -> Iterator[list[Cell]]:
-    yield ["Workload", "Target", "Measured", "Result"]
-    for target in targets.evaluate(results):
+def _source(results: Results, scenarios: Sequence[str]) -> str:
+    """Say when and where the scenarios were measured, unless that is the same for the whole page."""
+    sources = {
+        name: "on {Date} at commit `{Commit}` ({Machine})".format_map(scenario["setup"])
+        for name, scenario in results.scenarios.items()
+    }
+    names: dict[str, list[str]] = {}
+    for name in scenarios:
+        if name in sources:
+            names.setdefault(sources[name], []).append(f"`{name}`")
+    if len(set(sources.values())) < 2 or not names:
+        return ""
+    usual, *others = sorted(names, key=lambda source: -len(names[source]))
+    exceptions = "".join(f"; {', '.join(names[source])} {source}" for source in others)
+    return f"\n\n*Measured {usual}{exceptions}.*"
+
+
+def _rows(results: Results, rows: Sequence[comparisons.Comparison], *others: System) -> Iterator[list[Cell]]:
+    systems = (BELAY, *others, ASYNCPG, PSYCOPG, RAW_SQL)
+    yield ["Workload", *(system.name for system in systems)]
+    for row in rows:
+        # A peer's other scenario stands in for it, but not for another configuration of django_belay.
         yield [
-            target.title,
-            f"At {'most' if target.is_maximum else 'least'} {target.limit:g} {target.unit}",
-            None if target.measured is None else f"{target.measured:.2f}",
-            target.status if target.status == "Met" else f"**{target.status}**",
+            f"{row.title} ({row.unit})",
+            *(None if row.peer_scenario and s in others else row.summary(results, s) for s in systems),
         ]
 
 
-def _pgqueuer(results: Results) -> Iterator[list[Cell]]:
-    systems = (BELAY, ASYNCPG, PSYCOPG, RAW_SQL)
-    yield ["Workload", *(system.name for system in systems)]
-    for row in targets.WITH_PGQUEUER:
-        yield [f"{row.title} ({row.unit})", *(row.summary(results, system) for system in systems)]
+def _rate_and_share(results: Results, scenario: str, label: str) -> str:
+    share = results.summary(scenario, label, "percent")
+    return _format(results.summary(scenario, label)) + (f" **{share.value:.0f}%**" if share else "")
 
 
-def _comparison(results: Results, comparison: targets.Comparison) -> Iterator[list[Cell]]:
-    yield ["System", comparison.unit.capitalize(), "PSS of all processes (MiB)"]
-    for system in comparison.systems:
-        memory = results.summary(comparison.scenario, system.name, "total_pss")
-        yield [system.name, comparison.summary(results, system), memory.value if memory else None]
+def _shapes(results: Results, variant: str) -> Iterator[list[Cell]]:
+    ours = (BELAY,) if variant else (BELAY, JOURNAL)
+    yield ["Workload", *(system.name for system in ours), "Peers"]
+    for name in SHAPES:
+        # A peer is listed if it runs the workload at both distances. The ORM comparison has its own table.
+        peers = [case.system for case in SCENARIOS[name].cases.values() if case.is_distant][1:]
+        yield [
+            f"`{name}`",
+            *(_rate_and_share(results, name, system.name + variant) for system in ours),
+            "<br>".join(
+                f"{peer.name}: {_rate_and_share(results, name, peer.name + variant)}" for peer in peers
+            ),
+        ]
 
 
-def _backends(results: Results) -> Iterator[list[Cell]]:
-    yield ["Storage", "Concurrency", "Jobs/s", "Worker process RSS", "PSS", "Supervisor RSS", "PSS"]
-    metrics = ("rate", "worker_rss", "worker_pss", "supervisor_rss", "supervisor_pss")
+def _snapshot(results: Results) -> Iterator[list[Cell]]:
+    yield ["System", "Before the transaction (jobs/s)", "At its end (jobs/s)"]
+    for label in SCENARIOS["snapshot"].cases:
+        yield [
+            label,
+            results.summary("snapshot", label, "before"),
+            _rate_and_share(results, "snapshot", label),
+        ]
+
+
+def _orm(results: Results) -> Iterator[list[Cell]]:
+    yield [
+        "System",
+        "Persistent connections (jobs/s)",
+        "Default settings (jobs/s)",
+        "PSS of all processes (MiB)",
+    ]
+    for system in comparisons.ORM.systems:
+        memory = results.summary("orm", system.name, "total_pss")
+        rates = (results.summary("orm", system.name + variant) for variant in (PERSISTENT, ""))
+        yield [system.name, *rates, memory.value if memory else None]
+
+
+def _memory(results: Results) -> Iterator[list[Cell]]:
+    yield ["Storage", "Concurrency", "Worker process RSS", "PSS", "Supervisor RSS", "PSS"]
+    metrics = ("worker_rss", "worker_pss", "supervisor_rss", "supervisor_pss")
     for concurrency in (10, 100):
         for storage, system in (("PostgreSQL", BELAY), ("Journal", JOURNAL)):
-            rate, *memory = (results.summary(f"drain-{concurrency}", system.name, name) for name in metrics)
-            yield [storage, concurrency, rate, *(size.value if size else None for size in memory)]
-
-
-def _backlogs(results: Results) -> Iterator[list[Cell]]:
-    yield ["Ready jobs", "Jobs/s"]
-    for name in ("drain-100", "backlog"):
-        backlog = SCENARIOS[name].cases[BELAY.name].backlog
-        yield [backlog, results.summary(name, BELAY.name)]
+            memory = (results.summary(f"drain-{concurrency}", system.name, name) for name in metrics)
+            yield [storage, concurrency, *(size.value if size else None for size in memory)]
 
 
 def _sustained(results: Results) -> Iterator[Sequence[Cell]]:

@@ -47,9 +47,14 @@ class Results:
         temporary.write_text(json.dumps(self.scenarios, indent=1) + "\n")
         temporary.replace(path)
 
-    def begin(self, scenario: str, setup: dict[str, str], planned: int) -> None:
+    def begin(self, scenario: str, setup: dict[str, str]) -> None:
         """Discard the scenario's earlier results, so that its cases are always measured side by side."""
-        self.scenarios[scenario] = {"setup": setup, "pending": planned, "cases": {}}
+        self.scenarios[scenario] = {"setup": {**setup, "Runs": "0"}, "pending": 0, "cases": {}}
+
+    def begin_run(self, scenario: str, cases: int) -> None:
+        saved = self.scenarios[scenario]
+        saved["setup"]["Runs"] = str(int(saved["setup"]["Runs"]) + 1)
+        saved["pending"] += cases
 
     def add(self, scenario: str, case: str, metrics: dict[str, Any]) -> None:
         metrics = {key: round(value, 2) if type(value) is float else value for key, value in metrics.items()}

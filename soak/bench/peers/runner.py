@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 import re
@@ -9,7 +10,6 @@ import statistics
 import tempfile
 import time
 import traceback
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import date
@@ -19,7 +19,7 @@ import psutil
 import psycopg
 
 from soak.bench.peers import servers
-from soak.bench.peers.deployment import Testbed
+from soak.bench.peers.deployment import Case, Testbed
 from soak.bench.peers.environments import install, output, versions
 from soak.bench.peers.measurements import Metrics
 from soak.bench.peers.results import Results
@@ -29,36 +29,65 @@ from soak.bench.site import ROOT
 
 
 def run(
-    names: Sequence[str], path: Path, *, python: str, postgres: int | None, runs: int, scale: float
+    names: Sequence[str],
+    path: Path,
+    *,
+    python: str,
+    postgres: int | None,
+    runs: int,
+    scale: float,
+    minutes: float = math.inf,
 ) -> None:
-    systems = {case.system.name: case.system for name in names for case in SCENARIOS[name].cases.values()}
+    """Measure the scenarios in turn. Stop before a run of a scenario that would end after ``minutes``."""
+    start = time.monotonic()
+
+    def report(message: str) -> None:
+        print("[{}:{:02}] {}".format(*divmod(int(time.monotonic() - start), 60), message), flush=True)
+
+    cases = [_scaled(case, scale) for name in names for case in SCENARIOS[name].cases.values()]
+    systems = {case.system.name: case.system for case in cases}
     interpreters = {name: install(system, python) for name, system in systems.items()}
     output(python, "-m", "compileall", "-q", ROOT / "django_belay", ROOT / "soak")
-    results, order = Results.load(path), schedule(names, runs)
-    not_started = Counter(name for name, _ in order)
+    results = Results.load(path)
     with servers.postgres(postgres) as port, tempfile.TemporaryDirectory(prefix="belay-bench-") as directory:
         testbed = Testbed(port, Path(directory), interpreters)
-        setup, start = _describe_machine(testbed), time.monotonic()
-        for number, (name, label) in enumerate(order, 1):
-            scenario = SCENARIOS[name]
-            if name in not_started:
-                size = {"Runs": str(min(runs, scenario.max_runs or runs)), "Scale": f"{scale:g}"}
+        setup = _describe_machine(testbed) | {"Scale": f"{scale:g}"}
+        for done, total in testbed.build_templates(cases):
+            report(f"Filled {done} of {total} backlogs")
+        durations: dict[str, float] = {}
+        rates: dict[tuple[str | None, str], float | None] = {}  # From each case's latest run.
+        for name, labels in schedule(names, runs):
+            scenario, run_start = SCENARIOS[name], time.monotonic()
+            if run_start + durations.get(name, 0) > start + 60 * minutes:
+                report(
+                    f"Out of time. Not measured: {', '.join(n for n in names if n not in durations) or 'none'}."
+                )
+                break
+            if name not in durations:
                 packages = _describe_systems(testbed, [case.system for case in scenario.cases.values()])
-                results.begin(name, setup | size | packages, not_started.pop(name))
-            for metrics in _measure(testbed, scenario, label, scale):
-                results.add(name, label, metrics)
+                results.begin(name, setup | packages)
+            results.begin_run(name, len(labels))
+            for label in labels:
+                for metrics in _measure(testbed, scenario, label, scale):
+                    rate = rates[name, label] = metrics.get("rate")
+                    if rate and (baseline := rates.get((scenario.baseline, label))):
+                        metrics["percent"] = 100 * rate / baseline
+                    results.add(name, label, metrics)
+                    results.save(path)
+                    number = results.scenarios[name]["setup"]["Runs"]
+                    report(f"Run {number} of {name}, {label}: {_describe_metrics(metrics)}")
+                results.mark_measured(name)
                 results.save(path)
-                minutes, seconds = divmod(int(time.monotonic() - start), 60)
-                progress = f"[{number}/{len(order)} {minutes}:{seconds:02}]"
-                print(f"{progress} {name}, {label}: {_describe_metrics(metrics)}", flush=True)
-            results.mark_measured(name)
-            results.save(path)
+            durations[name] = time.monotonic() - run_start
+
+
+def _scaled(case: Case, scale: float) -> Case:
+    return replace(case, backlog=round(case.backlog * scale))
 
 
 def _measure(testbed: Testbed, scenario: Scenario, label: str, scale: float) -> Iterator[Metrics]:
-    case = scenario.cases[label]
     try:
-        with testbed.deploy(replace(case, backlog=round(case.backlog * scale))) as deployment:
+        with testbed.deploy(_scaled(scenario.cases[label], scale)) as deployment:
             yield from scenario.measure(deployment, scale)
     except Exception as error:
         traceback.print_exc()
@@ -71,7 +100,9 @@ def _describe_metrics(metrics: Metrics) -> str:
         return f"FAILED: {metrics['error']}"
     if "latencies" in metrics:
         return f"p50 {statistics.median(metrics['latencies']):.1f} ms"
-    return ", ".join(f"{name} {value:,.0f}" for name, value in metrics.items() if not name.endswith("_pss"))
+    return ", ".join(
+        f"{name} {value:,.0f}" for name, value in metrics.items() if not name.endswith(("_pss", "_rss"))
+    )
 
 
 def _describe_machine(testbed: Testbed) -> dict[str, str]:

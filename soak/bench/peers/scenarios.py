@@ -9,7 +9,7 @@ from typing import Any
 
 from soak.bench.peers.deployment import Case, Deployment
 from soak.bench.peers.drivers import probe
-from soak.bench.peers.measurements import Metrics, drain, enqueue, latency, sustained
+from soak.bench.peers.measurements import Metrics, drain, enqueue, latency, snapshot, sustained
 from soak.bench.peers.systems import (
     ASYNCPG,
     BELAY,
@@ -26,6 +26,7 @@ from soak.bench.peers.systems import (
 PROCESSES = (1, 2, 4, 8, 16)
 RETENTION_S = 60
 CORES = min(10, os.cpu_count() or 1)
+PREFORK = {"concurrency": 1, "processes": 10}
 
 
 @dataclass(frozen=True)
@@ -33,10 +34,34 @@ class Scenario:
     measure: Callable[[Deployment, float], Iterator[Metrics]]
     cases: Mapping[str, Case]
     max_runs: int | None = None
+    baseline: str | None = None  # The scenario whose cases of the same label give this one's shares.
 
 
 def _cases(*systems: System, **workload: Any) -> dict[str, Case]:
-    return {system.name: Case(system, **workload) for system in systems}
+    return {case.label: case for case in (Case(system, **workload) for system in systems)}
+
+
+def _near_and_far(*systems: System, **workload: Any) -> dict[str, Case]:
+    on_servers = (system for system in systems if system is not JOURNAL)
+    return _cases(*systems, **workload) | _cases(*on_servers, **workload, is_distant=True)
+
+
+def _shape(baseline: str | None, backlog: int, peers: Mapping[System, int], **workload: Any) -> Scenario:
+    """Return a drain on both storage backends and on some peers, each with its own backlog, at both distances."""
+    cases = _near_and_far(BELAY, JOURNAL, backlog=backlog, **workload)
+    for peer, size in peers.items():
+        cases |= _near_and_far(peer, backlog=size, **workload, **(PREFORK if peer is CELERY else {}))
+    return Scenario(drain, cases, baseline=baseline)
+
+
+def _orm(**options: Any) -> dict[str, Case]:
+    workload = {"job": "orm", "backlog": probe.ORM_ROWS, **options}
+    return (
+        _cases(BELAY, **workload)
+        | _cases(CELERY, **workload | PREFORK | {"backlog": 4_000})
+        | _cases(TASKS_DB, **workload | {"backlog": 2_000}, concurrency=1, processes=min(10, 2 * CORES))
+        | _cases(PROCRASTINATE, **workload | {"backlog": 4_000}, processes=CORES)
+    )
 
 
 def _scaling(**workload: Any) -> Scenario:
@@ -45,38 +70,52 @@ def _scaling(**workload: Any) -> Scenario:
 
 
 _pruning = replace(BELAY, settings={"BELAY": {"RETENTION": {"succeeded": RETENTION_S}}})
-# Slower workloads have smaller backlogs, which still outlast a measurement.
+_plain = _shape(None, Case.backlog, {ASYNCPG: Case.backlog, DBOS: 1_000, CELERY: 4_000})
+# Slower workloads have smaller backlogs, which still outlast a measurement. A baseline precedes its shapes.
 SCENARIOS = {
-    "drain-10": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, JOURNAL, RAW_SQL)),
+    "drain-10": Scenario(drain, _plain.cases | _cases(PSYCOPG, RAW_SQL)),
+    "small-flows": _shape("drain-10", 8_000, {CELERY: 4_000}, job="flow"),
+    "children": _shape("drain-10", 10_000, {DBOS: 1_000}, job="children"),
+    "global": _shape("drain-10", Case.backlog, {ASYNCPG: Case.backlog}, limit="global"),
+    "rate": _shape("drain-10", Case.backlog, {DBOS: 1_000}, limit="rate"),
+    "tenants": _shape("drain-10", Case.backlog, {DBOS: 2_000}, job="tenants", limit="tenant"),
+    "steps": _shape("drain-10", 3_000, {DBOS: 500}, job="steps"),
+    "paid": _shape("steps", 3_000, {}, job="paid"),
+    "messages": _shape("drain-10", 400, {DBOS: 100}, job="messages"),
+    "io": _shape(None, 2_000, {DBOS: 1_000}, job="io"),
+    "noisy-10k": _shape("io", 40_000, {DBOS: 12_000}, job="noisy", limit="tenant"),
+    "orm": Scenario(
+        drain, _shape(None, probe.ORM_ROWS, {}, job="orm").cases | _orm() | _orm(is_persistent=True)
+    ),
+    "aorm": _shape("orm", probe.ORM_ROWS, {}, job="aorm"),
     "drain-100": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, JOURNAL, RAW_SQL, concurrency=100)),
     "async": Scenario(drain, _cases(BELAY, job="async", concurrency=100)),
-    "backlog": Scenario(drain, _cases(BELAY, concurrency=100, backlog=10 * Case.backlog)),
     "drain-2x100": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, RAW_SQL, concurrency=100, processes=2)),
+    "snapshot": Scenario(snapshot, _cases(BELAY, ASYNCPG, concurrency=100, backlog=1_000_000), max_runs=1),
     "enqueue": Scenario(enqueue, _cases(BELAY, ASYNCPG, PSYCOPG, RAW_SQL, backlog=0)),
     "latency": Scenario(latency, _cases(BELAY, ASYNCPG, PSYCOPG, backlog=0)),
-    "steps": Scenario(
-        drain, _cases(BELAY, job="steps", backlog=3_000) | _cases(DBOS, job="steps", backlog=500)
-    ),
-    "orm": Scenario(
-        drain,
-        _cases(BELAY, job="orm", backlog=probe.ORM_ROWS)
-        | _cases(CELERY, job="orm", concurrency=1, processes=10, backlog=1_500)
-        | _cases(TASKS_DB, job="orm", concurrency=1, processes=min(10, 2 * CORES), backlog=1_500)
-        | _cases(PROCRASTINATE, job="orm", processes=CORES, backlog=1_500),
-    ),
     "scaling": _scaling(concurrency=100, backlog=2 * Case.backlog),
     "scaling-io": _scaling(job="wait"),
     "sustained": Scenario(sustained, _cases(_pruning, concurrency=100), max_runs=1),
 }
 
 
-def schedule(names: Sequence[str], runs: int) -> list[tuple[str, str]]:
-    """Return each measurement's scenario and case. Every run starts with a different case."""
+def with_baselines(names: Sequence[str]) -> list[str]:
+    """Return the scenarios and the baselines that they need, in the order in which they are measured."""
+    needed = set(names)
+    for name, scenario in reversed(SCENARIOS.items()):
+        if name in needed and scenario.baseline:
+            needed.add(scenario.baseline)
+    return [name for name in SCENARIOS if name in needed]
+
+
+def schedule(names: Sequence[str], runs: int) -> list[tuple[str, list[str]]]:
+    """Return each run's scenario and cases. Every run of a scenario starts with a different case."""
     order = []
     for run in range(runs):
         for name in names:
             if run < (SCENARIOS[name].max_runs or runs):
                 labels = list(SCENARIOS[name].cases)
                 first = run % len(labels)
-                order += [(name, label) for label in labels[first:] + labels[:first]]
-    return sorted(order, key=lambda measurement: measurement[0] == "sustained")
+                order.append((name, labels[first:] + labels[:first]))
+    return sorted(order, key=lambda run: run[0] == "sustained")

@@ -79,12 +79,12 @@ def postgres(major: int | None) -> Iterator[int]:
 
 
 @contextmanager
-def redis(directory: Path, *, save: bool) -> Iterator[str]:
-    """Run Redis on the snapshot in ``directory`` and yield its URL. With ``save``, write a snapshot on exit."""
+def redis(directory: Path, *, save: bool) -> Iterator[int]:
+    """Run Redis on the snapshot in ``directory`` and yield its port. With ``save``, write a snapshot on exit."""
     port = _free_port()
     with background(["redis-server", "--bind", HOST, "--port", str(port)], directory) as server:
         wait_until(lambda: "Ready to accept" in (directory / "log").read_text(), "Redis")
-        yield f"redis://{HOST}:{port}"
+        yield port
         if save:
             server.terminate()
             server.wait(30)

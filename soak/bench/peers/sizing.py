@@ -9,7 +9,6 @@ from soak.bench.peers.drivers.probe import IO_WAIT_S
 from soak.bench.peers.results import Results
 from soak.bench.peers.scenarios import PROCESSES, SCENARIOS
 from soak.bench.peers.systems import BELAY
-from soak.bench.peers.targets import ratio
 
 
 def advice(results: Results) -> Iterator[str]:
@@ -55,8 +54,6 @@ def _processes(results: Results) -> Iterator[str]:
 
 
 def _database(results: Results) -> Iterator[str]:
-    if relative := ratio(results.summary("backlog", BELAY.name), results.summary("drain-100", BELAY.name)):
-        yield f"**Backlog.** With ten times the backlog, a worker ran at {relative:.0%} of its usual rate."
     minutes, ran, pruned, rows, sizes = (
         results.values("sustained", BELAY.name, metric)
         for metric in ("minute", "ran", "pruned", "rows", "table_mib")

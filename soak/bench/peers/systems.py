@@ -26,7 +26,7 @@ class System:
     succeeded_sql: str
     enqueued_sql: str = ""
     apps: tuple[str, ...] | None = None  # None if the system does not use Django.
-    settings: Mapping[str, Any] = field(default_factory=dict)
+    settings: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
 
 _project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -34,7 +34,7 @@ BELAY = System(
     name="django_belay",
     requirements=(*_project["dependencies"], *_project["optional-dependencies"]["binary"]),
     driver="jobs",
-    worker="django belay_worker -v 0 --queue default={concurrency} --processes {processes}",
+    worker="django belay_worker -v 0 --processes {processes}",
     succeeded_sql="SELECT count(*) FROM belay_jobs WHERE state = 'succeeded'",
     enqueued_sql="SELECT count(*) FROM belay_jobs",
     apps=("django_belay",),
@@ -57,7 +57,7 @@ CELERY = System(
     requirements=("celery[redis]==5.7.0", *DJANGO),
     driver="celery_app",
     worker=f"celery -A {DRIVERS}.celery_app worker --without-mingle --concurrency {{processes}}",
-    succeeded_sql="SELECT sum(value) FROM drivers_counter",  # Celery stores no results by default.
+    succeeded_sql="",  # Celery stores no results by default.
     apps=(),
 )
 PROCRASTINATE = System(

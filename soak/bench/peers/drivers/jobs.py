@@ -4,7 +4,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from django_belay import JobContext, client, job
+from django.core.management import call_command
+from django.db import transaction
+
+from django_belay import Budget, Cost, JobContext, Workflow, job, step
 from soak.bench.peers.drivers import models, probe
 
 
@@ -25,9 +28,46 @@ def wait() -> None:
 
 
 @job
-def steps(ctx: JobContext) -> None:
+def io(tenant: int = 0) -> None:
+    time.sleep(probe.SHORT_WAIT_S)
+    probe.tick()
+
+
+@job
+def for_tenant(tenant: int) -> None:
+    probe.tick()
+
+
+@step
+def one_step() -> None:
+    probe.tick()
+
+
+@job
+def steps() -> None:
+    for _ in range(probe.STEPS):
+        one_step()
+
+
+@job(budget=Budget(usd=100))
+def paid(ctx: JobContext) -> None:
     for number in range(probe.STEPS):
-        ctx.step(f"step-{number}", probe.tick)
+        ctx.step(f"step-{number}", probe.tick, cost=Cost(usd="0.01"))
+
+
+@job
+def parent(ctx: JobContext) -> None:
+    # Without a higher priority, the children would run only after every parent in the backlog had started.
+    ctx.map_children("parts", noop.using(priority=-1), [{}] * probe.CHILDREN)
+    probe.tick()
+
+
+@job
+def echo(ctx: JobContext) -> None:
+    for _ in range(probe.STEPS):
+        message = ctx.receive()
+        ctx.reply(message, message.payload)
+        probe.tick()
 
 
 @job
@@ -36,15 +76,51 @@ def orm(number: int) -> None:
 
 
 @job
+async def aorm(number: int) -> None:
+    await models.aincrement(number)
+
+
+@job
 def latency(sent: float) -> None:
     probe.record_latency(sent)
 
 
 def fill(name: str, count: int) -> None:
-    jobs: dict[str, Any] = {"noop": noop, "async": async_noop, "wait": wait, "steps": steps, "orm": orm}
     models.create_tables(name)
-    for batch in probe.batches(count):
-        jobs[name].enqueue_many({"number": number} if name == "orm" else {} for number in batch)
+    if name in ("tenants", "noisy"):
+        call_command("belay_migrate", verbosity=0)  # It creates the partition's index.
+    add_backlog(name, count)
+
+
+def add_backlog(name: str, count: int) -> None:
+    """Enqueue a workload that has ``count`` jobs, including those that its jobs will spawn."""
+    if name == "flow":
+        with transaction.atomic():
+            for _ in range(count // 2):
+                flow = Workflow()
+                flow.add("second", noop, deps=[flow.add("first", noop)])
+                flow.enqueue()
+    elif name == "messages":
+        handles = [echo.enqueue() for _ in range(count)]
+        with transaction.atomic():
+            for handle in handles:
+                for number in range(probe.STEPS):
+                    handle.send(number)
+    else:
+        function, inputs = _inputs(name, count)
+        for batch in probe.batches(len(inputs)):
+            function.enqueue_many(inputs[batch.start : batch.stop])
+
+
+def _inputs(name: str, count: int) -> tuple[Any, list[dict[str, int]]]:
+    if name == "children":
+        return parent, [{}] * (count // (1 + probe.CHILDREN))
+    if name in ("tenants", "noisy"):
+        return io if name == "noisy" else for_tenant, [{"tenant": key} for key in probe.tenants(name, count)]
+    if name in ("orm", "aorm"):
+        return orm if name == "orm" else aorm, [{"number": number} for number in range(count)]
+    jobs = {"noop": noop, "async": async_noop, "wait": wait, "io": io, "steps": steps, "paid": paid}
+    return jobs[name], [{}] * count
 
 
 def enqueue(seconds: float) -> dict[str, float]:
@@ -71,9 +147,3 @@ def produce() -> None:
             replaced += probe.BATCH
         else:
             time.sleep(0.02)
-
-
-def count_not_succeeded() -> int:
-    queues = client.stats()
-    assert all(queue.stopped_at is None for queue in queues), "The job counts are not exact."
-    return sum(queue.ready + queue.scheduled + queue.running + queue.failed for queue in queues)

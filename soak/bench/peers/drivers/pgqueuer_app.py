@@ -28,7 +28,7 @@ async def create() -> AsyncIterator[PgQueuer]:
     app = PgQueuer(await _connect())
 
     # One entrypoint serves all scenarios, because each one adds to the cost of a dequeue.
-    @app.entrypoint("noop")
+    @app.entrypoint("noop", concurrency_limit=10 if os.environ["BENCH_LIMIT"] == "global" else 0)
     async def noop(job: Job) -> None:
         if job.payload:
             probe.record_latency(float(job.payload))

@@ -17,6 +17,12 @@ BATCH = 500
 STEPS = 10
 ORM_ROWS = 10_000
 IO_WAIT_S = 0.05
+SHORT_WAIT_S = 0.02
+CHILDREN = 3
+TENANTS = 1_000
+QUIET_TENANTS = 10_000
+TENANT_LIMIT = 2
+RATE_LIMIT = 10**7  # Per minute.
 WARM_UP_CALLS = 40  # Enough for new connections to open and for their plans to be cached.
 GATE = "gate"
 LATENCIES = "latencies"
@@ -52,6 +58,14 @@ def read_counters(directory: Path) -> dict[int, int]:
 
 def batches(count: int) -> Iterator[range]:
     return (range(start, min(count, start + BATCH)) for start in range(0, count, BATCH))
+
+
+def tenants(job: str, count: int) -> list[int]:
+    """Return each job's tenant. In a noisy backlog, one tenant's jobs are ahead of all the others."""
+    if job == "tenants":
+        return [number % TENANTS for number in range(count)]
+    quiet = max(count // 2, min(QUIET_TENANTS, count * 5 // 6))
+    return [0] * (count - quiet) + [number % QUIET_TENANTS for number in range(quiet)]
 
 
 def timed_batches(seconds: float, result: dict[str, float]) -> Iterator[int]:
