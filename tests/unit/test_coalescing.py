@@ -71,12 +71,12 @@ def server() -> Server:
 
 
 def queue_requests(
-    server: Server, numbers: Sequence[int], key: Any = lambda n: n
+    server: Server, numbers: Sequence[int], key: Any = lambda n: n, running: int = coalescing.MAX_IN_FLIGHT
 ) -> tuple[Callers, Coalescer[int, int]]:
-    """Start the maximum number of statements, then queue requests for ``numbers`` behind them."""
+    """Start ``running`` statements, then queue requests for ``numbers`` behind them."""
     coalescer: Coalescer[int, int] = Coalescer(server.run_one, server.run_batch, key=key)
     callers = Callers(coalescer)
-    for number in range(coalescing.MAX_IN_FLIGHT):
+    for number in range(running):
         callers.submit(1001 + number)
         assert server.arrived.acquire(timeout=20)
     for number in numbers:
@@ -134,7 +134,26 @@ def test_batch_size_is_limited(server: Server, monkeypatch: pytest.MonkeyPatch) 
     assert len(callers.results) == 10 + coalescing.MAX_IN_FLIGHT
 
 
-def test_slow_statement_does_not_block_others(server: Server) -> None:
+def test_enough_requests_start_a_batch_beside_a_running_one(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coalescing, "SLOW_S", 60)
+    callers, coalescer = queue_requests(server, range(6), running=coalescing.OVERLAP)
+    server.go.release()
+    assert server.arrived.acquire(timeout=20)
+    server.go.release(coalescing.OVERLAP - 1)
+    while len(coalescer._batches) > 1:
+        threading.Event().wait(0.001)
+    for number in (7, 8, 9):
+        callers.submit(number)
+    assert server.arrived.acquire(timeout=20)
+    server.go.release(2)
+    callers.join()
+    assert [sorted(numbers) for numbers in server.statements[-2:]] == [list(range(6)), [7, 8, 9]]
+
+
+def test_slow_statement_does_not_block_others(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(coalescing, "OVERLAP", 1)
     callers = Callers(Coalescer(server.run_one, server.run_batch, key=lambda n: n))
     callers.submit(1)
     assert server.arrived.acquire(timeout=20)

@@ -16,8 +16,10 @@ from django_belay.storage.base.job_transaction import find_job_transaction
 Q = TypeVar("Q")
 R = TypeVar("R")
 
-#: The maximum number of concurrent statements. Another starts only if the running ones are slow, because
-#: running one at a time gives the largest batches.
+#: The number of batches among which busy threads are divided, so that some run while the others wait for the
+#: database. Fewer batches would leave the process idle, and more would cost more than they gain.
+OVERLAP = 3
+#: The maximum number of concurrent statements, which is reached only if they are slow.
 MAX_IN_FLIGHT = 4
 #: How long a request waits for a running statement before another statement is started.
 SLOW_S = 0.05
@@ -32,11 +34,12 @@ class RunSeparately(Exception):
 class Coalescer(Generic[Q, R]):
     """A batcher for requests from multiple threads.
 
-    A request runs immediately if no statement is running. Otherwise it waits until a statement finishes or
-    becomes slow. The first waiting thread then becomes the leader and runs the batch.
+    A request waits until a batch finishes or becomes slow, or until the waiting requests are enough for one of
+    ``OVERLAP`` equal batches. One of their threads then becomes the leader and runs the batch. A single
+    request therefore runs immediately.
 
     The threads of a batch wake each other in turn, and the last one wakes the next leader. They therefore do
-    not compete for the GIL, and a thread that makes another request immediately is part of the next batch.
+    not all compete for the GIL.
 
     Args:
         run_one: Runs a single request and may block. Used when ``run_batch`` raises an exception or returns
@@ -56,7 +59,7 @@ class Coalescer(Generic[Q, R]):
         self._run_batch = run_batch
         self._key = key
         self._lock = threading.Lock()
-        self._in_flight = 0
+        self._batches: list[list[_Request[Q, R]]] = []
         self._waiting: list[_Request[Q, R]] = []
 
     def submit(self, query: Q) -> R:
@@ -66,9 +69,11 @@ class Coalescer(Generic[Q, R]):
         request: _Request[Q, R] = _Request(query)
         try:
             with self._lock:
-                self._waiting.append(request)
-                if not self._in_flight:
+                if self._completes_batch():
+                    self._waiting.insert(0, request)  # Leading the batch saves a thread switch.
                     self._wake_leader()
+                else:
+                    self._waiting.append(request)
             while not request.gate.acquire(timeout=SLOW_S):
                 with self._lock:
                     self._wake_leader()
@@ -80,12 +85,18 @@ class Coalescer(Generic[Q, R]):
             self._leave(request)
         return request.get_result() if request.has_result else self._run_one(query)
 
+    def _completes_batch(self) -> bool:
+        """Return whether one more request is enough to start a batch. Requires the lock."""
+        if len(self._batches) >= OVERLAP or (self._waiting and self._waiting[0].is_leader):
+            return False
+        return (len(self._waiting) + 1) * (OVERLAP - 1) >= sum(map(len, self._batches))
+
     def _wake_leader(self) -> None:
         """Let the first waiting thread start a batch, unless too many are running. Requires the lock."""
-        if self._waiting and not self._waiting[0].is_leader and self._in_flight < MAX_IN_FLIGHT:
-            self._in_flight += 1
+        if self._waiting and not self._waiting[0].is_leader and len(self._batches) < MAX_IN_FLIGHT:
             leader = self._waiting[0]
             leader.is_leader, leader.batch = True, [leader]
+            self._batches.append(leader.batch)
             leader.gate.release()
 
     def _fill_batch(self, leader: _Request[Q, R]) -> list[_Request[Q, R]]:
@@ -115,7 +126,7 @@ class Coalescer(Generic[Q, R]):
             was_first = batch[0] is request
             batch.remove(request)
             if not batch:
-                self._in_flight -= 1
+                self._batches.remove(batch)
                 self._wake_leader()
             elif was_first:
                 batch[0].gate.release()
