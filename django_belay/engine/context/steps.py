@@ -84,11 +84,15 @@ class Steps(StepCosts):
         self.track_name(name)
         recorded = self.find(name)
         if recorded is None:
-            if not self._take_fresh_status():
-                self.check_status()
+            self.check_boundary()
             return None
         self.skip(name)
         return RecordedValue(envelope.decode(recorded.value))
+
+    def check_boundary(self) -> None:
+        """Like ``check_status()``, but skip the query if the status has only just been read."""
+        if not self._take_fresh_status():
+            self.check_status()
 
     def _take_fresh_status(self) -> bool:
         """Return whether this step boundary is already checked. A budget always requires a read (§8.2)."""
