@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
@@ -53,12 +54,14 @@ class Attempt:
         caller: Runs the storage calls of async code.
         variables: The context variables of an async job's function, if ``caller`` depends on them.
         parked_on: The waits for which the run was suspended.
+        spawned_at: When a first run last began a spawn whose insert then added every child job.
         succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.
     """
 
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
-        "caller", "contexts", "has_returned", "parked_on", "root", "run", "started", "succeeded", "variables",
+        "caller", "contexts", "has_returned", "parked_on", "root", "run", "spawned_at", "started",
+        "succeeded", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -72,6 +75,7 @@ class Attempt:
         self.has_returned = False
         self.contexts: dict[type, Any] = {}
         self.parked_on: Sequence[Wait[object]] = ()
+        self.spawned_at: datetime | None = None
         self.succeeded: dict[int, ChildOutcome] | None = None
         self._process_services = services
         self._pinned_services: Services | None = None

@@ -41,7 +41,7 @@ class ChildJobs:
     """The child jobs that one run spawns."""
 
     def __init__(self, attempt: Attempt) -> None:
-        self._run, self._services = attempt.run, attempt.services
+        self._attempt, self._run, self._services = attempt, attempt.run, attempt.services
         self._steps, self._calls, self._parent_id = attempt.steps, attempt.calls, attempt.job.id
 
     def spawn(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
@@ -77,15 +77,14 @@ class ChildJobs:
             )
         rows = self._build_rows(name, job, inputs)
         inserted: list[Inserted] = []
+        started_at = self._services.clock.now()
         for start in range(0, len(rows), INSERT_BATCH):
             inserted += self._steps.retry(partial(self._insert_chunk, rows[start : start + INSERT_BATCH]))
         # One statement that added every row is not a partial insert, and no earlier run can have added more.
-        if (
-            self._run.is_first
-            and 0 < len(rows) <= INSERT_BATCH
-            and not any(one.duplicate for one in inserted)
-        ):
-            return [one.job_id for one in inserted]
+        is_whole = 0 < len(rows) <= INSERT_BATCH and not any(child.duplicate for child in inserted)
+        if is_whole and self._run.is_first:
+            self._attempt.spawned_at = started_at
+            return [child.job_id for child in inserted]
         return self._find_child_ids(name, len(rows))
 
     def _build_rows(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[NewJob]:

@@ -10,7 +10,7 @@ import base64
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from django_belay.contract import envelope, names
 from django_belay.contract.erasure import check_result_not_erased
@@ -39,6 +39,8 @@ from django_belay.storage.base import ChildOutcome
 
 #: For up to this many child jobs, reading their outcomes replaces the query for an unfinished one.
 FEW_CHILDREN = 10
+#: How long an insert shows that its child jobs are unfinished. A failover, which could lose them, takes longer.
+FRESH_SPAWN = timedelta(milliseconds=50)
 
 
 class ChildrenWait(Wait[list[JSON]]):
@@ -103,7 +105,7 @@ class ChildrenWait(Wait[list[JSON]]):
         attempt, job = self._attempt, self._attempt.job
         if ids := [job_id for job_id in self._ids if job_id not in self._outcomes]:
             if self._is_new and not self.is_contested:
-                return False  # The children are checked before the job parks.
+                return False  # prepare_to_park() decides whether to check them.
             is_large = len(ids) > FEW_CHILDREN and not self._has_recorded_failures
             if is_large and _has_unfinished(attempt, self._spawns):
                 return False
@@ -131,17 +133,17 @@ class ChildrenWait(Wait[list[JSON]]):
             step = next(step for step in steps if step not in self._steps.history.steps)
             self._steps.record(step, {**wait_record(until=None), "spawns": self._spawns})
         is_new, self._is_new = self._is_new, False
-        if is_new and is_alone and self._has_no_finished_child():
-            return False
+        if is_new and is_alone and self._is_first_spawn_fresh():
+            return False  # The park finds the signal of any child that has finished since the insert (§7).
         _clear_wake_up(self._attempt)
         return True
 
-    def _has_no_finished_child(self) -> bool:
-        """Return true if all of the job's children are unfinished, so that there is no signal to clear."""
-        if len(self._ids) > FEW_CHILDREN or len(ChildJobs(self._attempt).list_spawns()) > 1:
+    def _is_first_spawn_fresh(self) -> bool:
+        """Return whether the job has only just got its first children, so that no earlier one left a signal."""
+        attempt = self._attempt
+        if attempt.spawned_at is None or len(ChildJobs(attempt).list_spawns()) > 1:
             return False
-        outcomes = _read_outcomes(self._attempt, self._ids).values()
-        return sum(not is_terminal(outcome.state) for outcome in outcomes) == len(self._ids)
+        return abs(attempt.services.clock.now() - attempt.spawned_at) < FRESH_SPAWN
 
     def get_end_time(self) -> datetime:
         storage, job = self._attempt.services.storage, self._attempt.job

@@ -41,8 +41,9 @@ def test_parent_rechecks_children_after_clearing_the_signal(
     assert store.find_signal([f"job:{parent.id}"], "$children") is None
 
 
-def test_first_child_that_finishes_after_the_check_wakes_the_parent(bench: Workbench, store: Storage) -> None:
+def test_first_child_that_finishes_before_the_park_wakes_the_parent(bench: Workbench, store: Storage) -> None:
     parent_id = bench.add("parent")
+    bench.clock.advance(1)
     park = bench.execute()
     assert bench.run().parent_id == parent_id
     bench.write(park)
@@ -56,9 +57,13 @@ def test_child_that_finishes_before_the_wait_causes_no_extra_run(
     def parent(ctx: Any) -> None:
         ctx.spawn_many("fan", "child", [{}] * count)
         ack_job(store, clock, claim_one(store, clock))
+        clock.advance(1)
         ctx.wait_children()
 
-    assert bench.run_once(parent).state == state
+    bench.define(parent)
+    bench.add()
+    clock.advance(1)
+    assert bench.run().state == state
 
 
 def test_sweeper_wakes_parent_that_received_no_signal(

@@ -66,7 +66,7 @@ def test_parent_of_a_few_children(bench: Workbench, run: Any) -> None:
     bench.add()
     parent, calls = run()
     assert parent.state == "awaiting"
-    assert calls == ["get_run_status", "insert_jobs", "put_step", "put_step", "child_outcomes"]
+    assert calls == ["get_run_status", "insert_jobs", "put_step", "put_step"]
     for _ in range(3):
         run()
     parent, calls = run()
