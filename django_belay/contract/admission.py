@@ -1,4 +1,8 @@
-"""Calculate how many jobs can be claimed under a queue's concurrency and rate limits (§6)."""
+"""Calculate how many jobs can be claimed under a queue's concurrency and rate limits (§6).
+
+PostgreSQL evaluates the same rules in ``_admit.sql`` and ``claim_partitioned.sql``, so that a queue's lock is never
+held across a round trip. A property test compares the two.
+"""
 
 from __future__ import annotations
 
@@ -86,9 +90,12 @@ def admit_under_rate(rate: Rate, used: WindowUsage, *, demand: int, now: datetim
 
 def units_spent(rate: Rate, used: WindowUsage, *, now: datetime) -> int:
     """Return the units used in the sliding window, weighting the previous window by its overlap."""
-    start = window_start(now, rate.period_s)
-    overlap = 1 - (now.timestamp() - start) / rate.period_s
-    return used.current + round_half_away(used.previous * overlap)
+    return used.current + round_half_away(used.previous * window_overlap(now, rate.period_s))
+
+
+def window_overlap(now: datetime, period_s: int) -> float:
+    """Return the share of the previous window that lies within the last ``period_s`` seconds."""
+    return 1 - (now.timestamp() - window_start(now, period_s)) / period_s
 
 
 def round_half_away(value: float) -> int:

@@ -102,10 +102,6 @@ class TiedStore:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._storage, name)
 
-    def claim(self, *args: Any, **kwargs: Any) -> Any:
-        self._restart_if_replaced()
-        return self._storage.claim(*args, **kwargs)
-
     def ack_and_claim(self, *args: Any, **kwargs: Any) -> Any:
         self._restart_if_replaced()
         return self._storage.ack_and_claim(*args, **kwargs)

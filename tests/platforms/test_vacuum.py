@@ -7,6 +7,7 @@ from typing import Any
 
 import psycopg
 
+from django_belay.storage.postgres.bookmark import mark_params
 from django_belay.storage.postgres.statements import statement
 from tests.platforms.scenario import Scenario
 
@@ -53,7 +54,7 @@ def count_claim_pages(connection: psycopg.Connection[Any]) -> int:
     }  # fmt: skip
     with connection.transaction(force_rollback=True):
         explain = "EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) " + statement("claim")
-        row = connection.execute(explain.encode(), params).fetchone()
+        row = connection.execute(explain.encode(), params | mark_params({})).fetchone()
     assert row is not None
     plan = row[0][0]["Plan"]
     return int(plan["Shared Hit Blocks"] + plan["Shared Read Blocks"])

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from django_belay.contract.job import LeaseKey
+from django_belay.contract.job import Lease, LeaseKey
 from django_belay.engine import rollups
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
@@ -80,7 +80,7 @@ class WorkerProcess:
             services.clock,
             retry_s=self._options.ack_retry_s,
             simplify=partial(build_fallback_ack, services),
-            on_done=self.leases.release,
+            on_done=self._acks_done,
             on_delayed=self.leases.delay,
         )
         runner = Runner(services, self.acks.submit)
@@ -111,6 +111,10 @@ class WorkerProcess:
             interval_s=self._options.renew_interval_s,
             max_delay_s=self._options.renew_interval_s / 2,
         )
+
+    def _acks_done(self, leases: Sequence[Lease]) -> None:
+        self.leases.release(leases)
+        self.producer.acks_written(leases)
 
     def run(self) -> bool:
         """Run jobs until stopped. Return whether all job threads have exited, which allows a clean exit."""

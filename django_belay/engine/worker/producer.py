@@ -26,7 +26,15 @@ from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import AdaptiveLimits, Slots, get_capacities, rotate_queues, share_slots
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
-from django_belay.storage.base import Ack, AckGroupError, AckResult, Claimed, ClaimRound, Demand
+from django_belay.storage.base import (
+    Ack,
+    AckGroupError,
+    AckResult,
+    Claimed,
+    ClaimRound,
+    Demand,
+    LimitedDemand,
+)
 
 # The pause for a queue whose shared limits admitted no jobs. It is skipped while this process has
 # pending acks, because writing them may free capacity.
@@ -48,8 +56,8 @@ MAX_ROWS = 1000
 class Producer:
     """Claims jobs from all queues to fill the free slots, and starts them.
 
-    One statement claims from the queues without shared limits and reports which limited queues have jobs.
-    Each of those is then claimed from separately, under its own lock.
+    One storage call writes the waiting acks, claims from the queues without shared limits and from one busy queue
+    with limits, and reports which other limited queues have jobs. Each of those then gets a call of its own.
     """
 
     def __init__(
@@ -93,6 +101,8 @@ class Producer:
         self._lock_backoffs: defaultdict[str, ExponentialBackoff] = defaultdict(
             lambda: ExponentialBackoff(0.25, MAX_LOCK_BACKOFF_S)
         )
+        self._busy_limited: set[str] = set()  # Limited queues whose last claim returned jobs.
+        self._awaits_acks = False  # Whether this round's limited claims counted jobs that have finished.
         self._rounds = 0
         # Rounds whose response was lost. They may have leased jobs that this process never received.
         self._unconfirmed: list[ClaimRound] = []
@@ -110,6 +120,11 @@ class Producer:
         """Pause or resume claiming from all queues in this process."""
         self._is_paused = is_paused
         self._slots.poke()
+
+    def acks_written(self, leases: Sequence[Lease]) -> None:
+        """Claim at once if these acks may have made room under a limit, or released or woken other jobs."""
+        if self._awaits_acks or any(lease.workflow_id or lease.parent_id for lease in leases):
+            self._slots.poke()
 
     def run_once(self) -> None:
         """Run one claim round, then wait until the next is due."""
@@ -144,6 +159,7 @@ class Producer:
         """Claim and start jobs. Return the numbers claimed and requested, by queue."""
         self._release_unconfirmed()
         self._rounds += 1
+        self._awaits_acks = False
         self._queues = self._services.queues.served
         self._limits = self._adaptive.get_limits(self._queues)
         shares = self._allocate_slots(free)
@@ -161,33 +177,61 @@ class Producer:
             lease_until=now + self._services.options.lease_ttl,
         )
         self._unconfirmed.append(round_)
-        # Queues that got no slot are only checked for claimable jobs.
-        result = self._claim(round_, demands, [*limited, *self._skipped], now)
+        # Limited queues that were empty are first only checked for jobs, like the queues that got no slot.
+        due = [queue for queue in limited if queue in self._busy_limited]
+        checked = [*(queue for queue in limited if queue not in due), *self._skipped]
+        first = due.pop(0) if due else None
+        result = self._claim(round_, requested, demands, checked, first, now)
         counts = Counter(job.queue for job in result.jobs)
-        if any(counts[demand.queue] == demand.take for demand in demands):
-            self._acks.defer()  # The queue has a backlog, so another claim follows when these jobs finish.
-        self._start_claimed(result.jobs, now)
         for queue in limited:
-            if queue not in result.claimable:
-                continue
-            jobs = self._claim_limited(round_, Demand(queue=queue, take=requested[queue]), now)
-            counts.update(job.queue for job in jobs)
-            self._start_claimed(jobs, now)
+            if queue in due or queue in result.claimable:
+                counts.update(job.queue for job in self._claim(round_, requested, [], [], queue, now).jobs)
         self._unconfirmed.pop()
-        self._record_round(shares, counts, claimable=result.claimable)
+        self._record_round(shares, counts, claimable=[*result.claimable, *due, *([first] if first else ())])
         return counts, requested
 
-    def _claim(self, round_: ClaimRound, demands: list[Demand], limited: list[str], now: datetime) -> Claimed:
-        """Claim from the queues without shared limits, and write the deferred acks in the same commit."""
-        storage, acks = self._services.storage, self._acks.take_deferred()
-        if not acks:
-            return storage.claim(round_, demands=demands, limited=limited, now=now)
+    def _claim(
+        self,
+        round_: ClaimRound,
+        requested: Mapping[str, int],
+        demands: list[Demand],
+        checked: list[str],
+        limited: str | None,
+        now: datetime,
+    ) -> Claimed:
+        """Write the deferred acks, claim for ``demands`` and from the ``limited`` queue, and start the jobs."""
+        wanted = None if limited is None else self._build_limited_demand(limited, requested[limited])
+        acks = self._acks.take_deferred()
+        self._awaits_acks |= limited is not None and self._acks.pending > len(acks)
         results: Sequence[AckResult | None] = ()
         try:
-            results, claimed = storage.ack_and_claim(acks, round_, demands=demands, limited=limited, now=now)
+            results, claimed = self._services.storage.ack_and_claim(
+                acks, round_, demands=demands, limited=checked, limited_demand=wanted, now=now
+            )
+        except Contended as error:
+            if limited is None:
+                raise
+            self._back_off(limited, error)
+            claimed = None
         finally:
             self._acks.complete(acks, results)
+        if claimed is None:
+            return self._claim(round_, requested, demands, checked, None, now)
+        counts = Counter(job.queue for job in claimed.jobs)
+        if limited is not None:
+            self._awaits_acks |= not all(results)
+            self._record_limited(limited, has_jobs=limited in counts)
+        if limited in counts or any(counts[demand.queue] == demand.take for demand in demands):
+            self._acks.defer()  # There may be a backlog, so another claim follows when these jobs finish.
+        self._start_claimed(claimed.jobs, now)
         return claimed
+
+    def _build_limited_demand(self, queue: str, take: int) -> LimitedDemand:
+        return LimitedDemand(
+            demand=Demand(queue=queue, take=take),
+            limits=self._queues[queue].limits,
+            local_limit=self._limits[queue] * self._chunk_sizes.get(queue, 1),
+        )
 
     def _release_unconfirmed(self) -> None:
         """Release jobs whose claim response was lost, so that lease expiry does not cost them an attempt."""
@@ -231,29 +275,23 @@ class Producer:
         ]
         return shares
 
-    def _claim_limited(self, round_: ClaimRound, demand: Demand, now: datetime) -> list[Job]:
-        queue = self._queues[demand.queue]
-        all_acked = not self._acks.pending
-        try:
-            jobs = self._services.storage.claim_limited(
-                round_,
-                demand=demand,
-                limits=queue.limits,
-                local_limit=self._limits[demand.queue] * self._chunk_sizes.get(demand.queue, 1),
-                now=now,
-            )
-        except Contended as error:
-            pause_s = self._lock_backoffs[demand.queue].next_s()
-            worker_log.log(
-                logging.WARNING if pause_s > MAX_LOCK_BACKOFF_S / 2 else logging.INFO,
-                "Queue %r is locked; retrying the claim in %.1f s: %s", demand.queue, pause_s, error,
-            )  # fmt: skip
-            self._paused_until[demand.queue] = time.monotonic() + pause_s
-            return []
-        self._lock_backoffs.pop(demand.queue, None)
-        if not jobs and all_acked:
-            self._throttled_until[demand.queue] = time.monotonic() + THROTTLE_PAUSE_S
-        return jobs
+    def _back_off(self, queue: str, error: Contended) -> None:
+        pause_s = self._lock_backoffs[queue].next_s()
+        worker_log.log(
+            logging.WARNING if pause_s > MAX_LOCK_BACKOFF_S / 2 else logging.INFO,
+            "Queue %r is locked; retrying the claim in %.1f s: %s", queue, pause_s, error,
+        )  # fmt: skip
+        self._paused_until[queue] = time.monotonic() + pause_s
+        self._busy_limited.discard(queue)
+
+    def _record_limited(self, queue: str, *, has_jobs: bool) -> None:
+        self._lock_backoffs.pop(queue, None)
+        if has_jobs:
+            self._busy_limited.add(queue)
+        elif queue in self._busy_limited:
+            self._busy_limited.remove(queue)  # It may be empty. The next round's check tells.
+        elif not self._awaits_acks:
+            self._throttled_until[queue] = time.monotonic() + THROTTLE_PAUSE_S
 
     def _record_round(
         self, shares: dict[str, int], counts: Counter[str], *, claimable: Sequence[str]
@@ -368,12 +406,18 @@ class Producer:
             is_full = (
                 self._free_slots() <= 0
                 or any(capacity <= 0 for capacity in self._capacities.values())
-                or any(self._slots.running.get(queue) for queue in self._throttled_until)
+                or any(
+                    self._slots.running.get(name)
+                    for name, queue in self._queues.items()
+                    if queue.limits.is_limited
+                )
             )
             self._pause(self._idle_backoff.next_s(), completions=1 if is_full else 0)
             return
         self._idle_backoff.reset()
-        backlogged = [queue for queue, take in requested.items() if counts[queue] >= take]
+        backlogged = [
+            queue for queue, take in requested.items() if counts[queue] >= take or queue in self._busy_limited
+        ]
         if not backlogged and not self._skipped_have_jobs:
             # Free slots would not help, so wait for a notification or the next poll.
             self._pause(add_jitter(options.busy_poll_s), completions=0)

@@ -40,6 +40,15 @@ class Demand:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
+class LimitedDemand:
+    """A demand on a queue with limits. These are the arguments of ``claim_limited()``."""
+
+    demand: Demand
+    limits: Limits
+    local_limit: int
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
 class ClaimRound:
     """The lease holder and expiry given to every job in one claim. ``leased_by`` is unique per round."""
 
@@ -49,7 +58,7 @@ class ClaimRound:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Claimed:
-    """The jobs claimed from queues without limits, and the names of limited queues that have due jobs."""
+    """The claimed jobs, and the names of limited queues that have due jobs."""
 
     jobs: list[Job] = field(default_factory=list)
     claimable: tuple[str, ...] = ()
@@ -99,9 +108,13 @@ class ClaimStorage(Protocol):
         *,
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
+        limited_demand: LimitedDemand | None = None,
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
-        """Write acks and claim jobs with one round trip and one commit.
+        """Write acks, then do the work of ``claim()`` and ``claim_limited()``, in as few commits as possible.
+
+        Only a worker's claim loop calls this. A backend may resume from where the previous call stopped, and
+        so overlook a job that became ready at an earlier position for a bounded time.
 
         A backend may leave any ack unwritten, for example because it is stale or its job is locked. Its
         result is then ``None``. Send those acks, or all of them if this call raises, through ``ack_group()``.

@@ -1,45 +1,63 @@
-"""Claim jobs, within their queue's global concurrency and rate limit (§6)."""
+"""Claim jobs within their queue's limits, in one round trip together with the acks that make room (§6)."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+import itertools
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from datetime import datetime
+from functools import cached_property
 from typing import Any
 
-from django_belay.contract.admission import (
-    Limits,
-    Partition,
-    WindowUsage,
-    admit_under_global_limit,
-    admit_under_rate,
-    pick_partitioned,
-    window_start,
-)
+from django_belay.contract.admission import Limits, window_overlap, window_start
 from django_belay.contract.job import Job
 from django_belay.contract.names import queue_lock, resource_lock
-from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRound, Demand
+from django_belay.exceptions import Contended
+from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRound, Demand, LimitedDemand
 from django_belay.storage.postgres.acks import simple_ack_params
+from django_belay.storage.postgres.bookmark import Bookmark, Positions, mark_params
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
-from django_belay.storage.postgres.rows import EARLIEST, job_from_row, to_params
-from django_belay.storage.postgres.session import Rows, Run, StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.rows import EARLIEST, job_from_row
+from django_belay.storage.postgres.session import (
+    Params,
+    Reply,
+    Rows,
+    Session,
+    StoreMixin,
+    Transaction,
+    atomically,
+)
 from django_belay.storage.postgres.statements import JOB_COLUMNS
 
-# A partitioned claim first ranks PREFIX_FACTOR times as many jobs as it wants, at least MIN_PREFIX. If too
-# few of them can run, it multiplies that number by PREFIX_GROWTH and tries again.
-PREFIX_FACTOR = 8
-MIN_PREFIX = 256
-PREFIX_GROWTH = 4
+# A partitioned claim first ranks WIDTH_FACTOR times as many jobs as it wants. If too few of them can run, it
+# goes on with WIDTH_GROWTH times as many, up to MAX_WIDTH.
+WIDTH_FACTOR = 3
+WIDTH_GROWTH = 16
+MAX_WIDTH = 20_000
+# The cost of a round trip, and of ranking a job or finding a key, as a number of index entries. See Bookmark.
+ROUND_TRIP_COST = 10_000
+ROW_COST = 20
 # One thread claims for all queues of a process, so a stalled lock on one queue must not block it for long.
 MAX_WAIT_MS = 1_000
 
 
 class ClaimMixin(StoreMixin):
+    @cached_property
+    def _bookmarks(self) -> defaultdict[str, Bookmark]:
+        """The bookmarks of the worker's claim loop. Other claims start at the beginning of their queues."""
+        return defaultdict(Bookmark)
+
     def claim(
         self, round_: ClaimRound, *, demands: Sequence[Demand], limited: Sequence[str] = (), now: datetime
     ) -> Claimed:
-        return _claim(self.session.run, round_, demands, limited, now)
+        return _claim(self.session, defaultdict(Bookmark), (), round_, demands, limited, None, now)[1]
+
+    def claim_limited(
+        self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
+    ) -> list[Job]:
+        wanted = LimitedDemand(demand=demand, limits=limits, local_limit=local_limit)
+        return _claim(self.session, defaultdict(Bookmark), (), round_, (), (), wanted, now)[1].jobs
 
     def ack_and_claim(
         self,
@@ -48,163 +66,206 @@ class ClaimMixin(StoreMixin):
         *,
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
+        limited_demand: LimitedDemand | None = None,
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
-        # The statement reports only job IDs, so it gets at most one ack per job.
-        positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
-        params = simple_ack_params([acks[index] for index in positions.values()], now=now)
-        rows = self.session.run("ack_and_claim", params | _claim_params(round_, demands, limited, now))
-        jobs, (claimable, written) = _read_claim(rows, demands)
-        states = dict(zip(params["ids"], params["states"], strict=True))
-        results: list[AckResult | None] = [None] * len(acks)
-        for job_id in written:
-            results[positions[job_id]] = Applied(job_id, states[job_id])
-        return results, Claimed(jobs=jobs, claimable=tuple(claimable))
-
-    def claim_limited(
-        self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
-    ) -> list[Job]:
-        # Inside a caller's transaction, the lock timeout would remain in effect after this call.
-        wait_ms = None if self.session.is_joined() else MAX_WAIT_MS
-
-        def operation(transaction: Transaction) -> list[Job]:
-            lock_queue(transaction, demand.queue, limits, wait_ms=wait_ms)
-            take = _count_admitted(transaction, demand, limits, now=now)
-            if take <= 0:
-                return []
-            if limits.partition is None:
-                jobs = _claim(transaction.run, round_, [replace(demand, take=take)], (), now).jobs
-            else:
-                per_key = limits.global_limit if limits.global_limit is not None else local_limit
-                ids = _pick_ids(
-                    transaction, demand.queue, limits.partition, per_key=per_key, take=take, now=now
-                )
-                jobs = _claim_ids(transaction, round_, demand.queue, ids, now)
-            if (rate := limits.rate) is not None and jobs:
-                amount = len(jobs) * rate.estimate
-                _debit(transaction.run, rate.bucket(demand.queue), amount, rate.period_s, now)
-            return jobs
-
-        return atomically(self.session, operation, retry_lock_timeout=False)
+        return _claim(self.session, self._bookmarks, acks, round_, demands, limited, limited_demand, now)
 
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-        _debit(self.session.run, bucket, amount, period_s, now)
+        self.session.run(
+            "debit_rate", {"bucket": bucket, "window": window_start(now, period_s), "amount": amount}
+        )
 
 
 def lock_queue(transaction: Transaction, queue: str, limits: Limits, *, wait_ms: int | None) -> None:
     """Lock the queue, and then its rate limit's shared resource, against concurrent claims.
 
-    Raises:
-        Contended: A lock was held for longer than ``wait_ms``. With ``None``, only the statement timeout
-            applies.
+    Waiting for longer than ``wait_ms`` raises ``Contended``. With ``None``, only the statement timeout applies.
     """
-    transaction.run("lock_queue", {"queue_lock": queue_lock(queue), **timeout_params(wait_ms)})
+    transaction.send("lock_queue", {"queue_lock": queue_lock(queue), **timeout_params(wait_ms)})
     if limits.rate is not None and limits.rate.resource is not None:
-        transaction.run("lock_resource", {"resource_lock": resource_lock(limits.rate.resource)})
-
-
-def _count_admitted(transaction: Transaction, demand: Demand, limits: Limits, *, now: datetime) -> int:
-    """Return how many of the requested jobs the global concurrency and the rate limit allow.
-
-    In a partitioned queue, global concurrency applies per key and is enforced when jobs are picked instead.
-    """
-    caps_queue = limits.global_limit is not None and limits.partition is None
-    if not caps_queue and limits.rate is None:
-        return demand.take
-    running, used = _read_usage(transaction, demand.queue, limits, now)
-    take = demand.take
-    if limits.global_limit is not None and caps_queue:
-        take = admit_under_global_limit(limits.global_limit, running, demand=take)
-    if limits.rate is not None:
-        take = admit_under_rate(limits.rate, used, demand=take, now=now)
-    return take
-
-
-def _read_usage(
-    transaction: Transaction, queue: str, limits: Limits, now: datetime
-) -> tuple[int, WindowUsage]:
-    rate = limits.rate
-    window = window_start(now, rate.period_s) if rate is not None else 0
-    params = {
-        "queue": queue,
-        "now": now,
-        "bucket": rate.bucket(queue) if rate is not None else "",
-        "window": window,
-        "previous": window - rate.period_s if rate is not None else 0,
-    }
-    [(running, current, previous)] = transaction.run("read_limit_usage", params)
-    return running, WindowUsage(current=current or 0, previous=previous or 0)
-
-
-def _debit(run: Run, bucket: str, amount: int, period_s: int, now: datetime) -> None:
-    run("debit_rate", {"bucket": bucket, "window": window_start(now, period_s), "amount": amount})
-
-
-def _claim_params(
-    round_: ClaimRound, demands: Sequence[Demand], limited: Sequence[str], now: datetime
-) -> dict[str, Any]:
-    wanted = [demand for demand in demands if demand.take > 0]
-    return {
-        "queues": [demand.queue for demand in wanted],
-        "takes": [demand.take for demand in wanted],
-        "limited": list(limited),
-        "now": now,
-        **to_params(round_),
-    }
+        transaction.send("lock_resource", {"resource_lock": resource_lock(limits.rate.resource)})
 
 
 def _claim(
-    run: Run, round_: ClaimRound, demands: Sequence[Demand], limited: Sequence[str], now: datetime
-) -> Claimed:
-    jobs, (claimable,) = _read_claim(run("claim", _claim_params(round_, demands, limited, now)), demands)
-    return Claimed(jobs=jobs, claimable=tuple(claimable))
+    session: Session,
+    bookmarks: Mapping[str, Bookmark],
+    acks: Sequence[Ack],
+    round_: ClaimRound,
+    demands: Sequence[Demand],
+    limited: Sequence[str],
+    limited_demand: LimitedDemand | None,
+    now: datetime,
+) -> tuple[list[AckResult | None], Claimed]:
+    # The statement reports only job IDs, so it gets at most one ack per job.
+    positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
+    lease = {"leased_by": round_.leased_by, "lease_until": round_.lease_until, "now": now}
+    free = _FreeClaim(bookmarks, demands, limited, now)
+    locked = limited_demand and _LimitedClaim(session, bookmarks, limited_demand, now)
+
+    def operation(transaction: Transaction) -> list[Reply]:
+        if locked:
+            locked.lock(transaction)
+        ack_params = simple_ack_params([acks[index] for index in positions.values()], now=now)
+        return [
+            transaction.send("apply_changes", ack_params) if positions else list,
+            free.send(transaction, lease),
+            locked.send(transaction, lease) if locked else list,
+        ]
+
+    acked, free_rows, locked_rows = atomically(session, operation, retry_lock_timeout=False)
+    results: list[AckResult | None] = [None] * len(acks)
+    for job_id, state in acked():
+        results[positions[job_id]] = Applied(job_id, state)
+    claimed = free.read(free_rows())
+    if locked:
+        claimed.jobs.extend(locked.finish(locked_rows(), lease))
+    return results, claimed
 
 
-def _read_claim(rows: Rows, demands: Sequence[Demand]) -> tuple[list[Job], tuple[Any, ...]]:
-    """Return the claimed jobs in the order to start them, and the other columns of the row without a job."""
+class _FreeClaim:
+    """A claim from queues without limits, which also checks the ``limited`` queues for due jobs."""
+
+    def __init__(
+        self,
+        bookmarks: Mapping[str, Bookmark],
+        demands: Sequence[Demand],
+        limited: Sequence[str],
+        now: datetime,
+    ) -> None:
+        self._takes = {demand.queue: demand.take for demand in demands if demand.take > 0}
+        self._limited, self._now = list(limited), now
+        for queue in (*self._takes, *limited):
+            bookmarks[queue].begin_claim(now)
+        # The statement would not find the jobs of passed keys before the marks.
+        self._bookmarks = {q: bookmarks[q] for q in (*self._takes, *limited) if not bookmarks[q].passed}
+
+    def send(self, transaction: Transaction, lease: Params) -> Reply:
+        if not self._takes and not self._limited:
+            return list
+        params = {"queues": list(self._takes), "takes": list(self._takes.values()), "limited": self._limited}
+        return transaction.send("claim", {**lease, **params, **mark_params(self._bookmarks)})
+
+    def read(self, rows: Rows) -> Claimed:
+        if not rows:
+            return Claimed()
+        jobs, (entries, claimable) = _split(rows)
+        by_queue: defaultdict[str, list[Job]] = defaultdict(list)
+        for job in jobs:
+            by_queue[job.queue].append(job)
+        for queue, bookmark in self._bookmarks.items():
+            has_more = queue in claimable or len(by_queue[queue]) == self._takes.get(queue)
+            bookmark.add_cost(entries - len(jobs))
+            bookmark.advance(_find_last(by_queue[queue]), has_more=has_more, now=self._now)
+        return Claimed(
+            jobs=[job for queue in self._takes for job in by_queue[queue]], claimable=tuple(claimable)
+        )
+
+
+class _LimitedClaim:
+    """A claim from one queue with limits, under its lock."""
+
+    def __init__(
+        self, session: Session, bookmarks: Mapping[str, Bookmark], wanted: LimitedDemand, now: datetime
+    ) -> None:
+        self._session, self._limits, self._now = session, wanted.limits, now
+        self._queue = wanted.demand.queue
+        self._bookmark = bookmarks[self._queue]
+        self._bookmark.begin_claim(now)
+        self._take = wanted.demand.take
+        self._width = max(self._take, 1) * WIDTH_FACTOR
+        self._params = _limit_params(wanted, now)
+
+    def lock(self, transaction: Transaction) -> None:
+        # Inside a caller's transaction, the lock timeout would remain in effect after this call.
+        wait_ms = None if self._session.is_joined() else MAX_WAIT_MS
+        lock_queue(transaction, self._queue, self._limits, wait_ms=wait_ms)
+
+    def send(self, transaction: Transaction, lease: Params) -> Reply:
+        params = {**lease, **self._params, **mark_params({self._queue: self._bookmark})}
+        params |= {"take": self._take, "width": self._width, "passed": list(self._bookmark.passed)}
+        if self._limits.partition is None:
+            return transaction.send("claim_limited", params)
+        if self._bookmark.passed:
+            transaction.send("find_passed", params)
+        return transaction.send("claim_partitioned", params)
+
+    def finish(self, rows: Rows, lease: Params) -> list[Job]:
+        """Return the claimed jobs. While keys at their limit fill the scanned rows, claim again after them."""
+
+        def claim_again(transaction: Transaction) -> Reply:
+            self.lock(transaction)
+            return self.send(transaction, lease)
+
+        jobs: list[Job] = []
+        for tries in itertools.count(1):
+            if not self._read(rows, jobs):
+                break
+            if tries == 2:  # Finding every key is expensive, so it is not the first resort.
+                self._skip_passed_keys()
+            else:
+                self._width = max(min(self._width * WIDTH_GROWTH, MAX_WIDTH), self._width)
+            self._bookmark.add_cost(ROUND_TRIP_COST + self._width * ROW_COST)
+            try:
+                rows = atomically(self._session, claim_again, retry_lock_timeout=False)()
+            except Contended:
+                break  # What has been committed must reach the caller.
+        return jobs
+
+    def _read(self, rows: Rows, jobs: list[Job]) -> bool:
+        """Add the claimed jobs to ``jobs``, and return whether a longer scan might have found more."""
+        claimed, (entries, admitted, *scan) = _split(rows)
+        jobs += claimed
+        self._take -= len(claimed)
+        self._bookmark.add_cost(entries - len(claimed))
+        if self._limits.partition is None:
+            self._bookmark.advance(_find_last(claimed), has_more=len(claimed) == admitted, now=self._now)
+            return False
+        if not admitted:
+            return False
+        has_more, priorities, ready_ats, ids, self._bookmark.passed = scan
+        last = dict(zip(priorities, zip(ready_ats, ids, strict=True), strict=True)) if priorities else {}
+        self._bookmark.advance(last, has_more=has_more, now=self._now)
+        return bool(has_more and len(claimed) < admitted)
+
+    def _skip_passed_keys(self) -> None:
+        """Move the marks past the whole backlog of the passed keys, if the queue has an index of its keys."""
+        assert self._limits.partition is not None
+        params = {"index": index_name(self._queue, self._limits.partition), "now": self._now}
+        rows = self._session.run(
+            "skip_passed", {**self._params, **params, "passed": list(self._bookmark.passed)}
+        )
+        self._bookmark.move_to({priority: (ready_at, job_id) for priority, ready_at, job_id, _ in rows})
+        self._bookmark.add_cost(ROUND_TRIP_COST + (rows[0][3] * ROW_COST if rows else 0))
+
+
+def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
+    """Return the parameters of ``sql/_admit.sql``, and those that describe a partition."""
+    queue, limits = wanted.demand.queue, wanted.limits
+    params: dict[str, Any] = dict.fromkeys(("bucket", "window", "previous", "overlap", "allowed", "estimate"))
+    params |= {"queue": queue, "global_limit": limits.global_limit}
+    if rate := limits.rate:
+        window = window_start(now, rate.period_s)
+        params |= {"bucket": rate.bucket(queue), "window": window, "previous": window - rate.period_s}
+        params |= {
+            "overlap": window_overlap(now, rate.period_s),
+            "allowed": rate.allowed,
+            "estimate": rate.estimate,
+        }
+    if partition := limits.partition:
+        per_key = wanted.local_limit if limits.global_limit is None else limits.global_limit
+        params |= {"field": partition.column, "key": partition.key, "per_key": per_key, "global_limit": None}
+    return params
+
+
+def _split(rows: Rows) -> tuple[list[Job], tuple[Any, ...]]:
+    """Return the claimed jobs in claim order, and the other columns of the row without a job."""
     width = len(JOB_COLUMNS)
-    positions = {demand.queue: index for index, demand in enumerate(demands)}
     jobs = [job_from_row(row[:width]) for row in rows if row[0] is not None]
-    jobs.sort(key=lambda job: (positions[job.queue], job.priority, job.ready_at or EARLIEST, job.id))
+    jobs.sort(key=lambda job: (job.priority, job.ready_at or EARLIEST, job.id))
     [summary] = [row[width:] for row in rows if row[0] is None]
     return jobs, summary
 
 
-def _pick_ids(
-    transaction: Transaction, queue: str, partition: Partition, *, per_key: int, take: int, now: datetime
-) -> list[int]:
-    """Choose the job IDs to claim from a partitioned queue, scanning further until enough are found."""
-    params = {"queue": queue, "field": partition.column, "key": partition.key, "now": now}
-    running: dict[str, int] = dict(transaction.run("running_by_key", params))
-    params["per_key_limit"] = per_key
-
-    def admit(rows: Rows) -> list[int]:
-        candidates = ((row[0], row[1]) for row in rows)
-        return pick_partitioned(candidates, per_key_limit=per_key, running=running, take=take)
-
-    width = max(take * PREFIX_FACTOR, MIN_PREFIX)
-    while True:
-        rows = transaction.run("rank_candidates", {**params, "width": width})
-        picked = admit(rows)
-        seen = rows[0][2] if rows else 0
-        if len(picked) == take or seen < width:
-            return picked
-        if _has_key_index(transaction, queue, partition):
-            # The index lets the statement skip the keys that are at their limit.
-            live = {"live_keys": list(running), "live_counts": list(running.values())}
-            return admit(transaction.run("rank_by_key", {**params, **live, "take": take}))
-        width *= PREFIX_GROWTH
-
-
-def _has_key_index(transaction: Transaction, queue: str, partition: Partition) -> bool:
-    [(exists,)] = transaction.run("has_index", {"name": index_name(queue, partition)})
-    return bool(exists)
-
-
-def _claim_ids(
-    transaction: Transaction, round_: ClaimRound, queue: str, ids: Sequence[int], now: datetime
-) -> list[Job]:
-    if not ids:
-        return []
-    rows = transaction.run("claim_ids", {"ids": list(ids), "queue": queue, "now": now, **to_params(round_)})
-    return [job_from_row(row) for row in rows]
+def _find_last(jobs: Sequence[Job]) -> Positions:
+    return {job.priority: (job.ready_at, job.id) for job in jobs}

@@ -25,7 +25,7 @@ def index_name(queue: str, partition: Partition) -> str:
 
 
 def index_script(queue: str, partition: Partition, context: psycopg.Connection[Any]) -> str:
-    """Return the CREATE INDEX statement. Its expression must match the one in rank_by_key.sql."""
+    """Return the CREATE INDEX statement. Its expression must match the one in _key.sql."""
     return (
         sql.SQL(
             "CREATE INDEX {name}\n"

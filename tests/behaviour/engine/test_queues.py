@@ -234,11 +234,12 @@ def test_global_concurrency_holds_after_outage_longer_than_lease(
 
     def claim_if_available(*args: Any, **kwargs: Any) -> Any:
         check_available()
-        result = claim(*args, **kwargs)
-        claimable.extend(result.claimable)
+        result = ack_and_claim(*args, **kwargs)
+        claimable.extend(result[1].claimable)
         return result
 
-    monkeypatch.setattr(storage, "claim", claim_if_available)
+    ack_and_claim = storage.ack_and_claim
+    monkeypatch.setattr(storage, "ack_and_claim", claim_if_available)
     monkeypatch.setattr(storage, "read_clock", check_available)
     worker.start()
     eventually(lambda: worker.process.producer.is_down)
@@ -276,15 +277,15 @@ def test_locked_queue_does_not_block_other_queues(
     storage = worker.bench.storage
     for name in ("locked", "free"):
         storage.put_queue(name, {"global_limit": 4}, now=worker.bench.clock.now())
-    claim_limited, requested = storage.claim_limited, []
+    ack_and_claim, requested = storage.ack_and_claim, []
 
-    def claim(round_: ClaimRound, *, demand: Demand, **options: Any) -> Any:
-        requested.append(demand.queue)
-        if demand.queue == "locked":
+    def claim(*args: Any, limited_demand: Any, **options: Any) -> Any:
+        requested.append(limited_demand and limited_demand.demand.queue)
+        if requested[-1] == "locked":
             raise Contended("lock timeout")
-        return claim_limited(round_, demand=demand, **options)
+        return ack_and_claim(*args, limited_demand=limited_demand, **options)
 
-    monkeypatch.setattr(storage, "claim_limited", claim)
+    monkeypatch.setattr(storage, "ack_and_claim", claim)
     worker.add("locked")
     ids = [worker.add("free") for _ in range(20)]
     worker.start()

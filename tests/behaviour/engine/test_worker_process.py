@@ -44,7 +44,7 @@ def test_lease_is_reported_before_job_runs_and_dropped_after_ack(make_child: Mak
     assert held["r"].startswith("bench:1:")
 
 
-@pytest.mark.parametrize("operation", ["claim", "list_queues"])
+@pytest.mark.parametrize("operation", ["ack_and_claim", "list_queues"])
 @pytest.mark.parametrize("is_down", [True, False])
 def test_once_reports_whether_storage_was_unavailable(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch, operation: str, is_down: bool
@@ -413,14 +413,14 @@ def test_hanging_claim_does_not_extend_grace_period(
     job_id = worker.add()
     worker.start()
     eventually(lambda: worker.state(job_id) == "running")
-    claim = store.claim
+    claim = store.ack_and_claim
 
     def slow(*args: Any, **kwargs: Any) -> Any:
         requested.set()
         may_respond.wait(3 * DEADLINE_S)
         return claim(*args, **kwargs)
 
-    monkeypatch.setattr(type(store), "claim", lambda self, *args, **kwargs: slow(*args, **kwargs))
+    monkeypatch.setattr(type(store), "ack_and_claim", lambda self, *args, **kwargs: slow(*args, **kwargs))
     try:
         assert requested.wait(DEADLINE_S)
         worker.channel.send({"t": "stop", "grace": 0.2})

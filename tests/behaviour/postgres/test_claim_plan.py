@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import psycopg
 import pytest
 
 from django_belay.storage.postgres import schema, statements
+from django_belay.storage.postgres.bookmark import Bookmark, mark_params
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.statements import statement
 from django_belay.testing.postgres import PostgresServer
@@ -24,6 +26,7 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 BACKLOG = 30_000
 # The most rows that one plan node may read. A claim of 100 jobs merges two index scans.
 MAX_ROWS = 250
+CLAIMS = ("claim", "claim_limited", "claim_partitioned")
 
 
 @pytest.fixture
@@ -78,20 +81,15 @@ def claim_params(**changes: Any) -> dict[str, Any]:
         "lease_until": NOW,
         "leased_by": "n:1:1",
         "now": NOW,
+        **mark_params({}),
         **changes,
     }
 
 
-def rank_params(**changes: Any) -> dict[str, Any]:
-    return {
-        "queue": "q",
-        "field": "input",
-        "key": "t",
-        "now": NOW,
-        "width": 100,
-        "per_key_limit": 5,
-        **changes,
-    }
+def limited_params(**changes: Any) -> dict[str, Any]:
+    rate = {"bucket": "b", "window": 60, "previous": 0, "overlap": 0.5, "allowed": 1000, "estimate": 1}
+    partition = {"field": "input", "key": "t", "per_key": 5, "width": 100, "passed": [], "index": "none"}
+    return claim_params(**{"queue": "q", "take": 100, "global_limit": 10**6, **rate, **partition, **changes})
 
 
 def walk_plan(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -144,14 +142,12 @@ def assert_reads_few_rows(plan: list[dict[str, Any]], *labels: str) -> None:
 
 
 def test_claim_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
-    for name, params, get_plan in (
-        ("claim", claim_params(), explain),
-        ("claim", claim_params(), explain_generic),
-        ("rank_candidates", rank_params(), explain),
-    ):
-        plan = get_plan(backlog, name, params)
+    marks = mark_params({"q": Bookmark(marks={-9: (NOW, 1), 0: (NOW - timedelta(hours=1), 1), 9: (NOW, 1)})})
+    for name, get_plan, changes in product(CLAIMS, (explain, explain_generic), ({}, marks)):
+        plan = get_plan(backlog, name, limited_params(**changes))
         assert_reads_few_rows(plan, name, get_plan.__name__)
-        assert not any(node["Node Type"] == "Seq Scan" and node["Actual Loops"] for node in plan), name
+        scans = [node for node in plan if node["Node Type"] == "Seq Scan" and node["Actual Loops"]]
+        assert not any(node["Relation Name"] == "belay_jobs" for node in scans), name
     root = explain(backlog, "claim", claim_params(takes=[1]))[0]
     assert root["Shared Hit Blocks"] + root["Shared Read Blocks"] < 150
 
@@ -198,9 +194,10 @@ def _count_plans(session: PoolSession, name: str, params: dict[str, Any]) -> lis
         ).fetchall()
 
 
-def test_prepared_claim_uses_generic_plan(session: PoolSession) -> None:
+@pytest.mark.parametrize("name", CLAIMS)
+def test_prepared_claim_uses_generic_plan(session: PoolSession, name: str) -> None:
     """Planning a claim takes longer than running it."""
-    [(generic, _)] = _count_plans(session, "claim", claim_params())
+    [(generic, _)] = _count_plans(session, name, limited_params())
     assert generic > 0
 
 
@@ -208,20 +205,25 @@ def test_plan_prepared_for_empty_table_does_not_scan_later_backlog(
     session: PoolSession, connection: psycopg.Connection[Any]
 ) -> None:
     connection.execute("VACUUM ANALYZE belay_jobs")
-    params = {**make_params("apply_changes"), **claim_params(takes=[1])}
+    params = {**make_params("apply_changes"), **limited_params(takes=[1], take=1, width=3)}
+
+    def run_all(transaction: Any) -> None:
+        for name in ("apply_changes", *CLAIMS):
+            transaction.run(name, params)
+
     rows_read = (
         "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'belay_jobs'"
     )
     with session.transaction() as transaction:
         for _ in range(12):
-            transaction.run("ack_and_claim", params)
+            run_all(transaction)
         transaction.connection.execute(
             "INSERT INTO belay_jobs (kind, queue, state, inserted_at, ready_at) "
             "SELECT 'k', 'q', 'ready', %(now)s, %(now)s FROM generate_series(1, 1000)",
             {"now": NOW},
         )
         [(before,)] = transaction.connection.execute(rows_read)
-        transaction.run("ack_and_claim", params)
+        run_all(transaction)
         [(after,)] = transaction.connection.execute(rows_read)
     assert 0 < after - before < 50
 
@@ -313,7 +315,7 @@ def test_pruning_does_not_read_retained_jobs(connection: psycopg.Connection[Any]
 
 
 @pytest.mark.parametrize(
-    ("name", "params"), [("rank_candidates", rank_params()), ("find_prunable", PRUNE_PARAMS)]
+    ("name", "params"), [("find_passed", limited_params()), ("find_prunable", PRUNE_PARAMS)]
 )
 def test_paginated_statements_are_not_prepared(
     session: PoolSession, name: str, params: dict[str, Any]

@@ -56,7 +56,7 @@ def test_worker_survives_long_outage(make_child: MakeChild, monkeypatch: pytest.
     monkeypatch.setattr("django_belay.engine.worker.producer.ExponentialBackoff.next_s", lambda _: 0.0005)
     worker = make_child(lambda: 1)
     job_id = worker.add()
-    calls, claim = 0, worker.bench.storage.claim
+    calls, claim = 0, worker.bench.storage.ack_and_claim
 
     def failing_claim(*args: Any, **kwargs: Any) -> Any:
         nonlocal calls
@@ -65,7 +65,7 @@ def test_worker_survives_long_outage(make_child: MakeChild, monkeypatch: pytest.
             raise Unavailable("Simulated outage.")
         return claim(*args, **kwargs)
 
-    monkeypatch.setattr(worker.bench.storage, "claim", failing_claim)
+    monkeypatch.setattr(worker.bench.storage, "ack_and_claim", failing_claim)
     worker.start()
     eventually(lambda: worker.state(job_id) == "succeeded")
     assert calls > 1000
@@ -77,7 +77,7 @@ def test_lost_claim_response_does_not_consume_attempt(
     """Otherwise the leases would expire, and jobs with one attempt would fail without ever running."""
     worker = make_child(lambda: 1)
     lost = [worker.add(max_attempts=1) for _ in range(3)]
-    claim, calls = worker.bench.storage.claim, 0
+    claim, calls = worker.bench.storage.ack_and_claim, 0
 
     def lose_first_response(*args: Any, **kwargs: Any) -> Any:
         nonlocal calls
@@ -87,7 +87,7 @@ def test_lost_claim_response_does_not_consume_attempt(
             raise Unavailable("The connection was lost after the commit.")
         return result
 
-    monkeypatch.setattr(worker.bench.storage, "claim", lose_first_response)
+    monkeypatch.setattr(worker.bench.storage, "ack_and_claim", lose_first_response)
     worker.start()
     eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in lost))
     rows = [worker.bench.storage.get_job(job_id) for job_id in lost]

@@ -206,20 +206,17 @@ class RemoteStore(_Forwarder):
         self._held_leases.add(claimed.jobs)
         return claimed
 
-    def ack_and_claim(
+    def _ack_and_claim(
         self,
         acks: Sequence[Ack],
         round_: ClaimRound,
-        *,
         demands: Sequence[Demand],
-        limited: Sequence[str] = (),
+        limited: Sequence[str],
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         if self._can_ack_and_claim:
             try:
-                results, claimed = super().ack_and_claim(
-                    acks, round_, demands=demands, limited=limited, now=now
-                )
+                results, claimed = super()._ack_and_claim(acks, round_, demands, limited, now)
             except UnknownOperation:
                 self._can_ack_and_claim = False
             except TooMuch:

@@ -32,6 +32,7 @@ from django_belay.storage.base import (
     ClaimRound,
     Demand,
     FollowUps,
+    LimitedDemand,
     Reclaimed,
     Renewal,
     inherit_meta,
@@ -81,7 +82,8 @@ class ClaimOperations(Operations):
         limited: Sequence[str] = (),
         now: datetime,
     ) -> Claimed:
-        return self.ack_and_claim((), round_, demands=demands, limited=limited, now=now)[1]
+        _, rows, claimable = self.succeed_and_claim(round_, demands, limited, now, ())
+        return Claimed(jobs=[row_to_job(row) for row in rows], claimable=claimable)
 
     def ack_and_claim(
         self,
@@ -90,9 +92,35 @@ class ClaimOperations(Operations):
         *,
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
+        limited_demand: LimitedDemand | None = None,
+        now: datetime,
+    ) -> tuple[list[AckResult | None], Claimed]:
+        results, claimed = self._ack_and_claim(acks, round_, demands, limited, now)
+        if wanted := limited_demand:
+            claimed.jobs.extend(
+                self.claim_limited(
+                    round_,
+                    demand=wanted.demand,
+                    limits=wanted.limits,
+                    local_limit=wanted.local_limit,
+                    now=now,
+                )
+            )
+        return results, claimed
+
+    def _ack_and_claim(
+        self,
+        acks: Sequence[Ack],
+        round_: ClaimRound,
+        demands: Sequence[Demand],
+        limited: Sequence[str],
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         """Write the independent successes. Other acks need the stored responses of ``ack_group()``."""
+        if not acks:
+            return [], self.claim(
+                round_, demands=demands, limited=limited, now=now
+            ) if demands or limited else Claimed()
         successes, indexes = [], {}
         for index in find_independent_successes(acks):
             lease, outcome = acks[index].lease, acks[index].outcome

@@ -30,7 +30,7 @@ c AS (
          await_scope = CASE WHEN c.keep_await THEN j.await_scope ELSE c.await_scope END,
          await_name = CASE WHEN c.keep_await THEN j.await_name ELSE c.await_name END
     FROM c WHERE j.ctid = c.tid
-  RETURNING j.id,
+  RETURNING j.id, j.state,
             (SELECT pg_notify({channel}, '{"t":"r","id":' || w.job_id || '}')::text
                FROM belay_x_waiters AS w WHERE w.job_id = j.id AND j.finished_at IS NOT NULL)
 )

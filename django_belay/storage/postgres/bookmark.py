@@ -1,0 +1,93 @@
+"""Remember where a queue's claimable jobs begin, so that claims do not read the same rows again and again.
+
+Two things can fill the start of a queue: the index entries of claimed jobs, which PostgreSQL cannot remove while
+an older transaction is open, and the backlog of partition keys that are at their limit. A claim that starts after
+them misses jobs that become ready in that part, such as late commits and released workflow members. A bookmark is
+therefore used only if the last scan from the start was expensive, and only for a time in proportion to its cost.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Any, Final, TypeAlias
+
+from django_belay.storage.postgres.rows import EARLIEST
+
+#: A job's ``ready_at`` and ID, which order the jobs of one priority.
+Position: TypeAlias = tuple[datetime, int]
+#: A job of each priority. Other SDKs may leave ``ready_at`` empty.
+Positions: TypeAlias = Mapping[int, tuple[datetime | None, int]]
+
+#: While a scan from the start reads fewer index entries than this, every claim makes one.
+MIN_ENTRIES = 5_000
+#: The time until the next scan from the start, for each entry that the last one read.
+TIME_PER_ENTRY: Final = timedelta(microseconds=4)
+#: Claims read this much of the recent past again, because a job's ``ready_at`` precedes its commit.
+COMMIT_MARGIN: Final = timedelta(seconds=1)
+#: A bookmark with more priorities and keys than this would cost more than it saves.
+MAX_SIZE = 200
+
+
+@dataclass(slots=True)
+class Bookmark:
+    """One queue's scan positions in one worker process.
+
+    Attributes:
+        marks: The position at which to start reading each priority, or ``None`` to start at its first row.
+        passed: The partition keys that have jobs before the marks.
+    """
+
+    marks: dict[int, Position | None] = field(default_factory=dict)
+    passed: Sequence[str] = ()
+    _scanned_at: datetime = EARLIEST
+    _entries: int = 0
+    _is_rescan: bool = True
+
+    def begin_claim(self, now: datetime) -> None:
+        """Go back to the start of the queue, if that is due."""
+        if len(self.marks) + len(self.passed) > MAX_SIZE:
+            self.marks, self._entries = {}, 0
+        expires_at = self._scanned_at + self._entries * TIME_PER_ENTRY
+        self._is_rescan = self._entries < MIN_ENTRIES or not self._scanned_at <= now < expires_at
+        if self._is_rescan:
+            self.marks, self.passed = dict.fromkeys(self.marks), ()
+            self._scanned_at, self._entries = now, 0
+
+    def add_cost(self, entries: int) -> None:
+        """Count the index entries that the current claim has read, or other work in the same unit."""
+        if self._is_rescan:
+            self._entries += entries
+
+    def advance(self, last: Positions, *, has_more: bool, now: datetime) -> None:
+        """Move the marks to the ``last`` job that a claim examined in each priority.
+
+        Args:
+            has_more: Whether the claim stopped at the last of these jobs, rather than at the end of the queue.
+        """
+        recent = (now - COMMIT_MARGIN, 0)
+        stopped_at = max(last, default=-math.inf) if has_more else math.inf
+        self.move_to({priority: recent for priority in (*self.marks, *last) if priority < stopped_at})
+        # Reading the recent jobs of a passed key again could block the claim again.
+        self.move_to(last, limit=None if self.passed else recent)
+
+    def move_to(self, positions: Positions, *, limit: Position | None = None) -> None:
+        """Move the marks forward to these positions, but not beyond ``limit``."""
+        for priority, (ready_at, job_id) in positions.items():
+            if ready_at is not None and ready_at > EARLIEST:  # Rows without a usable time come first.
+                position = min((ready_at, job_id), limit or (ready_at, job_id))
+                self.marks[priority] = max(position, self.marks.get(priority) or position)
+
+
+def mark_params(bookmarks: Mapping[str, Bookmark]) -> dict[str, Any]:
+    """Return the parameters of ``sql/_marks.sql`` for the bookmarks of these queues."""
+    marks = [
+        (queue, priority, *position)
+        for queue, bookmark in bookmarks.items()
+        for priority, position in bookmark.marks.items()
+        if position is not None
+    ]
+    names = ("mark_queues", "mark_priorities", "mark_ready_ats", "mark_ids")
+    return {name: [mark[index] for mark in marks] for index, name in enumerate(names)}

@@ -1,0 +1,20 @@
+-- find_passed · contract §6, partitioned · belay_x_jobs_part_*, belay_x_jobs_awaiting_idx
+-- unprepared
+-- Find the first due jobs of the keys that the marks have passed, and leave them in a setting of the
+-- transaction for claim_partitioned. It cannot use the index of the keys itself, because its plan is generic.
+-- Keys with the same hash share these candidates. That can delay a job but never exceeds a limit.
+SELECT FROM set_config('belay.passed', ARRAY (
+  SELECT r.ctid
+    FROM unnest(%(passed)s::text[]) AS k (key)
+   CROSS JOIN LATERAL (
+     SELECT j.ctid FROM belay_jobs AS j
+      WHERE j.state = 'ready' AND j.queue = %(queue)s::text
+        AND hashtextextended({key}, 0) = hashtextextended(k.key, 0)
+        AND (j.ready_at IS NULL OR j.ready_at <= %(now)s::timestamptz)
+      ORDER BY j.priority, j.ready_at NULLS FIRST, j.id
+      LIMIT least(%(per_key)s::bigint, %(take)s::bigint) + 1) AS r
+  UNION ALL
+  SELECT j.ctid FROM belay_jobs AS j
+   WHERE j.state = 'awaiting' AND j.queue = %(queue)s::text AND j.ready_at <= %(now)s::timestamptz
+     AND {key} = ANY (%(passed)s::text[])
+)::text, true)

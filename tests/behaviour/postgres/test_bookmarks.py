@@ -1,0 +1,243 @@
+"""Claims that resume where the previous one stopped, with and without the index of partition keys."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from datetime import timedelta
+
+import psycopg
+import pytest
+
+from django_belay.contract import admission
+from django_belay.contract.admission import Limits, Partition, Rate, WindowUsage
+from django_belay.contract.job import Lease, NewJob
+from django_belay.contract.outcome import Succeeded
+from django_belay.storage.base import Ack, ClaimRound, Demand, LimitedDemand
+from django_belay.storage.postgres import bookmark, claims, schema
+from django_belay.storage.postgres.partition import index_name
+from django_belay.storage.postgres.pipeline import PipelinedTransaction
+from django_belay.storage.postgres.pool import PoolOptions, PoolSession
+from django_belay.storage.postgres.store import PostgresStore
+
+QUEUE = 'it\'s "q"'
+PARTITION = Partition(column="input", key="ten'ant")
+PER_TENANT = Limits(global_limit=2, partition=PARTITION)
+
+
+class Worker:
+    """Claims and acks as a worker's claim loop does, on a single connection."""
+
+    def __init__(self, params, clock):
+        self.store = PostgresStore(PoolSession(params, PoolOptions(size=1)))
+        self.clock = clock
+
+    def add(self, keys, **columns):
+        jobs = [NewJob(kind="k", queue=QUEUE, input={PARTITION.key: key}, **columns) for key in keys]
+        return [inserted.job_id for inserted in self.store.insert_jobs(jobs, now=self.clock.now())]
+
+    def call(self, finished=(), **arguments):
+        now = self.clock.now()
+        round_ = ClaimRound(leased_by="n:1:1", lease_until=now + timedelta(hours=1))
+        acks = [Ack(Lease.from_job(job), Succeeded()) for job in finished]
+        results, claimed = self.store.ack_and_claim(acks, round_, **{"demands": [], **arguments}, now=now)
+        assert all(results)
+        return claimed
+
+    def claim(self, take, limits=None, finished=()):
+        demand = Demand(queue=QUEUE, take=take)
+        if limits is None:
+            return self.call(finished, demands=[demand]).jobs
+        return self.call(
+            finished, limited_demand=LimitedDemand(demand=demand, limits=limits, local_limit=3)
+        ).jobs
+
+    def count_reads(self, operation):
+        """Return the number of table rows and index entries that the operation reads."""
+        query = (
+            "SELECT sum(pg_stat_get_xact_tuples_returned(oid) + pg_stat_get_tuples_returned(oid))"
+            "  FROM pg_class WHERE relname LIKE 'belay%jobs%'"
+        )
+
+        def read():
+            with self.store.session.transaction() as transaction:
+                return transaction.connection.execute(query).fetchone()[0]
+
+        before = read()
+        operation()
+        return read() - before
+
+
+@pytest.fixture
+def worker(behaviour_params, clock, empty_tables):
+    worker = Worker(behaviour_params, clock)
+    yield worker
+    worker.store.close()
+
+
+@pytest.fixture
+def key_index(connection, empty_tables):
+    assert schema.migrate(connection, partitions={QUEUE: PARTITION}) == [
+        f"own index {index_name(QUEUE, PARTITION)} (keys of queue {QUEUE!r})"
+    ]
+    assert schema.migrate(connection, partitions={QUEUE: PARTITION}) == []
+    yield
+    connection.execute(f"DROP INDEX IF EXISTS {index_name(QUEUE, PARTITION)}".encode())
+
+
+@pytest.fixture
+def old_transaction(behaviour_params, worker):
+    with psycopg.connect(**behaviour_params) as report:
+        report.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        report.execute("SELECT 1")
+        yield
+
+
+def ids(jobs):
+    return [job.id for job in jobs]
+
+
+def expect(connection, take, limits, finished, now):
+    """Return the IDs that the contract's rules pick from the whole table."""
+    rows = connection.execute(
+        "SELECT id, COALESCE(input ->> %s, ''), state, ready_at FROM belay_jobs"
+        " ORDER BY priority, ready_at NULLS FIRST, id",
+        [PARTITION.key],
+    ).fetchall()
+    running = Counter(key for pk, key, state, _ in rows if state == "running" and pk not in ids(finished))
+    due = [
+        (pk, key)
+        for pk, key, state, at in rows
+        if (state == "ready" and at is None) or (state in ("ready", "awaiting") and at and at <= now)
+    ]
+    limits = limits or Limits()
+    if rate := limits.rate:
+        counts = dict(connection.execute("SELECT window_start, count FROM belay_rate").fetchall())
+        window = admission.window_start(now, rate.period_s)
+        used = WindowUsage(current=counts.get(window, 0), previous=counts.get(window - rate.period_s, 0))
+        take = admission.admit_under_rate(rate, used, demand=take, now=now)
+    if limits.partition:
+        return admission.pick_partitioned(
+            due, per_key_limit=limits.global_limit or 3, running=running, take=take
+        )
+    if limits.global_limit:
+        take = admission.admit_under_global_limit(limits.global_limit, running.total(), demand=take)
+    return [pk for pk, _ in due[:take]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(30))
+def test_claims_follow_the_rules_of_the_contract(request, worker, connection, clock, monkeypatch, seed):
+    """Without late commits, neither a bookmark nor the index changes which jobs are claimed."""
+    rng = random.Random(seed)
+    if seed % 2:
+        request.getfixturevalue("key_index")
+    monkeypatch.setattr(claims, "WIDTH_FACTOR", 1)
+    monkeypatch.setattr(claims, "WIDTH_GROWTH", 2)
+    if seed % 5:
+        monkeypatch.setattr(bookmark, "MIN_ENTRIES", 0)
+        monkeypatch.setattr(bookmark, "TIME_PER_ENTRY", timedelta(seconds=rng.choice([0.1, 60])))
+    rate = rng.choice([None, Rate(allowed=rng.randint(10, 40), period_s=3, estimate=rng.randint(0, 3))])
+    partition = rng.choice([None, PARTITION, PARTITION])
+    limits = Limits(global_limit=rng.choice([None, 1, 2, 7]), rate=rate, partition=partition)
+    limits = limits if limits.is_limited else None
+
+    def add(earliest):
+        keys = rng.choice([["a"] * 25, ["b"] * 12, rng.choices(["a", "b", "c", "", "de"], k=4)])
+        ready_at = clock.now() + timedelta(seconds=rng.randint(earliest, 3))
+        worker.add(keys, priority=rng.choice([-1, 0, 0, 5]), ready_at=ready_at)
+
+    for _ in range(12):
+        add(-9)
+    connection.execute("UPDATE belay_jobs SET input = '{}' WHERE id % 17 = 0")
+    connection.execute("UPDATE belay_jobs SET ready_at = NULL WHERE id % 23 = 0")
+    connection.execute("UPDATE belay_jobs SET state = 'awaiting' WHERE id % 6 = 0")
+    running = []
+    for _ in range(50):
+        clock.advance(timedelta(seconds=rng.choice([0.001, 0.25, 0.9])))
+        if rng.random() < 0.2:
+            add(0)
+        if rng.random() < 0.1:
+            worker.store.debit_rate(f"queue:{QUEUE}", amount=rng.randint(-30, 9), period_s=3, now=clock.now())
+        if limits and rng.random() < 0.3:
+            is_due = bool(expect(connection, 1, None, [], clock.now()))
+            assert worker.call(limited=[QUEUE]).claimable == (QUEUE,) * is_due
+        finished = [job for job in running if rng.random() < 0.6]
+        take = rng.randint(1, 8)
+        expected = expect(connection, take, limits, finished, clock.now())
+        claimed = worker.claim(take, limits, finished)
+        assert ids(claimed) == expected
+        running = [job for job in running if job not in finished] + claimed
+
+
+def test_jobs_behind_full_partition_are_claimed_in_order(worker, key_index):
+    rows = worker.add("a" * 600 + "bcbb")
+    assert ids(worker.claim(9, PER_TENANT)) == [*rows[:2], *rows[600:603]]
+    assert worker.claim(9, PER_TENANT) == []
+
+
+def test_backlog_of_full_partition_is_not_read(worker, key_index, clock):
+    worker.add("a" * 10_000 + "b")
+    clock.advance(timedelta(seconds=1))
+    assert worker.count_reads(lambda: worker.claim(5, PER_TENANT)) < 1_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_index", [True, False])
+def test_claim_behind_a_noisy_tenant_visits_neither_its_backlog_nor_every_key(
+    request, worker, clock, monkeypatch, has_index
+):
+    if has_index:
+        request.getfixturevalue("key_index")
+    noisy, others = worker.add("a" * 3_000), worker.add(map(str, range(3_000)))
+    clock.advance(timedelta(seconds=1))
+    first = worker.claim(5, PER_TENANT)
+    round_trips, flush, second = [], PipelinedTransaction._flush, []
+
+    def claim():
+        with monkeypatch.context() as patch:
+            patch.setattr(PipelinedTransaction, "_flush", lambda *a, **k: round_trips.append(flush(*a, **k)))
+            second.extend(worker.claim(5, PER_TENANT, first))
+
+    assert worker.count_reads(claim) < 200
+    assert len(round_trips) == 1
+    assert ids(first + second) == [*noisy[:2], *others[:3], *noisy[2:4], *others[3:6]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limits", [None, Limits(rate=Rate(allowed=10**6, period_s=60))])
+def test_claim_beside_an_old_transaction_rescans_dead_entries_only_now_and_then(
+    worker, old_transaction, connection, clock, limits
+):
+    [first, *_] = worker.add("a" * 5_000, priority=-1)
+    rows = worker.add("a" * 5_010)
+    finish = "UPDATE belay_jobs SET state = 'succeeded' WHERE id > %s AND id < %s"
+    connection.execute(finish, [first, rows[-10]])
+    enqueued_at = clock.now()
+    clock.advance(timedelta(seconds=5))
+    assert worker.count_reads(lambda: worker.claim(3, limits)) > 9_000
+    assert worker.count_reads(lambda: worker.claim(2, limits)) < 100
+    # A late commit waits for the next scan from the start, and a new urgent job does not.
+    [late], [urgent] = (
+        worker.add("a", ready_at=enqueued_at - timedelta(seconds=1)),
+        worker.add("a", priority=-1),
+    )
+    assert ids(worker.claim(2, limits)) == [urgent, rows[-6]]
+    clock.advance(timedelta(milliseconds=45))  # Four seconds for a million entries.
+    assert ids(worker.claim(2, limits)) == [late, rows[-5]]
+
+
+def test_late_commit_is_claimed_first_while_the_start_of_the_queue_is_cheap_to_read(worker, clock):
+    enqueued_at = clock.now()
+    rows = worker.add("abc", ready_at=clock.advance(timedelta(seconds=5)))
+    clock.advance(timedelta(seconds=5))
+    assert ids(worker.claim(1)) == rows[:1]
+    late = worker.add("a", ready_at=enqueued_at)
+    assert ids(worker.claim(1)) == late
+
+
+def test_key_longer_than_index_entry_limit(worker, key_index):
+    """The table is shared with other SDKs, so an extra index must never cause an insert to fail."""
+    rng = random.Random(1)
+    rows = worker.add(["".join(chr(rng.randrange(0x4E00, 0x9FFF)) for _ in range(2_000))])
+    assert ids(worker.claim(9, PER_TENANT)) == rows
