@@ -418,6 +418,7 @@ def hang(hung: PostgresStore, lock: Callable[[Transaction], object], meanwhile: 
     with hung.session.transaction() as transaction:
         with mock.patch.object(locks, "MAX_IDLE_MS", 100):
             lock(transaction)
+        transaction.run("read_clock")  # This sends the queued lock.
         assert meanwhile()
 
 
