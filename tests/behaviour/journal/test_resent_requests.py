@@ -246,3 +246,23 @@ def test_resent_ack_group_returns_a_result_per_ack(owner: ReplaceableOwner, cloc
         ["Applied", [member.id, "succeeded"]],
     ]
     assert response == [1, 0, expected]
+
+
+def test_successes_of_members_and_children_share_a_record_and_are_recognized(
+    owner: ReplaceableOwner, clock: SimClock
+) -> None:
+    store = owner.store
+    [parent] = add_running(store, clock)
+    ack_job(store, clock, parent, make_awaiting(parent, "$children"))
+    jobs = [add_running(store, clock, workflow_id="w", wf_name=name, parent_id=parent.id)[0] for name in "ab"]
+    [held] = add(store, clock, state="held", workflow_id="w", wf_name="c", wf_deps=("a", "b"))
+    commits: list[set[int]] = []
+    store.memory.observers.append(lambda _sequence, rows, _tables: commits.append(set(rows)))
+    acks = [make_ack(job) for job in jobs]
+
+    expected = owner.send(1, "ack_group", acks, now=clock.now())
+
+    assert commits == [{parent.id, jobs[0].id, jobs[1].id, held}]
+    owner.take_over([])
+    assert owner.send(1, "ack_group", acks, is_resent=True, now=clock.now()) == expected
+    assert [owner.store.get_job(job_id).state for job_id in (parent.id, held)] == ["ready", "ready"]

@@ -57,25 +57,37 @@ class AckOperations(Operations):
         return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
 
     def _ack_successes(self, acks: Sequence[Ack], now: datetime) -> list[tuple[int, AckResult]]:
-        """Ack the independent successes in one transaction, and return ``(index, result)`` pairs.
+        """Ack the successes in one transaction, and return ``(index, result)`` pairs.
 
         Return an empty list if the transaction fails, so that the caller applies each ack separately.
         """
-        indexes = find_independent_successes(acks)
+        indexes = _find_successes(acks)
         if len(indexes) < 2:
             return []
         try:
             results = self._transact(
-                "ack", now, lambda txn: [self._apply_ack(txn, acks[index]) for index in indexes]
+                "ack", now, lambda txn: self._apply_acks(txn, [acks[n] for n in indexes])
             )
         except Exception:
             return []
         return list(zip(indexes, results, strict=True))
 
     def _apply_ack(self, txn: Transaction, ack: Ack) -> AckResult:
+        """Apply an ack and insert its follow-up jobs."""
+        [result] = self._apply_acks(txn, [ack])
+        if ack.enqueue and (row := txn.rows.get(ack.lease.job_id)):
+            Inserter(txn).insert(ack.get_follow_ups(lambda: to_run_status(row)))
+        return result
+
+    def _apply_acks(self, txn: Transaction, acks: Sequence[Ack]) -> list[AckResult]:
+        """Apply the outcomes of different jobs, then settle their workflows and signal their parents."""
+        results = [self._apply_outcome(txn, ack) for ack in acks]
+        transitions.propagate(txn)
+        return results
+
+    def _apply_outcome(self, txn: Transaction, ack: Ack) -> AckResult:
         """Apply an attempt's outcome if its lease is still held (§7).
 
-        The same transaction settles the job's workflow, signals its parent and inserts any follow-up jobs.
         A resent ack that a previous owner recorded is reported as applied, not stale.
 
         Raises:
@@ -92,11 +104,7 @@ class AckOperations(Operations):
         cancel = row["cancel_requested"]
         changes = apply_outcome(outcome, now=txn.now, cancel_requested=cancel, signal_present=signal_present)
         transitions.change(txn, row, changes)
-        if row["workflow_id"] is not None or row["parent_id"] is not None:
-            transitions.propagate(txn)
-        if ack.enqueue:
-            Inserter(txn).insert(ack.get_follow_ups(lambda: to_run_status(txn.rows[job_id])))
-        return Applied(job_id, txn.rows[job_id]["state"])
+        return Applied(job_id, changes.state)
 
 
 def apply_successes(txn: Transaction, successes: Sequence[Success], *, is_resent: bool) -> list[int]:
@@ -122,7 +130,12 @@ def apply_successes(txn: Transaction, successes: Sequence[Success], *, is_resent
 
 
 def find_independent_successes(acks: Sequence[Ack]) -> list[int]:
-    """Return the indexes of successful acks that affect only their own job and can share a transaction.
+    """Return the indexes of the successes that affect only their own job."""
+    return [index for index in _find_successes(acks) if acks[index].is_simple]
+
+
+def _find_successes(acks: Sequence[Ack]) -> list[int]:
+    """Return the indexes of the successful acks without follow-up jobs, which can share a transaction.
 
     The result depends only on the request, so a resent request is split the same way. These acks need no
     stored response, because :func:`_find_applied` recognizes them by their attempt number.
@@ -130,7 +143,7 @@ def find_independent_successes(acks: Sequence[Ack]) -> list[int]:
     seen: set[int] = set()
     indexes = []
     for index, job_ack in enumerate(acks):
-        if job_ack.is_simple and type(job_ack.outcome) is Succeeded and job_ack.lease.job_id not in seen:
+        if type(job_ack.outcome) is Succeeded and not job_ack.enqueue and job_ack.lease.job_id not in seen:
             indexes.append(index)
         seen.add(job_ack.lease.job_id)
     return indexes
