@@ -1,7 +1,7 @@
 """Compare the cost of a message near the 10,000th with its cost near the 100th, in a job that continues.
 
 The job runs in this process, so the figures include sending, receiving, replying and reading the reply. For
-messages that are sent one at a time, they also include a resume and a sweep. The target is a ratio of 1.
+messages that are sent one at a time, they also include a resume and a sweep.
 """
 
 from __future__ import annotations
@@ -13,40 +13,15 @@ import statistics
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
-from unittest import mock
 
 from soak.bench.served import journal_site
 from soak.bench.site import add_postgres_option, bench_site
 
 #: The number of messages that each job receives before it continues, and that each sample covers.
 TURNS = 100
-
-
-@contextmanager
-def counting(storage: str) -> Iterator[Callable[[], int]]:
-    """Count the SQL statements or journal requests of this process."""
-    if storage == "journal":
-        from django_belay.storage.journal.rpc.client import RemoteStore
-
-        owner: Any = RemoteStore
-        name = "_call"
-    else:
-        import psycopg
-
-        owner, name = psycopg.Cursor, "execute"
-    original, calls = getattr(owner, name), 0
-
-    def count(*args: Any, **kwargs: Any) -> Any:
-        nonlocal calls
-        calls += 1
-        return original(*args, **kwargs)
-
-    with mock.patch.object(owner, name, count):
-        yield lambda: calls
 
 
 def converse(room: str, first: int, batch: int) -> float:
@@ -63,12 +38,11 @@ def converse(room: str, first: int, batch: int) -> float:
     return (time.perf_counter() - started) / TURNS
 
 
-def compare(calls: Callable[[], int], messages: int, rounds: int) -> None:
+def compare(messages: int, rounds: int) -> None:
     numbers: defaultdict[str, Iterator[int]] = defaultdict(lambda: itertools.count(0, TURNS))
 
-    def sample(room: str, batch: int = TURNS) -> tuple[float, float]:
-        before = calls()
-        return converse(room, next(numbers[room]), batch), (calls() - before) / TURNS
+    def sample(room: str, batch: int = TURNS) -> float:
+        return converse(room, next(numbers[room]), batch)
 
     for _ in range(messages // TURNS):
         sample("old")
@@ -79,9 +53,8 @@ def compare(calls: Callable[[], int], messages: int, rounds: int) -> None:
             sample(room := f"{label}:{number}")
             pairs.append((sample(room, batch), sample("old", batch)))
         for count, samples in zip((TURNS, messages), zip(*pairs, strict=True), strict=True):
-            seconds, statements = map(statistics.median, zip(*samples, strict=True))
-            print(f"{label}, after {count:,}: {seconds * 1000:.1f} ms and {statements:.1f} statements each")
-        ratio = statistics.median(old[0] / young[0] for young, old in pairs)
+            print(f"{label}, after {count:,}: {1 / statistics.median(samples):,.0f} messages/s")
+        ratio = statistics.median(old / young for young, old in pairs)
         print(f"{label}: time ratio {ratio:.2f} (load {os.getloadavg()[0]:.1f})")
 
 
@@ -101,7 +74,7 @@ def main() -> None:
             stack.enter_context(
                 bench_site("belay_bench_messages", {"QUEUES": {"bench": 1}}, force=args.postgres)
             )
-        compare(stack.enter_context(counting(args.storage)), args.messages, args.rounds)
+        compare(args.messages, args.rounds)
 
 
 if __name__ == "__main__":

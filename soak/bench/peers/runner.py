@@ -59,9 +59,9 @@ def run(
         for name, labels in schedule(names, runs):
             scenario, run_start = SCENARIOS[name], time.monotonic()
             if run_start + durations.get(name, 0) > start + 60 * minutes:
-                report(
-                    f"Out of time. Not measured: {', '.join(n for n in names if n not in durations) or 'none'}."
-                )
+                report("There is no time for another run.")
+                for skipped in (other for other in names if other not in durations):
+                    report(f"{skipped} was not measured, and keeps any saved results.")
                 break
             if name not in durations:
                 packages = _describe_systems(testbed, [case.system for case in scenario.cases.values()])

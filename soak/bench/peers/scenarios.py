@@ -89,7 +89,7 @@ SCENARIOS = {
     ),
     "aorm": _shape("orm", probe.ORM_ROWS, {}, job="aorm"),
     "drain-100": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, JOURNAL, RAW_SQL, concurrency=100)),
-    "async": Scenario(drain, _cases(BELAY, job="async", concurrency=100)),
+    "async": Scenario(drain, _cases(BELAY, job="async", concurrency=100), baseline="drain-100"),
     "drain-2x100": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, RAW_SQL, concurrency=100, processes=2)),
     "snapshot": Scenario(snapshot, _cases(BELAY, ASYNCPG, concurrency=100, backlog=1_000_000), max_runs=1),
     "enqueue": Scenario(enqueue, _cases(BELAY, ASYNCPG, PSYCOPG, RAW_SQL, backlog=0)),
