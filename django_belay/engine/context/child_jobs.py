@@ -54,7 +54,7 @@ class ChildJobs:
             self._calls.link(step_name)
             self._steps.track_name(step_name)
             if self._steps.find(step_name) is None:
-                self._steps.check_status()
+                self._steps.check_boundary()
                 self._calls.check_cancel()
                 # An outage may end in a failover that loses the children, so a retry starts with the insert.
                 self._steps.retry(
