@@ -58,12 +58,8 @@ class ChildrenWait(Wait[list[JSON]]):
         self._header = Header(parents=self._calls.frame.parents)
         self._ids = _list_ids(attempt, self._spawns)
         # Whether the run has recorded nothing since it spawned the children, which are then rarely finished.
-        latest = next(reversed(steps), "")
-        self._is_new = (
-            bool(self._ids)
-            and self._spawns == [latest.removeprefix(SPAWN)]
-            and not self._steps.history.is_loaded(latest)
-        )
+        latest = [step for step in self._steps.names()[-1:] if not self._steps.history.is_loaded(step)]
+        self._is_new = bool(self._ids) and latest == list(map(names.spawn_step, self._spawns))
         self._outcomes = {n: _read_outcome(step) for n in self._ids if (step := steps.get(f"{CHILD}{n}"))}
         recorded = [fields for step in self._list_failure_records() for fields in read_value(step)]
         self._outcomes |= {fields["job_id"]: ChildOutcome(**fields) for fields in recorded}
@@ -117,10 +113,8 @@ class ChildrenWait(Wait[list[JSON]]):
             self._outcomes |= outcomes
             for job_id in ids:
                 (attempt.succeeded or {}).pop(job_id, None)
-        is_replayed = self._steps.history.is_replaying() and all(
-            one.state == "succeeded" for one in self._outcomes.values()
-        )
-        if get_child_meta(job) and not is_replayed:
+        has_failure = any(outcome.state != "succeeded" for outcome in self._outcomes.values())
+        if get_child_meta(job) and (has_failure or not self._steps.history.is_replaying()):
             # Stop before the job can act on failures that a higher budget would undo.
             self._steps.check_status()
         return True
