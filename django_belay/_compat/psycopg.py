@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import Any, Final, Self, TypeAlias
 
 import psycopg
-from psycopg import adapt, generators
+from psycopg import abc, adapt, generators
 from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
@@ -50,7 +50,7 @@ class BoundedConnection(psycopg.Connection[Any]):
         return connection
 
     @cached_property
-    def transformer(self) -> adapt.Transformer:
+    def transformer(self) -> abc.Transformer:
         """Converts parameters and rows, and looks up each type's adapter only once."""
         return adapt.Transformer(self)
 
@@ -76,7 +76,7 @@ class BoundedConnection(psycopg.Connection[Any]):
         pgconn = self.pgconn
         if len(commands) == 1:
             commands[0][0]()
-            return (yield from generators.execute(pgconn))
+            return list((yield from generators.execute(pgconn)))
         pgconn.enter_pipeline_mode()
         for send, _ in commands:
             send()

@@ -34,7 +34,7 @@ from django_belay.storage.postgres.statements import JOB_COLUMNS
 # goes on with WIDTH_GROWTH times as many, up to MAX_WIDTH.
 WIDTH_FACTOR = 3
 WIDTH_GROWTH = 16
-MAX_WIDTH = 20_000
+MAX_WIDTH = 5_000
 # The cost of a round trip, and of ranking a job or finding a key, as a number of index entries. See Bookmark.
 ROUND_TRIP_COST = 10_000
 ROW_COST = 20
@@ -205,7 +205,6 @@ class _LimitedClaim:
                 self._skip_passed_keys()
             else:
                 self._width = max(min(self._width * WIDTH_GROWTH, MAX_WIDTH), self._width)
-            self._bookmark.add_cost(ROUND_TRIP_COST + self._width * ROW_COST)
             try:
                 rows = atomically(self._session, claim_again, retry_lock_timeout=False)()
             except Contended:
@@ -226,7 +225,9 @@ class _LimitedClaim:
         has_more, priorities, ready_ats, ids, self._bookmark.passed = scan
         last = dict(zip(priorities, zip(ready_ats, ids, strict=True), strict=True)) if priorities else {}
         self._bookmark.advance(last, has_more=has_more, now=self._now)
-        return bool(has_more and len(claimed) < admitted)
+        if is_blocked := bool(has_more and len(claimed) < admitted):
+            self._bookmark.add_cost(ROUND_TRIP_COST + self._width * ROW_COST)
+        return is_blocked
 
     def _skip_passed_keys(self) -> None:
         """Move the marks past the whole backlog of the passed keys, if the queue has an index of its keys."""
