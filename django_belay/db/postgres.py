@@ -29,7 +29,6 @@ from django_belay import conf
 from django_belay._compat.django import has_execute_wrappers, without_execute_wrappers
 from django_belay.contract.job import NewJob
 from django_belay.contract.masking import mask_secrets
-from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
@@ -37,7 +36,6 @@ from django_belay.exceptions import ConfigurationError, SchemaMissing
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.connect import ConnectionSource
-from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rollups import PostgresRollups
@@ -301,7 +299,7 @@ CHUNK = 5_000
 class PostgresClient:
     """The ``ClientStorage`` implementation for PostgreSQL. Its writes join the caller's transaction."""
 
-    def __init__(self, storage: Storage, session: DjangoSession) -> None:
+    def __init__(self, storage: PostgresStore, session: DjangoSession) -> None:
         self.storage = storage
         self.session = session
 
@@ -320,9 +318,11 @@ class PostgresClient:
         elif workflow_id is not None and self.session.is_joined():
             # The savepoint keeps the caller's transaction usable if the workflow is rejected.
             with transaction.atomic(using=self.session.alias):
-                inserted = self._insert_members(jobs, workflow_id, now)
+                inserted = self.storage.insert_workflow(jobs, workflow_id, now=now)
         elif workflow_id is not None:
-            inserted = atomically(self.session, lambda _: self._insert_members(jobs, workflow_id, now))
+            insert = partial(self.storage.insert_workflow, jobs, workflow_id, now=now)
+            has_keys = any(job.unique_key is not None for job in jobs)
+            inserted = atomically(self.session, lambda _: insert()) if has_keys else insert()
         elif len(jobs) <= CHUNK:  # The statement sorts its own rows.
             inserted = self.storage.insert_jobs(jobs, now=now)
         else:
@@ -339,18 +339,6 @@ class PostgresClient:
             inserted = self.storage.insert_jobs([jobs[index] for index in chunk], now=now)
             results.update(zip(chunk, inserted, strict=True))
         return [results[index] for index in range(len(jobs))]
-
-    def _insert_members(self, jobs: Sequence[NewJob], workflow_id: str, now: datetime) -> list[Inserted]:
-        with self.session.transaction() as opened:
-            # Serialize inserts with the same workflow id, so that the second one sees the first.
-            lock(opened, workflows=[workflow_id])
-            if self.storage.workflow_states(workflow_id):
-                raise duplicate_workflow_error(workflow_id)
-            inserted = self.storage.insert_jobs(jobs, now=now)
-        for job, result in zip(jobs, inserted, strict=True):
-            if result.duplicate:
-                raise duplicate_member_error(job, result.job_id, result.state)
-        return inserted
 
     def _insert_fork(
         self, opened: Transaction, jobs: Sequence[NewJob], steps: Sequence[NewStep], now: datetime

@@ -16,6 +16,7 @@ from django.utils import timezone
 from django_belay import client, workflows
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
+from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
 from django_belay.exceptions import (
     ConfigurationError,
@@ -566,3 +567,22 @@ def test_async_variants() -> None:
         assert await handle.asignal("go") == []
 
     async_to_sync(main)()
+
+
+@pytest.mark.postgres
+@committed
+def test_enqueue_without_unique_keys_takes_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
+    session, sent = storage_for_client().session, []
+    run_pipeline = session._run_pipeline
+    monkeypatch.setattr(session, "_prepare", True)
+    monkeypatch.setattr(session, "_run", lambda *_: pytest.fail("Unexpected statement."))
+    monkeypatch.setattr(session, "transaction", lambda: pytest.fail("Unexpected transaction."))
+    monkeypatch.setattr(session, "_run_pipeline", lambda *args: sent.append(args) or run_pipeline(*args))
+    flow = Workflow()
+    flow.add("first", jobs.echo, 1)
+    flow.add("second", jobs.echo, 2, deps=["first"])
+    flow.enqueue()
+    assert len(sent) == 1
+    with pytest.raises(InvalidWorkflow):
+        flow.enqueue()
+    assert Job.objects.count() == 2
