@@ -62,6 +62,7 @@ class Run:
 
     Attributes:
         claimed_at: The time of the claim, which equals the job's ``started_at`` on its first run.
+        is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the claim loop has already read it.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
@@ -83,6 +84,7 @@ class Run:
         "claimed_at",
         "definition",
         "is_abandoned",
+        "is_first",
         "job",
         "keeps_process",
         "lease",
@@ -98,6 +100,15 @@ class Run:
         self.definition = definition
         self.lease = Lease.from_job(job)
         self.claimed_at = claimed_at
+        # Comparing started_at is normally enough. The other conditions cover frozen clocks in tests, where
+        # two claims can have the same timestamp.
+        self.is_first = (
+            job.started_at == claimed_at
+            and job.attempt == 1
+            and not job.errors
+            and not job.kind.startswith(CLEANUP)  # It continues another job's history.
+            and (job.ready_at is None or job.ready_at < claimed_at)
+        )
         self.prefetched_steps: Sequence[Step] | None = None
         self._lock = threading.Lock()
         self._process_id = os.getpid()
@@ -109,27 +120,11 @@ class Run:
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
         self.keeps_process = False
-        self.on_paused: Callable[[bool], None] = lambda is_paused: None
+        self.on_paused: Callable[[bool], None] | None = None
         self.on_stuck: Callable[[Run], None] | None = None
         self.timed_steps: dict[int, Run] = {}
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
-
-    @property
-    def is_first(self) -> bool:
-        """Whether this is the job's first run, in which case it has no recorded steps.
-
-        Comparing ``started_at`` is normally enough. The other conditions cover frozen clocks in tests, where
-        two claims can have the same timestamp.
-        """
-        job = self.job
-        return (
-            job.started_at == self.claimed_at
-            and job.attempt == 1
-            and not job.errors
-            and not job.kind.startswith(CLEANUP)  # It continues another job's history.
-            and (job.ready_at is None or job.ready_at < self.claimed_at)
-        )
 
     @property
     def has_ended(self) -> bool:
@@ -221,7 +216,8 @@ class Run:
 
     def set_paused(self, is_paused: bool) -> None:
         self._waited = (self.waited_s, time.monotonic() if is_paused else None)
-        self.on_paused(is_paused)
+        if self.on_paused:
+            self.on_paused(is_paused)
 
     def user_code(self) -> AbstractContextManager[None]:
         """Return a context manager that allows interrupts again inside engine code."""
@@ -301,14 +297,13 @@ class AsyncRun(Run):
     Context methods run in other threads and raise a pending interrupt on entry and exit, as in any run.
     """
 
-    __slots__ = ("_loop", "_task")
+    __slots__ = ("_task",)
 
-    _loop: asyncio.AbstractEventLoop | None
     _task: asyncio.Task[Any] | None
 
-    def attach(self, loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
+    def attach(self, task: asyncio.Task[Any]) -> None:
         """Set the task that runs the job. Call this in the event loop before the job's code starts."""
-        self._loop, self._task = loop, task
+        self._task = task
 
     def begin(self) -> None:
         """Enter job code, or raise the pending interrupt. Call this in the event loop."""
@@ -317,15 +312,18 @@ class AsyncRun(Run):
             self._in_user_code = True
 
     def leave(self) -> None:
-        """Leave job code, so that interrupts no longer cancel the task. Call this in the event loop."""
+        """Leave job code, so that cancellations no longer affect the task. Call this in the event loop."""
         self._in_user_code = False
+        task, self._task = self._task, None  # The task's context refers to this run.
+        while task is not None and task.cancelling():
+            task.uncancel()
 
     def _deliver(self, reason: Interruption) -> None:
-        if self._loop is not None:
-            self._loop.call_soon_threadsafe(self._cancel)
+        if task := self._task:
+            task.get_loop().call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:
-        if self._in_user_code and self._task is not None:
+        if self._task is not None:
             self._task.cancel()
 
     def _allow_interrupts(self) -> None:

@@ -62,7 +62,7 @@ class AttemptResult:
     @property
     def is_kept(self) -> bool:
         """Whether a log handler or a signal receiver has kept the exception for later."""
-        return self.error is not None and sys.getrefcount(self.error) > self.references
+        return sys.getrefcount(self.error) > self.references
 
 
 class Finisher:
@@ -80,11 +80,12 @@ class Finisher:
         try:
             return self._finish(run, results, started)
         finally:
-            is_kept = self.keeps_tracebacks or any(result.is_kept for result in results)
-            for result in results:
-                _unreported.pop(id(result), None)
-            if not is_kept:
-                _drop_tracebacks((result.error for result in results), keep=_unreported.values())
+            if failed := [result for result in results if result.error is not None]:
+                is_kept = self.keeps_tracebacks or any(result.is_kept for result in failed)
+                for result in failed:
+                    _unreported.pop(id(result), None)
+                if not is_kept:
+                    _drop_tracebacks((result.error for result in failed), keep=_unreported.values())
 
     def _finish(self, run: Run, results: Sequence[AttemptResult], started: float) -> list[Ack]:
         run.end()
@@ -258,7 +259,7 @@ def _drop_tracebacks(errors: Iterable[BaseException | None], *, keep: Iterable[B
     earlier can hold the same frames through a cycle of its own.
     """
     related = _find_related(errors)
-    for key in related and related.keys() - _find_related(keep).keys():
+    for key in related.keys() - _find_related(keep).keys():
         for frame, _line in traceback.walk_tb(related[key].__traceback__):
             # Only finished frames are tracked. Clearing a suspended one would close its coroutine.
             if gc.is_tracked(frame):

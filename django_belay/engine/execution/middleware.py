@@ -6,7 +6,7 @@ import asyncio
 import dis
 import inspect
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import cache, partial
 from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
@@ -38,15 +38,15 @@ def _handle(handler: Middleware, call_next: Callable[[JobContext], Any], context
     return handler(context, call_next)
 
 
-async def call_async_job(call: CallNext, middleware: tuple[Middleware, ...], context: JobContext) -> Any:
-    """Await an async job inside its middleware.
+def call_async_job(call: CallNext, middleware: tuple[Middleware, ...], context: JobContext) -> Awaitable[Any]:
+    """Return a coroutine that runs an async job inside its middleware.
 
     Synchronous middleware runs in the thread of the job's ORM calls and waits for the job, so that its
     ``with`` blocks and thread-local state apply to the job.
     """
     for handler in reversed(middleware):
         call = partial(_handle if is_async_capable(handler) else _handle_in_thread, handler, call)
-    return await _resolve(call, context)
+    return _resolve(call, context)
 
 
 async def _handle_in_thread(handler: Middleware, call_next: CallNext, context: JobContext) -> Any:
@@ -62,7 +62,7 @@ async def _handle_in_thread(handler: Middleware, call_next: CallNext, context: J
 
 async def _resolve(call: CallNext, context: JobContext) -> Any:
     value = call(context)
-    while inspect.isawaitable(value):
+    while value is not None and inspect.isawaitable(value):  # The test for None is much faster.
         value = await value
     return value
 

@@ -132,7 +132,7 @@ class Runner:
 
     def start_or_park(self, attempt: Attempt) -> list[Ack]:
         """Announce the job's start, or submit and return an ack if it cannot resume here yet."""
-        if (outcome := self._get_wait_outcome(attempt)) is None:
+        if attempt.run.is_first or (outcome := self._get_wait_outcome(attempt)) is None:
             call_hook(self._services.hooks.job_started, get_context(attempt))
             return []
         attempt.run.end()
@@ -157,8 +157,7 @@ class Runner:
         Ignore errors, which the job's first step will raise.
         """
         try:
-            if not attempt.run.is_first:
-                _load(attempt)
+            _load(attempt)
             return park_again(attempt)
         except Snooze as snooze:  # The step history has a foreign reserved step.
             return Snoozed(until=snooze.until)

@@ -51,7 +51,7 @@ class AsyncExecutor:
         self._queued: deque[AsyncRun] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[AsyncRun, asyncio.Task[None]] = {}
         self._pinged_at: float | None = None
         self._is_stopped = False
 
@@ -120,10 +120,9 @@ class AsyncExecutor:
         assert self._loop is not None
         while self._queued:
             run = self._queued.popleft()
-            task = self._loop.create_task(self._run(run), context=Context())
-            run.attach(self._loop, task)
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            # Bypass the task factory, which is for the tasks that jobs create.
+            self._tasks[run] = task = asyncio.Task(self._run(run), loop=self._loop, context=Context())
+            run.attach(task)
 
     async def _run(self, run: AsyncRun) -> None:
         acks: Sequence[Ack]
@@ -134,6 +133,7 @@ class AsyncExecutor:
         except BaseException as error:
             worker_log.critical("Internal error while running job %s.", run.job.id, exc_info=True)
             acks = self._on_error(run, error)
+        del self._tasks[run]
         self._on_finished(run, acks)
 
     async def _execute(self, run: AsyncRun) -> list[Ack]:
@@ -163,17 +163,9 @@ class AsyncExecutor:
             return await self._runner.call_async(attempt)
         finally:
             run.leave()
-            _forget_cancellations()
             await attempt.end_tasks()
             if run.is_interrupted:
                 await self._default_executor.wait_for(run)
-
-
-def _forget_cancellations() -> None:
-    """Clear the current task's cancellation requests, so that they do not affect the engine's cleanup."""
-    task = asyncio.current_task()
-    while task is not None and task.cancelling():
-        task.uncancel()
 
 
 class _DefaultExecutor(ThreadPoolExecutor):

@@ -69,14 +69,15 @@ class Executor:
 
     def add(self, run: Run) -> None:
         """Queue a run that has a slot. Call ``start_queued()`` after adding a batch of runs."""
-        self._active[run.lease.key] = run
+        key = run.lease.key
+        self._active[key] = run
         run.on_stuck = self._watchdog.abandon
         timeout_s = run.definition.options.timeout
         is_isolated = self.isolation is not None and isinstance(run, IsolatedRun)
         if timeout_s is not None and not is_isolated:
             self._watchdog.add(run, timeout_s)
         if isinstance(run, AsyncRun):
-            self._async_runs[run.lease.key] = run
+            self._async_runs[key] = run
             self.event_loop.add(run)
         else:
             self._queued.append(run)
@@ -211,8 +212,9 @@ class Executor:
         if run.is_abandoned:
             self._abandoned.discard(run)
             return
-        self._active.pop(run.lease.key, None)
-        self._async_runs.pop(run.lease.key, None)
+        key = run.lease.key
+        self._active.pop(key, None)
+        self._async_runs.pop(key, None)
         if len(acks) < len(run.leases):
             acked = {ack.lease.job_id for ack in acks}
             self._leases.release([lease for lease in run.leases if lease.job_id not in acked])

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
 import threading
+import weakref
 from typing import Any
 from unittest import mock
 
@@ -55,6 +57,22 @@ def test_jobs_share_a_thread_but_not_context_variables(make_child: MakeChild) ->
     worker.start()
     eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
     assert (len(threads), set(seen)) == (1, {0})
+
+
+def test_finished_job_is_freed_without_the_garbage_collector(make_child: MakeChild) -> None:
+    tasks = []
+
+    async def job(ctx: AsyncJobContext) -> None:
+        tasks.append(weakref.ref(asyncio.current_task()))
+
+    worker = make_child(job)
+    worker.add()
+    gc.disable()
+    try:
+        worker.start()
+        eventually(lambda: tasks and tasks[0]() is None)
+    finally:
+        gc.enable()
 
 
 def test_queue_concurrency_limits_async_jobs(make_child: MakeChild) -> None:
