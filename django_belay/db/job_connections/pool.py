@@ -11,9 +11,10 @@ import os
 import selectors
 import threading
 import time
-from collections import deque
+from bisect import bisect
 from dataclasses import dataclass
 from functools import cache
+from operator import attrgetter
 from typing import Any
 
 import psycopg
@@ -28,6 +29,8 @@ from django_belay.storage.postgres.statements import statement
 IDLE_S = 5.0
 #: Connections are replaced regularly, so that a failover, new credentials and other workers' demand apply.
 LIFETIME_S = 60.0
+#: The time in which a reset normally finishes, including a round trip.
+RESET_S = 0.01
 RESET_TIMEOUT_S = 5.0
 #: Limits how far a burst of jobs can overshoot before it sees that the server is full.
 CONCURRENT_CONNECTS = 4
@@ -83,7 +86,7 @@ class Pool:
         self.is_direct: bool | None = None
         self.holders: set[object] = set()
         self.process_id = os.getpid()
-        self._idle: deque[Session] = deque()
+        self._idle: list[Session] = []
         self._lock = threading.Lock()
         self._connecting = threading.Semaphore(CONCURRENT_CONNECTS)
         self._closer: Loop | None = None
@@ -171,15 +174,20 @@ class Pool:
             return connection
 
     def _take_idle(self) -> Session | None:
-        with self._lock:  # Newest first, so that surplus connections reach IDLE_S.
-            return self._idle.pop() if self._idle else None
+        """Return the newest session whose reset has had time to finish, or else the oldest.
+
+        Preferring new sessions lets surplus ones reach ``IDLE_S``.
+        """
+        with self._lock:
+            ready = bisect(self._idle, time.monotonic() - RESET_S, key=attrgetter("idle_since"))
+            return self._idle.pop(max(ready - 1, 0)) if self._idle else None
 
     def _close_idle(self, idle_s: float = IDLE_S) -> None:
         if os.getpid() != self.process_id:
             return
         with self._lock:
             while self._idle and self._idle[0].idle_since < time.monotonic() - idle_s:
-                connection = self._idle.popleft().connection
+                connection = self._idle.pop(0).connection
                 finish_reset(connection)  # With unread data, the server would log a lost connection.
                 connection.close()
 
