@@ -49,10 +49,10 @@ class JobTransactions(Transaction):
         self._connection = connection
         self._is_pooled = is_pooled
         self._run: Run | None = None
-        self._has_room = threading.Event()
+        self._has_room: threading.Event | None = None
         self._writes: list[_Write] = []
         self._transaction_id = 0
-        self._thread = threading.current_thread()
+        self._thread_id = threading.get_ident()
         self._lock = threading.RLock()  # Any thread or task of the job can call the storage.
 
     def _is_open(self) -> bool:
@@ -64,14 +64,15 @@ class JobTransactions(Transaction):
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
         if (
-            self._has_room.is_set()
+            self._has_room
+            and self._has_room.is_set()
             and not self._writes
             and (borrowed := _admission.borrow(self._is_writable))
         ):
             with borrowed[0]:
                 yield borrowed[1]
         else:
-            self._has_room = threading.Event()  # Do not wait again in this transaction.
+            self._has_room = None  # Do not wait again in this transaction.
             yield self
 
     def _is_writable(self) -> bool:
@@ -93,7 +94,7 @@ class JobTransactions(Transaction):
         try:
             if (
                 raw.pgconn.transaction_status == TransactionStatus.ACTIVE
-                and self._thread is threading.current_thread()
+                and self._thread_id == threading.get_ident()
             ):
                 raise psycopg.OperationalError  # Inside a COPY block, psycopg would wait for its own lock.
             cursor = psycopg.Cursor(raw)

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
+from queue import SimpleQueue
+from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import connections
 
 from django_belay._api.run_signals import signal_hooks
+from django_belay._compat.cpython import watch_thread_state
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
+from django_belay.engine.context.blocking import call_for_future
 from django_belay.engine.telemetry import Hooks
+
+MAX_IDLE_THREADS = 100
+# Starting a thread costs about as much as a query.
+_idle_threads: list[SimpleQueue[OwnSyncThread]] = []
 
 
 def supervisor_hooks() -> Hooks:
@@ -35,7 +43,7 @@ def worker_hooks(job_connections: JobConnections) -> Hooks:
 
 
 class OwnSyncThread(ThreadSensitiveContext):
-    """Runs the ``sync_to_async`` calls of an async job in a thread of its own, started on demand.
+    """Runs the ``sync_to_async`` calls of an async job in a thread of its own, taken on demand.
 
     In asgiref's shared thread, the ORM calls of all jobs would wait for each other. Leaving the block waits
     for a call that is still running, so that the job is not acked before its code has stopped.
@@ -43,25 +51,79 @@ class OwnSyncThread(ThreadSensitiveContext):
 
     def __init__(self, job_connections: JobConnections) -> None:
         super().__init__()
-        self._connections = job_connections
-        self._thread: ThreadPoolExecutor | None = None
+        self.connections = job_connections
+        self._calls: SimpleQueue[tuple[asyncio.Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        self._has_thread = False
 
     async def __aenter__(self) -> None:
         self._token = SyncToAsync.thread_sensitive_context.set(self)
-        SyncToAsync.context_to_thread_executor[self] = cast(ThreadPoolExecutor, self)
+        SyncToAsync.context_to_thread_executor[self] = self  # type: ignore[assignment]
 
     async def __aexit__(self, *exc_info: object) -> None:
         del SyncToAsync.context_to_thread_executor[self]
         SyncToAsync.thread_sensitive_context.reset(self._token)
-        if self._thread:
-            released = self._thread.submit(self._release)
-            self._thread.shutdown(wait=False)
-            await asyncio.wrap_future(released)
+        if self._has_thread:
+            self._released = asyncio.get_running_loop().create_future()
+            self._calls.put(None)
+            await self._released
 
-    def submit(self, function: Callable[..., Any], /, *args: Any) -> Future[Any]:
-        self._thread = self._thread or ThreadPoolExecutor(1, initializer=self._connections.before_job)
-        return self._thread.submit(function, *args)
+    def submit(self, function: Callable[..., Any], /, *args: Any) -> asyncio.Future[Any]:
+        """Queue a call. ``run_in_executor()`` accepts the loop's own future, which saves chaining two."""
+        future = asyncio.get_running_loop().create_future()
+        self._calls.put((future, partial(function, *args)))
+        if not self._has_thread:
+            self._has_thread = True
+            try:
+                _take_thread().put(self)
+            except RuntimeError:
+                self._has_thread = False
+                future.cancel()
+                raise
+        return future
 
-    def _release(self) -> None:
-        self._connections.after_job()
-        connections.close_all()
+    def serve(self) -> None:
+        """Make the job's calls in the calling thread, and then discard its connections."""
+        while call := self._calls.get():
+            if not call[0].cancelled():
+                _call_for(*call)
+            del call
+        _call_for(self._released, self.connections.discard)
+
+
+def _take_thread() -> SimpleQueue[OwnSyncThread]:
+    """Return the inbox of an idle thread or of a new one."""
+    with suppress(IndexError):
+        return _idle_threads.pop()
+    inbox: SimpleQueue[OwnSyncThread] = SimpleQueue()
+    threading.Thread(target=_serve_jobs, args=(inbox,), name="belay-sync", daemon=True).start()
+    return inbox
+
+
+def _serve_jobs(inbox: SimpleQueue[OwnSyncThread]) -> None:
+    """Serve one job after another, until a job leaves state in the thread that the next one could see."""
+    vars(SyncToAsync.threadlocal)  # Every call uses this, but overwrites it.
+    is_unchanged = None
+    while job := inbox.get():
+        job.connections.before_job()
+        is_unchanged = is_unchanged or watch_thread_state()
+        job.serve()
+        del job
+        if len(_idle_threads) >= MAX_IDLE_THREADS or not is_unchanged():
+            return
+        _idle_threads.append(inbox)
+
+
+def _call_for(future: asyncio.Future[Any], function: Callable[[], Any]) -> None:
+    """Call a function, and resolve a future of another thread's event loop with its outcome."""
+    try:
+        resolve = partial(future.set_result, call_for_future(function))
+    except BaseException as error:
+        resolve = partial(future.set_exception, error)
+    with suppress(RuntimeError):  # The job has closed an event loop of its own.
+        future.get_loop().call_soon_threadsafe(_resolve, future, resolve)
+    del future, resolve  # The exception's traceback refers to this frame.
+
+
+def _resolve(future: asyncio.Future[Any], resolve: Callable[[], None]) -> None:
+    if not future.cancelled():
+        resolve()
