@@ -69,7 +69,7 @@ def late_ack(store: Storage, clock: SimClock, **fields: Any) -> Scenario:
 
 
 def late_child_ack(store: Storage, clock: SimClock) -> Scenario:
-    """The same as ``late_ack``, but for a child job, whose ack does not use the single-statement path."""
+    """The same as ``late_ack``, but for a child job, whose ack takes locks first."""
     return late_ack(store, clock, parent_id=777)
 
 

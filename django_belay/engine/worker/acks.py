@@ -18,11 +18,12 @@ from django_belay.engine.clock import Clock
 from django_belay.engine.disk_space import is_disk_full
 from django_belay.engine.telemetry import StoredOutcome, format_count, worker_log
 from django_belay.exceptions import Contended, Unavailable
-from django_belay.storage.base import Ack, AckGroupError, AckResult, Storage
+from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Storage
 
 MAX_GROUP_SIZE = 200
 IDLE_WAIT_S = 0.5
-#: Under load, wait this long for more acks, because each group costs a commit.
+#: Under load, wait this long for more acks, because each group costs a commit. An ack that may release other
+#: jobs waits only while there is a backlog to run meanwhile.
 GATHER_S = 0.002
 #: The longest that an ack waits to be written together with the next claim.
 DEFER_S = 0.02
@@ -58,6 +59,7 @@ class AckWriter:
         simplify: Callable[[Ack, Exception], Ack],
         on_done: Callable[[Sequence[Lease]], None],
         on_delayed: Callable[[Sequence[Lease]], None] = lambda leases: None,
+        on_released: Callable[[], None] = lambda: None,
     ) -> None:
         self._storage = storage
         self._clock = clock
@@ -65,6 +67,7 @@ class AckWriter:
         self._simplify = simplify
         self._on_done = on_done
         self._on_delayed = on_delayed
+        self._on_released = on_released
         # Before Python 3.13, SimpleQueue.get() can block forever if its timeout is very short.
         self._inbox: Queue[Ack | None] = Queue()
         self._delayed: deque[_Delayed] = deque()
@@ -183,7 +186,7 @@ class AckWriter:
             first = self._inbox.get(timeout=wait_s)
             if first is not None:
                 group.append(first)
-                if self._is_busy:
+                if self._is_busy and (first.is_simple or self._defer_until is not None):
                     time.sleep(GATHER_S)
             while len(group) < MAX_GROUP_SIZE:
                 ack = self._inbox.get_nowait()
@@ -267,6 +270,8 @@ class AckWriter:
             if future := self._awaited.pop(ack.lease.key, None):
                 future.set_result(StoredOutcome.from_ack(ack, result))
         self._finish([ack.lease for ack, _ in written])
+        if any(not ack.is_simple and isinstance(r, Applied) and r.state != "awaiting" for ack, r in written):
+            self._on_released()  # A dependent, a parent, a follow-up or the job itself may be claimable now.
 
     def _finish(self, leases: Sequence[Lease]) -> None:
         if leases:

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any
+from itertools import chain, count
 
 from django_belay.contract.fence import is_held
 from django_belay.contract.job import Lease, NewJob, RunStatus
-from django_belay.contract.outcome import (
-    Awaiting,
-    Changes,
-    Snoozed,
-    apply_outcome,
-)
-from django_belay.contract.state import State
+from django_belay.contract.outcome import Awaiting, Changes, Snoozed, apply_outcome
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.storage.postgres.changes import JobRow, encode_changes
-from django_belay.storage.postgres.grouping import MIXED_WAIT_SHARE, create_wait_budget, send_grouped
+from django_belay.storage.postgres.grouping import (
+    MIXED_WAIT_SHARE,
+    chunks,
+    create_wait_budget,
+    group_by,
+    send_grouped,
+)
 from django_belay.storage.postgres.insert import insert_follow_ups
 from django_belay.storage.postgres.rows import from_row
 from django_belay.storage.postgres.session import (
+    Params,
     Session,
     StoreMixin,
     Transaction,
@@ -30,11 +32,9 @@ from django_belay.storage.postgres.session import (
 )
 from django_belay.storage.postgres.transitions import Intent, apply_transition
 
-# Parking a job holds one lock per signal scope until commit. The server's lock table is shared and by
-# default has room for 64 locks per connection.
-MAX_GROUP = 250
-# The most workflows and parents that a group locks.
-MAX_GROUP_LOCKS = 100
+# Acks per transition. Each locks its workflow, its parent and the signal scopes that it parks on, until commit.
+# The server's lock table is shared and by default has room for 64 locks per connection.
+MAX_GROUP = 100
 
 
 class AckMixin(StoreMixin):
@@ -92,27 +92,15 @@ def _get_follow_ups(transaction: Transaction, ack: Ack) -> Sequence[NewJob]:
     return ack.get_follow_ups(lambda: from_row(RunStatus, transaction.run("get_run_status", params)[0]))
 
 
-def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:
+def _group_acks(acks: Sequence[Ack]) -> list[Sequence[int]]:
     """Group the indices of acks that can share a transaction, with each job at most once per group.
 
     Simple acks have their own groups. Those come first, because they never wait for a lock.
     """
-    groups: dict[bool, list[dict[int, int]]] = {True: [{}], False: [{}]}  # Each maps job IDs to indices.
-    locks: set[str | int] = set()
-    for index, ack in enumerate(acks):
-        lease, is_simple = ack.lease, ack.is_simple
-        needed = {lock for lock in (lease.workflow_id, lease.parent_id) if lock is not None}
-        group = groups[is_simple][-1]
-        if (
-            len(group) >= MAX_GROUP
-            or lease.job_id in group
-            or len(locks) + len(needed - locks) > MAX_GROUP_LOCKS
-        ):
-            groups[is_simple].append(group := {})
-            locks = locks if is_simple else set()
-        group[lease.job_id] = index
-        locks |= needed
-    return [list(group.values()) for group in (*groups[True], *groups[False]) if group]
+    seen: defaultdict[int, count[int]] = defaultdict(count)
+    groups = group_by(range(len(acks)), lambda n: (acks[n].is_simple, next(seen[acks[n].lease.job_id])))
+    others = [chunks(group, MAX_GROUP) for group in groups if not acks[group[0]].is_simple]
+    return [*(group for group in groups if acks[group[0]].is_simple), *chain(*others)]
 
 
 def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> list[AckResult | Contended]:
@@ -122,32 +110,20 @@ def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> lis
     operator's transaction. Return ``Contended`` for blocked acks so that the caller retries them.
     """
     params = simple_ack_params(acks, now=now)
-    written = {row[0] for row in session.run("apply_changes", params)}
-    current = session.run("find_current_leases", params) if len(written) < len(acks) else []
-    results: list[AckResult | Contended] = []
-    for job_id, state in zip(params["ids"], params["states"], strict=True):
-        if job_id in written:
-            results.append(Applied(job_id, state))
-        elif (job_id,) in current:
-            results.append(
-                Contended(f"Job {job_id} is locked by another transaction. The ack will be retried.")
-            )
-        else:
-            results.append(Stale(job_id))
-    return results
+    results: dict[int, AckResult | Contended]
+    results = {job_id: Applied(job_id, state) for job_id, state in session.run("apply_changes", params)}
+    for (job_id,) in session.run("find_current_leases", params) if len(results) < len(acks) else []:
+        error = Contended(f"Job {job_id} is locked by another transaction. The ack will be retried.")
+        results.setdefault(job_id, error)
+    return [results.get(ack.lease.job_id) or Stale(ack.lease.job_id) for ack in acks]
 
 
-def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> dict[str, Any]:
-    """Return the parameter of ``sql/_ack.sql``, with the jobs' ``ids`` and new ``states``."""
-    changes: list[tuple[int, State, Lease, Changes]] = [
+def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> Params:
+    """Return the parameters of ``apply_changes``."""
+    return encode_changes(
         (ack.lease.job_id, "running", ack.lease, apply_outcome(ack.outcome, now=now, cancel_requested=False))
         for ack in acks
-    ]
-    return {
-        "changes": encode_changes(changes),
-        "ids": [ack.lease.job_id for ack in acks],
-        "states": [change.state for _, _, _, change in changes],
-    }
+    )
 
 
 def _build_intent(ack: Ack, now: datetime) -> Intent:

@@ -14,7 +14,7 @@ from django_belay.contract.outcome import Changes
 from django_belay.contract.state import State
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Transaction
+from django_belay.storage.postgres.session import Params, Transaction
 
 
 @dataclass(slots=True)
@@ -72,11 +72,11 @@ def apply(transaction: Transaction, rows: Mapping[int, JobRow], changes: Mapping
     """Queue changes to job rows that this transaction has locked."""
     if changes:
         fenced = ((pk, rows[pk].state, rows[pk], change) for pk, change in changes.items())
-        transaction.send("apply_changes", {"changes": encode_changes(fenced)})
+        transaction.send("apply_changes", encode_changes(fenced))
 
 
-def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> str:
-    """Return the parameter of ``sql/_ack.sql``, given each job's ID, expected state and lease, and changes.
+def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> Params:
+    """Return the parameters of ``apply_changes``, given each job's ID, expected state and lease, and changes.
 
     Values that are the same as for a plain success are omitted, because the server parses every key.
     """
@@ -104,9 +104,8 @@ def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> str:
         elif change.await_name is not None:
             record.update(await_scope=change.await_scope, await_name=change.await_name)
         records.append(record)
-    return orjson.dumps(
-        records, default=datetime.isoformat
-    ).decode()  # orjson rejects subclasses of datetime.
+    # orjson does not serialize subclasses of datetime.
+    return {"changes": orjson.dumps(records, default=datetime.isoformat).decode()}
 
 
 def _by_id(rows: Sequence[tuple[object, ...]]) -> dict[int, JobRow]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest import mock
 
@@ -26,7 +26,7 @@ from django_belay.contract.outcome import (
 from django_belay.contract.state import State
 from django_belay.exceptions import Contended, StorageError
 from django_belay.storage.base import Ack, AckGroupError, Applied, JobFilter, Stale, Storage
-from django_belay.storage.postgres.acks import MAX_GROUP_LOCKS
+from django_belay.storage.postgres.acks import MAX_GROUP
 from django_belay.storage.postgres.grouping import MAX_WAIT_MS, MIN_WAIT_MS
 from django_belay.storage.postgres.pool import PoolSession
 from django_belay.storage.postgres.store import PostgresStore
@@ -259,11 +259,11 @@ def test_workflows_parents_and_parks_share_one_transaction(
 def test_group_locks_a_limited_number_of_workflows_and_parents(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    new = [NewJob(kind="k", workflow_id=f"w{n}", parent_id=1000 + n) for n in range(MAX_GROUP_LOCKS // 2 + 3)]
+    new = [NewJob(kind="k", workflow_id=f"w{n}", parent_id=1000 + n) for n in range(MAX_GROUP + 3)]
     store.insert_jobs(new, now=clock.now())
     store.ack_group([make_ack(job) for job in claim(store, clock, len(new))], now=clock.now())
     sizes = connection.execute("SELECT count(*) FROM belay_jobs GROUP BY xmin::text ORDER BY 1").fetchall()
-    assert sizes == [(3,), (MAX_GROUP_LOCKS // 2,)]
+    assert sizes == [(3,), (MAX_GROUP,)]
 
 
 def test_ack_is_stale_although_its_group_releases_the_job(store: Storage, clock: SimClock) -> None:
@@ -547,3 +547,12 @@ def test_foreign_key_lock_does_not_block_ack(
     with psycopg.connect(**behaviour_params) as referring:  # type: ignore[arg-type]
         referring.execute("SELECT FROM belay_jobs FOR KEY SHARE")
         assert isinstance(store.ack(make_ack(job, outcome), now=clock.now()), Applied)
+
+
+def test_ack_accepts_a_subclass_of_datetime(store: Storage, clock: SimClock) -> None:
+    class FrozenDatetime(datetime):
+        pass
+
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, Retried(ready_at=FrozenDatetime(2040, 1, 1, tzinfo=UTC), error={}))
+    assert store.get_job(job.id).ready_at == datetime(2040, 1, 1, tzinfo=UTC)

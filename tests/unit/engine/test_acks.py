@@ -130,6 +130,22 @@ def test_pending_acks_are_written_as_one_group(
     assert acks.pending == 0
 
 
+@pytest.mark.parametrize(
+    ("follow_ups", "stale", "expected"),
+    [((), (), 0), ([NewJob(kind="k")], (), 1), ([NewJob(kind="k")], [1], 0)],
+)
+def test_ack_that_may_release_a_job_is_reported(follow_ups: Any, stale: Any, expected: int) -> None:
+    storage: Any = FakeStorage()
+    storage.stale = stale
+    calls: list[None] = []
+    acks = AckWriter(
+        storage, SimClock(), retry_s=1, simplify=simplify, on_done=len, on_released=lambda: calls.append(None)
+    )
+    acks.put(Ack(make_lease(1), Succeeded(), tuple(follow_ups)))
+    acks.run_once()
+    assert len(calls) == expected
+
+
 def test_stale_acks_are_discarded_silently(
     make_acks: MakeAcks, storage: FakeStorage, done: list[Lease], caplog: pytest.LogCaptureFixture
 ) -> None:

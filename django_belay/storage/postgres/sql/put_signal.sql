@@ -1,7 +1,6 @@
 -- put_signal · contract §8.1 · belay_signals primary key, belay_jobs_await_wake_idx, belay_jobs primary key,
 -- belay_x_jobs_open_members_idx
--- Like deliver_signals, but for one signal. Without arrays PostgreSQL reuses the plan, and planning takes
--- about twice as long as execution. The caller holds the scope lock.
+-- Store a signal and wake the jobs waiting for it. The caller holds the scope lock.
 -- A row with a NULL ID means that the target job does not exist or has continued, and nothing was written.
 WITH there AS MATERIALIZED (
   SELECT NOT %(to_job)s::bool
