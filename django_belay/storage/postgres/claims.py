@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property
 from typing import Any
@@ -99,90 +99,79 @@ def _claim(
 ) -> tuple[list[AckResult | None], Claimed]:
     # The statement reports only job IDs, so it gets at most one ack per job.
     positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
+    simple = [acks[index] for index in positions.values()]
     lease = {"leased_by": round_.leased_by, "lease_until": round_.lease_until, "now": now}
-    free = _FreeClaim(bookmarks, demands, limited, now)
-    locked = limited_demand and _LimitedClaim(session, bookmarks, limited_demand, now)
+    takes = {demand.queue: demand.take for demand in demands if demand.take > 0}
+    claim = {**lease, "queues": list(takes), "takes": list(takes.values()), **_begin(bookmarks, takes, now)}
+    check = {"limited": list(limited), "now": now, **_begin(bookmarks, limited, now)} if limited else None
+    locked = limited_demand and _LimitedClaim(session, bookmarks, limited_demand, lease)
 
     def operation(transaction: Transaction) -> list[Reply]:
         if locked:
             locked.lock(transaction)
-        ack_params = simple_ack_params([acks[index] for index in positions.values()], now=now)
         return [
-            transaction.send("apply_changes", ack_params) if positions else list,
-            free.send(transaction, lease),
-            locked.send(transaction, lease) if locked else list,
+            transaction.send("apply_changes", simple_ack_params(simple, now=now)) if simple else list,
+            transaction.send("claim", claim) if takes else list,
+            transaction.send("find_claimable", check) if check else list,
+            locked.send(transaction) if locked else list,
         ]
 
-    acked, free_rows, locked_rows = atomically(session, operation, retry_lock_timeout=False)
+    acked, claimed, checked, claimed_limited = atomically(session, operation, retry_lock_timeout=False)
     results: list[AckResult | None] = [None] * len(acks)
     for job_id, state in acked():
         results[positions[job_id]] = Applied(job_id, state)
-    claimed = free.read(free_rows())
+    jobs = _read_claim(claimed(), takes, bookmarks, now) if takes else []
+    claimable, entries = checked()[0] if check else ((), 0)
+    for queue in limited:
+        bookmarks[queue].add_cost(entries)
+        bookmarks[queue].advance({}, has_more=queue in claimable, now=now)
     if locked:
-        claimed.jobs.extend(locked.finish(locked_rows(), lease))
-    return results, claimed
+        jobs += locked.finish(claimed_limited())
+    return results, Claimed(jobs=jobs, claimable=tuple(claimable))
 
 
-class _FreeClaim:
-    """A claim from queues without limits, which also checks the ``limited`` queues for due jobs."""
+def _begin(bookmarks: Mapping[str, Bookmark], queues: Collection[str], now: datetime) -> dict[str, Any]:
+    """Return the marks for a scan that does not look up the jobs of passed keys."""
+    for queue in queues:
+        bookmarks[queue].begin_claim(now)
+    return mark_params({queue: bookmarks[queue] for queue in queues if not bookmarks[queue].passed})
 
-    def __init__(
-        self,
-        bookmarks: Mapping[str, Bookmark],
-        demands: Sequence[Demand],
-        limited: Sequence[str],
-        now: datetime,
-    ) -> None:
-        self._takes = {demand.queue: demand.take for demand in demands if demand.take > 0}
-        self._limited, self._now = list(limited), now
-        for queue in (*self._takes, *limited):
-            bookmarks[queue].begin_claim(now)
-        # The statement would not find the jobs of passed keys before the marks.
-        self._bookmarks = {q: bookmarks[q] for q in (*self._takes, *limited) if not bookmarks[q].passed}
 
-    def send(self, transaction: Transaction, lease: Params) -> Reply:
-        if not self._takes and not self._limited:
-            return list
-        params = {"queues": list(self._takes), "takes": list(self._takes.values()), "limited": self._limited}
-        return transaction.send("claim", {**lease, **params, **mark_params(self._bookmarks)})
-
-    def read(self, rows: Rows) -> Claimed:
-        if not rows:
-            return Claimed()
-        jobs, (entries, claimable) = _split(rows)
-        by_queue: defaultdict[str, list[Job]] = defaultdict(list)
-        for job in jobs:
-            by_queue[job.queue].append(job)
-        for queue, bookmark in self._bookmarks.items():
-            has_more = queue in claimable or len(by_queue[queue]) == self._takes.get(queue)
-            bookmark.add_cost(entries - len(jobs))
-            bookmark.advance(_find_last(by_queue[queue]), has_more=has_more, now=self._now)
-        return Claimed(
-            jobs=[job for queue in self._takes for job in by_queue[queue]], claimable=tuple(claimable)
-        )
+def _read_claim(
+    rows: Rows, takes: Mapping[str, int], bookmarks: Mapping[str, Bookmark], now: datetime
+) -> list[Job]:
+    """Return the jobs claimed from queues without limits in the order to start them, and advance the bookmarks."""
+    jobs, (entries,) = _split(rows)
+    by_queue: dict[str, list[Job]] = {queue: [] for queue in takes}
+    for job in jobs:
+        by_queue[job.queue].append(job)
+    for queue, claimed in by_queue.items():
+        bookmarks[queue].add_cost(entries - len(jobs))
+        bookmarks[queue].advance(_find_last(claimed), has_more=len(claimed) == takes[queue], now=now)
+    return [job for claimed in by_queue.values() for job in claimed]
 
 
 class _LimitedClaim:
     """A claim from one queue with limits, under its lock."""
 
     def __init__(
-        self, session: Session, bookmarks: Mapping[str, Bookmark], wanted: LimitedDemand, now: datetime
+        self, session: Session, bookmarks: Mapping[str, Bookmark], wanted: LimitedDemand, lease: Params
     ) -> None:
-        self._session, self._limits, self._now = session, wanted.limits, now
+        self._session, self._limits, self._now = session, wanted.limits, lease["now"]
         self._queue = wanted.demand.queue
         self._bookmark = bookmarks[self._queue]
-        self._bookmark.begin_claim(now)
+        self._bookmark.begin_claim(self._now)
         self._take = wanted.demand.take
         self._width = max(self._take, 1) * WIDTH_FACTOR
-        self._params = _limit_params(wanted, now)
+        self._params = {**lease, **_limit_params(wanted, self._now)}
 
     def lock(self, transaction: Transaction) -> None:
         # Inside a caller's transaction, the lock timeout would remain in effect after this call.
         wait_ms = None if self._session.is_joined() else MAX_WAIT_MS
         lock_queue(transaction, self._queue, self._limits, wait_ms=wait_ms)
 
-    def send(self, transaction: Transaction, lease: Params) -> Reply:
-        params = {**lease, **self._params, **mark_params({self._queue: self._bookmark})}
+    def send(self, transaction: Transaction) -> Reply:
+        params = {**self._params, **mark_params({self._queue: self._bookmark})}
         params |= {"take": self._take, "width": self._width, "passed": list(self._bookmark.passed)}
         if self._limits.partition is None:
             return transaction.send("claim_limited", params)
@@ -190,12 +179,12 @@ class _LimitedClaim:
             transaction.send("find_passed", params)
         return transaction.send("claim_partitioned", params)
 
-    def finish(self, rows: Rows, lease: Params) -> list[Job]:
+    def finish(self, rows: Rows) -> list[Job]:
         """Return the claimed jobs. While keys at their limit fill the scanned rows, claim again after them."""
 
         def claim_again(transaction: Transaction) -> Reply:
             self.lock(transaction)
-            return self.send(transaction, lease)
+            return self.send(transaction)
 
         jobs: list[Job] = []
         for tries in itertools.count(1):
@@ -232,10 +221,11 @@ class _LimitedClaim:
     def _skip_passed_keys(self) -> None:
         """Move the marks past the whole backlog of the passed keys, if the queue has an index of its keys."""
         assert self._limits.partition is not None
-        params = {"index": index_name(self._queue, self._limits.partition), "now": self._now}
-        rows = self._session.run(
-            "skip_passed", {**self._params, **params, "passed": list(self._bookmark.passed)}
-        )
+        params = {
+            "index": index_name(self._queue, self._limits.partition),
+            "passed": list(self._bookmark.passed),
+        }
+        rows = self._session.run("skip_passed", self._params | params)
         self._bookmark.move_to({priority: (ready_at, job_id) for priority, ready_at, job_id, _ in rows})
         self._bookmark.add_cost(ROUND_TRIP_COST + (rows[0][3] * ROW_COST if rows else 0))
 

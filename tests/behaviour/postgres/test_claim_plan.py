@@ -26,7 +26,7 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 BACKLOG = 30_000
 # The most rows that one plan node may read. A claim of 100 jobs merges two index scans.
 MAX_ROWS = 250
-CLAIMS = ("claim", "claim_limited", "claim_partitioned")
+CLAIMS = ("claim", "claim_limited", "claim_partitioned", "find_claimable")
 
 
 @pytest.fixture
@@ -169,7 +169,7 @@ def test_claim_does_not_scan_short_queues(connection: psycopg.Connection[Any]) -
     params = claim_params(queues=[f"q{n}" for n in range(5)], takes=[2] * 5, limited=[])
     for get_plan in (explain, explain_generic):
         plan = get_plan(connection, "claim", params)
-        assert plan[0]["Actual Rows"] == 11  # Ten jobs, and the row that lists the claimable queues.
+        assert plan[0]["Actual Rows"] == 11  # Ten jobs, and the summary row.
         assert_reads_few_rows(plan, get_plan.__name__)
 
 
