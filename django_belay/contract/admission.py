@@ -1,13 +1,12 @@
 """Calculate how many jobs can be claimed under a queue's concurrency and rate limits (§6).
 
-PostgreSQL evaluates the same rules in ``_admit.sql`` and ``claim_partitioned.sql``, so that a queue's lock is never
+PostgreSQL evaluates the same rules in ``_admit.sql``, so that a queue's lock is never
 held across a round trip. A property test compares the two.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
@@ -77,7 +76,7 @@ def window_start(now: datetime, period_s: int) -> int:
 def admit_under_global_limit(limit: int, running: int, *, demand: int) -> int:
     """Return how many jobs, up to ``demand``, the global concurrency limit allows to be claimed.
 
-    ``running`` is the number of running jobs in the queue whose lease has not expired.
+    ``running`` is the number of running jobs in the queue, or with one partition key, whose lease has not expired.
     """
     return max(0, min(demand, limit - running))
 
@@ -106,29 +105,3 @@ def round_half_away(value: float) -> int:
 def debit(count: int, amount: int) -> int:
     """Add ``amount``, which may be negative, to a rate counter and clamp the result to 32 bits."""
     return max(-MAX_COUNT, min(MAX_COUNT, count + amount))
-
-
-def pick_partitioned(
-    candidates: Iterable[tuple[int, str]],
-    *,
-    per_key_limit: int,
-    running: Mapping[str, int],
-    take: int,
-) -> list[int]:
-    """Return the IDs of up to ``take`` jobs to claim without exceeding any partition's limit.
-
-    ``candidates`` yields ``(job ID, partition key)`` in claim order. Whether a job is picked depends only on
-    earlier candidates, so a prefix of the backlog that yields ``take`` jobs gives the same result as the
-    whole backlog.
-    """
-    available: dict[str, int] = {}
-    picked: list[int] = []
-    for job_id, key in candidates:
-        remaining = available.get(key)
-        if remaining is None:
-            remaining = max(per_key_limit - running.get(key, 0), 0)
-        if remaining > 0 and len(picked) < take:
-            picked.append(job_id)
-            remaining -= 1
-        available[key] = remaining
-    return picked

@@ -117,10 +117,11 @@ def expect(connection, take, limits, finished, now):
         used = WindowUsage(current=counts.get(window, 0), previous=counts.get(window - rate.period_s, 0))
         take = admission.admit_under_rate(rate, used, demand=take, now=now)
     if limits.partition:
-        return admission.pick_partitioned(
-            due, per_key_limit=limits.global_limit or 3, running=running, take=take
-        )
-    if limits.global_limit:
+        ranks = Counter(running)
+        due = [
+            (pk, key) for pk, key in due if ranks.update([key]) or ranks[key] <= (limits.global_limit or 3)
+        ]
+    elif limits.global_limit:
         take = admission.admit_under_global_limit(limits.global_limit, running.total(), demand=take)
     return [pk for pk, _ in due[:take]]
 

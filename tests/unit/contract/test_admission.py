@@ -17,7 +17,6 @@ from django_belay.contract.admission import (
     admit_under_global_limit,
     admit_under_rate,
     debit,
-    pick_partitioned,
     round_half_away,
     window_start,
 )
@@ -139,53 +138,3 @@ def test_rate_bucket_names() -> None:
 )
 def test_any_limit_makes_queue_limited(limits: Limits, is_limited: bool) -> None:
     assert limits.is_limited is is_limited
-
-
-backlogs = st.lists(st.sampled_from("abc"), max_size=40).map(lambda keys: list(enumerate(keys)))
-running = st.dictionaries(st.sampled_from("abc"), st.integers(0, 4))
-
-
-def by_ranking(
-    candidates: list[tuple[int, str]], per_key_limit: int, live: dict[str, int], take: int
-) -> list[int]:
-    """Pick jobs by ranking them within their partition, as the contract's query does."""
-    kept = []
-    for index, (job_id, key) in enumerate(candidates):
-        rank = sum(1 for _, other in candidates[: index + 1] if other == key)
-        if rank <= max(per_key_limit - live.get(key, 0), 0):
-            kept.append(job_id)
-    return kept[:take]
-
-
-@given(backlogs, st.integers(0, 5), running, st.integers(0, 12))
-def test_partition_selection_matches_reference(
-    candidates: list[tuple[int, str]], per_key_limit: int, live: dict[str, int], take: int
-) -> None:
-    admitted = pick_partitioned(candidates, per_key_limit=per_key_limit, running=live, take=take)
-    assert admitted == by_ranking(candidates, per_key_limit, live, take)
-
-
-@given(backlogs, st.integers(0, 5), running, st.integers(0, 12), st.integers(0, 40))
-def test_backlog_prefix_selects_same_jobs_as_full_backlog(
-    candidates: list[tuple[int, str]], per_key_limit: int, live: dict[str, int], take: int, width: int
-) -> None:
-    whole = pick_partitioned(candidates, per_key_limit=per_key_limit, running=live, take=take)
-    prefix = pick_partitioned(candidates[:width], per_key_limit=per_key_limit, running=live, take=take)
-    assert whole[: len(prefix)] == prefix
-    if len(prefix) == take:
-        assert prefix == whole
-
-
-@given(backlogs, st.integers(1, 5), running, st.integers(0, 12))
-def test_dropping_rows_over_partition_limit_does_not_change_selection(
-    candidates: list[tuple[int, str]], per_key_limit: int, live: dict[str, int], take: int
-) -> None:
-    """The ranking query relies on this to filter those rows in the database."""
-    short = [
-        row
-        for index, row in enumerate(candidates)
-        if sum(1 for _, other in candidates[: index + 1] if other == row[1]) <= per_key_limit
-    ]
-    assert pick_partitioned(short, per_key_limit=per_key_limit, running=live, take=take) == pick_partitioned(
-        candidates, per_key_limit=per_key_limit, running=live, take=take
-    )

@@ -45,7 +45,6 @@ from . import transitions
 from .acks import Success, apply_successes, find_independent_successes
 from .insert import Inserter
 from .operations import Operations, atomic, locked
-from .ready_queue import count_by_key
 from .row import Row, row_to_job
 from .timestamps import ceil_ms, floor_ms
 from .transaction import Transaction
@@ -184,10 +183,8 @@ class ClaimOperations(Operations):
             rows = ready_queue.take(take, txn.now_ms)
         else:
             per_key = limits.global_limit if limits.global_limit is not None else local_limit
-            running = count_by_key(txn.indexes.list_leased(demand.queue, txn.now_ms), limits.partition)
-            rows = ready_queue.take_partitioned(
-                limits.partition, take, txn.now_ms, per_key=per_key, running=running
-            )
+            running = txn.indexes.list_leased(demand.queue, txn.now_ms)
+            rows = ready_queue.take(take, txn.now_ms, limits.partition, per_key=per_key, running=running)
         jobs = [row_to_job(row) for row in _start_all(txn, rows, round_)]
         if limits.rate is not None and jobs:
             rate = limits.rate

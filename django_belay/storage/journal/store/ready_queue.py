@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import heapq
 import json
+import sys
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-from django_belay.contract.admission import Partition, pick_partitioned
+from django_belay.contract.admission import Partition, admit_under_global_limit
 
 from .row import Row
 
@@ -41,6 +43,8 @@ class ReadyQueue:
         self._queue = queue
         self._find = find
         self._due: dict[str, list[Entry]] = {}
+        # The first entry of each key's heap, so that a claim does not visit every key. Others are stale.
+        self._heads: list[tuple[Entry, str]] = []
         self._scheduled: list[tuple[int, int]] = []
         self._partition: Partition | None = None
 
@@ -50,53 +54,45 @@ class ReadyQueue:
     def has_due(self, now_ms: int) -> bool:
         """Return whether any job can be claimed now."""
         self._collect_due(now_ms)
-        return any(self._peek(heap, now_ms) is not None for heap in list(self._due.values()))
+        return self._peek(now_ms) is not None
 
-    def take(self, count: int, now_ms: int) -> list[Row]:
-        """Remove and return up to ``count`` due jobs in claim order. The caller must claim them."""
-        self._set_partition(None)
-        self._collect_due(now_ms)
-        heap = self._due.get("")
-        taken: dict[int, Row] = {}  # The heap may contain duplicates.
-        while heap and len(taken) < count:
-            row = self._peek(heap, now_ms)
-            if row is None:
-                break
-            heapq.heappop(heap)
-            taken[row["id"]] = row
-        return list(taken.values())
-
-    def take_partitioned(
-        self, partition: Partition, count: int, now_ms: int, *, per_key: int, running: dict[str, int]
+    def take(
+        self,
+        count: int,
+        now_ms: int,
+        partition: Partition | None = None,
+        *,
+        per_key: int = sys.maxsize,
+        running: Iterable[Row] = (),
     ) -> list[Row]:
-        """Remove and return up to ``count`` due jobs, so that at most ``per_key`` run per partition key."""
+        """Remove and return up to ``count`` due jobs in claim order. The caller must claim them.
+
+        Skip the jobs of partition keys that have ``per_key`` jobs, counting those that are ``running``.
+        """
         self._set_partition(partition)
         self._collect_due(now_ms)
-        rows: dict[int, Row] = {}
-        candidates: list[tuple[Entry, str]] = []
-        for key, heap in self._due.items():
-            capacity = min(per_key - running.get(key, 0), count)
-            while capacity > 0:
-                row = self._peek(heap, now_ms)
-                if row is None:
-                    break
-                entry = heapq.heappop(heap)
-                if row["id"] not in rows:  # The heap may contain duplicates.
-                    rows[row["id"]] = row
-                    candidates.append((entry, key))
-                    capacity -= 1
-        candidates.sort()
-        ranked = [(entry[3], key) for entry, key in candidates]
-        picked = set(pick_partitioned(ranked, per_key_limit=per_key, running=running, take=count))
-        for entry, key in candidates:
-            if entry[3] not in picked:
-                heapq.heappush(self._due[key], entry)
-        return [rows[entry[3]] for entry, _ in candidates if entry[3] in picked]
+        busy = Counter(map(self._key, running))
+        taken: dict[int, Row] = {}  # The heaps may contain duplicates.
+        full = set()
+        while len(taken) < count and (row := self._peek(now_ms)) is not None:
+            key = self._heads[0][1]
+            if not admit_under_global_limit(per_key, busy[key], demand=1):
+                full.add(heapq.heappop(self._heads))
+                continue
+            self._pop()
+            busy[key] += row["id"] not in taken
+            taken[row["id"]] = row
+        for head in full:
+            heapq.heappush(self._heads, head)
+        return list(taken.values())
 
-    def _peek(self, heap: list[Entry], now_ms: int) -> Row | None:
-        """Return the first due job in a heap, dropping stale entries and deferring jobs that aren't due."""
-        while heap:
-            entry = heap[0]
+    def _peek(self, now_ms: int) -> Row | None:
+        """Return the first due job, dropping stale entries and deferring jobs that aren't due."""
+        while self._heads:
+            entry, key = self._heads[0]
+            if key not in self._due or self._due[key][0] != entry:
+                heapq.heappop(self._heads)
+                continue
             row = self._find(entry[3])
             if (
                 row is not None
@@ -107,8 +103,25 @@ class ReadyQueue:
                 if entry[1] <= now_ms:
                     return row
                 heapq.heappush(self._scheduled, (entry[1], entry[3]))
-            heapq.heappop(heap)
+            self._pop()
         return None
+
+    def _pop(self) -> None:
+        """Remove the first entry, and put the next one of its key in its place."""
+        key = self._heads[0][1]
+        heap = self._due[key]
+        heapq.heappop(heap)
+        if heap:
+            heapq.heapreplace(self._heads, (heap[0], key))
+        else:
+            heapq.heappop(self._heads)
+            del self._due[key]
+
+    def _add(self, entry: Entry, key: str) -> None:
+        heap = self._due.setdefault(key, [])
+        if not heap or entry < heap[0]:
+            heapq.heappush(self._heads, (entry, key))
+        heapq.heappush(heap, entry)
 
     def _collect_due(self, now_ms: int) -> None:
         """Move the jobs that have become due to the heap for their partition key."""
@@ -121,7 +134,7 @@ class ReadyQueue:
             entry = make_entry(row)
             if entry[1] > now_ms:
                 continue  # The job was rescheduled and has a newer entry.
-            heapq.heappush(self._due.setdefault(self._key(row), []), entry)
+            self._add(entry, self._key(row))
 
     def _set_partition(self, partition: Partition | None) -> None:
         """Regroup the due jobs if the partition field has changed."""
@@ -129,13 +142,10 @@ class ReadyQueue:
             return
         self._partition = partition
         entries = {entry for heap in self._due.values() for entry in heap}
-        self._due = {}
-        for entry in entries:
-            row = self._find(entry[3])
-            if row is not None:
-                self._due.setdefault(self._key(row), []).append(entry)
-        for heap in self._due.values():
-            heapq.heapify(heap)
+        self._due, self._heads = {}, []
+        for entry in sorted(entries):
+            if (row := self._find(entry[3])) is not None:
+                self._add(entry, self._key(row))
 
     def _key(self, row: Row) -> str:
         return "" if self._partition is None else partition_key(row, self._partition)
@@ -146,15 +156,6 @@ def partition_key(row: Row, partition: Partition) -> str:
     document = row["input"] if partition.column == "input" else row["meta"]
     value = document.get(partition.key) if isinstance(document, dict) else None
     return _text(value)
-
-
-def count_by_key(rows: Iterable[Row], partition: Partition) -> dict[str, int]:
-    """Return the number of jobs for each partition key."""
-    counts: dict[str, int] = {}
-    for row in rows:
-        key = partition_key(row, partition)
-        counts[key] = counts.get(key, 0) + 1
-    return counts
 
 
 def _text(value: object) -> str:
