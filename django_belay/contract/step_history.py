@@ -64,7 +64,7 @@ HIDDEN: Final = (
 _MAX_PATH_LENGTH: Final = 255
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # Freezing it would slow down every step.
 class Header:
     """The call that a record belongs to.
 
@@ -85,17 +85,16 @@ class Header:
 
     def wrap(self, value: Any) -> dict[str, Any]:
         """Return the data to store for ``value``."""
-        fields = {
-            "in": self.parents,
-            "name": self.call,
-            "at": self.position,
-            "args": self.arguments,
-            "after": self.observed,
-        }
-        return {
-            "$call": {key: field for key, field in fields.items() if field or field == {}},
-            "value": value,
-        }
+        fields: dict[str, Any] = {"in": list(self.parents)} if self.parents else {}
+        if self.call:
+            fields["name"] = self.call
+        if self.position:
+            fields["at"] = self.position
+        if self.arguments is not None:
+            fields["args"] = self.arguments
+        if self.observed:
+            fields["after"] = list(self.observed)
+        return {"$call": fields, "value": value}
 
 
 def unwrap(data: JSON) -> JSON:

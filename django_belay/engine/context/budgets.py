@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-
 from django_belay.contract.job import Job, RunStatus
 from django_belay.contract.money import format_amount, to_dollars
 from django_belay.contract.shared_budget import get_ancestors
@@ -11,17 +9,10 @@ from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import BudgetStop
-from django_belay.storage.base import NewStep, StepWritten, Storage
 
 
 def has_budget(job: Job) -> bool:
     return job.budget_usd_micros is not None or job.budget_tokens is not None or bool(get_ancestors(job))
-
-
-def put_step(storage: Storage, run: Run, step: NewStep, *, now: datetime) -> StepWritten:
-    """Record a step and charge its cost to every budget that includes the job."""
-    ancestors = get_ancestors(run.job) if step.has_cost else ()
-    return storage.put_step(run.job.id, step, ancestor_ids=ancestors, now=now)
 
 
 def find_stop(run: Run, services: Services, status: RunStatus) -> BudgetStop | None:

@@ -80,6 +80,7 @@ class History:
                 f"{LONG_HISTORY:,}",
                 extra={"belay_job_id": step.job_id},
             )
+        self.used.add(step.name)
         self._index(step, header)
 
     def _index(self, step: Step, header: Header | None) -> None:

@@ -64,7 +64,8 @@ class StepCosts(StepRecords):
 
     def has_run_before(self, name: str) -> bool:
         """Return whether an unrecorded step has returned before, as in a transaction that rolled back."""
-        return any(f"{prefix}{name}:1" in self.history.steps for prefix in (COST, TRANSACTION))
+        steps = self.history.steps
+        return f"{COST}{name}:1" in steps or f"{TRANSACTION}{name}:1" in steps
 
     def restore(self) -> None:
         """Write again what a rollback has removed, if the storage shares the job's connection, as in tests."""

@@ -12,6 +12,7 @@ from django_belay.contract.backoff import foreign_step_delay
 from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
+from django_belay.contract.shared_budget import get_ancestors
 from django_belay.contract.step_history import Header, read_header
 from django_belay.engine.context import budgets
 from django_belay.engine.context.history import History
@@ -67,8 +68,9 @@ class StepRecords:
 
     def find(self, name: str) -> Step | None:
         """Return the recorded step with this name, if any, and mark it as used."""
-        self.history.used.add(name)
-        return self.history.steps.get(name)
+        history = self.history
+        history.used.add(name)
+        return history.steps.get(name)
 
     def names(self) -> list[str]:
         """Return the names of all recorded steps."""
@@ -194,8 +196,11 @@ class StepRecords:
         return self.retry(write)
 
     def _put(self, storage: Storage, step: NewStep) -> StepWritten:
+        """Record a step and charge its cost to every budget that includes the job."""
+        job = self._run.job
+        ancestors = get_ancestors(job) if step.has_cost else ()
         try:
-            return budgets.put_step(storage, self._run, step, now=self._services.clock.now())
+            return storage.put_step(job.id, step, ancestor_ids=ancestors, now=self._services.clock.now())
         except JobNotFound:
             raise LeaseLost from None
 
@@ -220,7 +225,6 @@ class StepRecords:
             tokens=step.tokens,
             inserted_at=None,
         )
-        self.history.used.add(step.name)
         self.history.add(recorded, header or read_header(recorded))
 
 

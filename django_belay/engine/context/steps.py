@@ -184,12 +184,12 @@ class Steps(StepCosts):
 
     def forget_if_rolled_back(self, name: str) -> None:
         """Let a step run again in this run if a rollback has undone it."""
-        if self._is_rolled_back(name):
+        if name in self._rollbacks and self._is_rolled_back(name):
             del self._rollbacks[name], self._uncommitted[name], self.history.steps[name]
             self.untrack_name(name)
 
     def _is_rolled_back(self, name: str) -> bool:
-        return any(is_rolled_back() for is_rolled_back in self._rollbacks.get(name, ()))
+        return any(is_rolled_back() for is_rolled_back in self._rollbacks[name])
 
     def _has_changed(self, transaction: WatchedTransaction, name: str) -> bool:
         """Return whether a step wrote in a transaction. Warn once per run if that cannot be followed."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
@@ -19,7 +19,6 @@ from django_belay.contract.outcome import iso
 from django_belay.contract.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
 from django_belay.engine.context.activity import TASK_DELAY_S
 from django_belay.engine.context.attempt import Attempt
-from django_belay.engine.context.blocks import block
 from django_belay.engine.context.fingerprints import fingerprint
 from django_belay.engine.context.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.context.steps import CostOption, StepSpec
@@ -61,28 +60,29 @@ class StepCall:
 
     def __init__(self, attempt: Attempt, definition: StepDefinition, arguments: dict[str, str]) -> None:
         self._attempt, self._definition = attempt, definition
-        self._calls, self._steps, self._run = attempt.calls, attempt.steps, attempt.run
+        calls = self._calls = attempt.calls
+        self._steps, self._run = calls.steps, attempt.run
         self._codec = definition.codec  # This rejects an invalid annotation before any work is done.
-        self._calls.begin_call()
+        calls.begin_call()
         with self._run.engine():
-            self._history = self._steps.history
-        with self._calls.numbering_lock:
+            history = self._history = self._steps.history
+        with calls.numbering_lock:
             outer = self._outer = self._find_outer(arguments)
-            name = self._name = join_path(outer.path, f"{definition.name}#{outer.steps + 1}")
-            self._header = Header(
-                parents=outer.parents, call=name, position=outer.position, arguments=arguments
-            )
+            position = outer.position
             outer.steps += 1
+            name = self._name = join_path(outer.path, f"{definition.name}#{outer.steps}")
+        self._header = Header(parents=outer.parents, call=name, position=position, arguments=arguments)
         self._inner_header = Header(
-            parents=(*outer.parents, name), call=name, position=self._header.position, arguments=arguments
+            parents=(*outer.parents, name), call=name, position=position, arguments=arguments
         )
         self._number = 1
         while self._steps.find(f"{RETRY}{name}:{self._number}"):
             self._number += 1
         self._has_returned = False
-        self._history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
-        self._history.unreached.get(self._header.position, set()).discard(name)
-        self._check_history()
+        if history.unreached:  # It has a key for every call and task of earlier runs.
+            history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
+            history.unreached.get(position, set()).discard(name)
+            self._check_history()
 
     def get_waited_s(self) -> float:
         """Return the time that does not count toward the step's timeout."""
@@ -99,13 +99,16 @@ class StepCall:
                 return self._attempt.run_step(self._name, self._replay)
             for delay_s in self._delays_for_tasks():
                 time.sleep(delay_s)
-            with self._noting_failure():
+            try:
                 while True:
                     try:
                         return self._attempt.run_step(self._name, partial(self._perform, function))
                     except _BackOff as backoff:
                         create_timer = self._back_off(backoff)
                     self._attempt.wait(create_timer)
+            except (Exception, asyncio.CancelledError) as error:
+                self._note_failure(error)
+                raise
 
     def _perform(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
@@ -131,13 +134,16 @@ class StepCall:
             return await coordinator.run_step(self._name, self._replay_async)
         for delay_s in self._delays_for_tasks():
             await asyncio.sleep(delay_s)
-        with self._noting_failure():
+        try:
             while True:
                 try:
                     return await coordinator.run_step(self._name, partial(self._perform_async, function))
                 except _BackOff as backoff:
                     create_timer = self._back_off(backoff)
                 await self._attempt.wait_async(create_timer)
+        except (Exception, asyncio.CancelledError) as error:
+            self._note_failure(error)
+            raise
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         async def body() -> Any:
@@ -203,6 +209,8 @@ class StepCall:
 
     def _delays_for_tasks(self) -> Iterator[float]:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""
+        if not self._history.unreached:
+            return
         frame, position = self._outer, self._header.position
         while frame.is_task and frame.outer and frame.header and not self._steps.find(STARTED + frame.path):
             position, frame = frame.header.position, frame.outer
@@ -278,28 +286,22 @@ class StepCall:
         if self._attempt.has_returned and not self._outer.parents:
             raise LeaseLost
         with self._run.engine():
-            if retry := self._steps.find(f"{RETRY}{self._name}:{self._number - 1}"):
+            if self._number > 1 and (retry := self._steps.find(f"{RETRY}{self._name}:{self._number - 1}")):
                 until = datetime.fromisoformat(read_value(retry)["until"])
                 if until > self._attempt.services.clock.now() and not self._steps.is_read_only:
                     raise _BackOff(until)
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
 
-    @block
-    def _noting_failure(self) -> Generator[None, None, None]:
-        try:
-            yield
-        except Exception as error:
+    def _note_failure(self, error: BaseException) -> None:
+        if isinstance(error, Exception):
             # The work is done, unless a commit failed, so the job must not catch this and run a fallback.
             if self._has_returned and (isinstance(error, BelayError) or not self._definition.atomic):
                 self._calls.stop = self._calls.stop or error
-            value = {"error": encode_exception(error)}
-            self._calls.defer_record(FAILED + self._name, self._inner_header, value, error, self._outer)
-            raise
-        except asyncio.CancelledError as error:
-            seconds = {"cancelled_after": round(time.monotonic() - (self._attempt.started or 0), 3)}
-            self._calls.defer_record(FAILED + self._name, self._inner_header, seconds, error, self._outer)
-            raise
+            value: dict[str, Any] = {"error": encode_exception(error)}
+        else:
+            value = {"cancelled_after": round(time.monotonic() - (self._attempt.started or 0), 3)}
+        self._calls.defer_record(FAILED + self._name, self._inner_header, value, error, self._outer)
 
     def _retry(self, error: Exception) -> None:
         """Record a failed attempt and back off, unless the failure is final."""
