@@ -36,6 +36,7 @@ class BoundedConnection(psycopg.Connection[Any]):
     statement_timeout_s: float | None = None
     connected_at: float = 0.0  # A time.monotonic() value.
     has_required_settings: bool = True  # Whether the session has the settings that the statements rely on.
+    has_generic_plans: bool = False  # Whether the session forces generic plans.
     can_prepare: bool = False
     can_pipeline: bool = psycopg.capabilities.has_pipeline()  # It needs libpq 14.
     prepared: set[str]

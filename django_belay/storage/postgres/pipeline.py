@@ -20,6 +20,8 @@ from django_belay.storage.postgres.statements import is_unprepared, numbered_sta
 
 _BEGIN = b"BEGIN ISOLATION LEVEL READ COMMITTED"
 _SET_REQUIRED_SETTINGS = b"SET LOCAL array_nulls = on"
+_PLAN_CUSTOM = b"SELECT set_config('plan_cache_mode', 'force_custom_plan', true)"
+_PLAN_GENERIC = b"SELECT set_config('plan_cache_mode', 'force_generic_plan', true)"
 
 
 class PipelinedTransaction:
@@ -75,7 +77,12 @@ class PipelinedTransaction:
             if not connection.has_required_settings:
                 commands.append(self._literal(_SET_REQUIRED_SETTINGS))
         commands += self._prepare([name for name, _ in queued])
-        commands += [(self._bind(name, params), self._load) for name, params in queued]
+        for name, params in queued:
+            command = self._bind(name, params), self._load
+            if connection.has_generic_plans and is_unprepared(name):
+                commands += [self._literal(_PLAN_CUSTOM), command, self._literal(_PLAN_GENERIC)]
+            else:
+                commands.append(command)
         if commit and not is_implicit:
             commands.append(self._literal(b"COMMIT"))
         connection.run_commands(commands)

@@ -218,6 +218,10 @@ class PoolSession:
             # A plan that is prepared while a table is small would keep scanning it as it grows. The high
             # estimate for an unavoidable scan must not start the JIT compiler.
             connection.execute("SET enable_seqscan = off; SET jit = off")
+            # Otherwise the server plans each execution again at first, and for a long time after a table grows.
+            if connection.can_pipeline:
+                connection.execute("SET plan_cache_mode = force_generic_plan")
+                connection.has_generic_plans = True
         elif prepare is True and not self._logged_pooler:
             self._logged_pooler = True
             logger.info(

@@ -13,7 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from django_belay.storage.postgres import schema, statements
+from django_belay.storage.postgres import pipeline, schema, statements
 from django_belay.storage.postgres.bookmark import Bookmark, mark_params
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.statements import statement
@@ -197,8 +197,15 @@ def _count_plans(session: PoolSession, name: str, params: dict[str, Any]) -> lis
 @pytest.mark.parametrize("name", CLAIMS)
 def test_prepared_claim_uses_generic_plan(session: PoolSession, name: str) -> None:
     """Planning a claim takes longer than running it."""
-    [(generic, _)] = _count_plans(session, name, limited_params())
-    assert generic > 0
+    assert _count_plans(session, name, limited_params()) == [(12, 0)]
+
+
+def test_only_unprepared_statements_are_planned_for_their_parameters(
+    session: PoolSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "numbered_statement", lambda _: ("SHOW plan_cache_mode", ()))
+    modes = session.run_together(["claim", "find_passed", "claim"], {})
+    assert [mode for [(mode,)] in modes] == ["force_generic_plan", "force_custom_plan", "force_generic_plan"]
 
 
 def test_plan_prepared_for_empty_table_does_not_scan_later_backlog(
