@@ -82,6 +82,7 @@ class WorkerProcess:
             simplify=partial(build_fallback_ack, services),
             on_done=self._acks_done,
             on_delayed=self.leases.delay,
+            on_released=self.slots.poke,
         )
         runner = Runner(services, self.acks.submit)
         self.executor = Executor(
@@ -114,7 +115,7 @@ class WorkerProcess:
 
     def _acks_done(self, leases: Sequence[Lease]) -> None:
         self.leases.release(leases)
-        self.producer.acks_written(leases)
+        self.producer.acks_written()
 
     def run(self) -> bool:
         """Run jobs until stopped. Return whether all job threads have exited, which allows a clean exit."""

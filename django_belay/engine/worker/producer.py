@@ -121,9 +121,9 @@ class Producer:
         self._is_paused = is_paused
         self._slots.poke()
 
-    def acks_written(self, leases: Sequence[Lease]) -> None:
-        """Claim at once if these acks may have made room under a limit, or released or woken other jobs."""
-        if self._awaits_acks or any(lease.workflow_id or lease.parent_id for lease in leases):
+    def acks_written(self) -> None:
+        """Claim at once if written acks may have made room under a limit."""
+        if self._awaits_acks:
             self._slots.poke()
 
     def run_once(self) -> None:
