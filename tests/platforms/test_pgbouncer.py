@@ -66,6 +66,7 @@ def test_statements_ignore_the_defaults_of_the_database(
     texts = {"probe": (f"{settings}, $1::bytea[]", ("values",)), "fail": ("SELECT 1 / 0", ())}
     monkeypatch.setattr(pipeline, "numbered_statement", texts.get)
     monkeypatch.setattr(pipeline, "is_unprepared", lambda name: False)
+    monkeypatch.setattr(pipeline, "is_generic", lambda name: name != "add")
     with scenario.connect() as connection:
         for setting in (
             "default_transaction_isolation = serializable",

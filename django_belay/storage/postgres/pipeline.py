@@ -16,11 +16,11 @@ from psycopg.pq.abc import PGresult
 from django_belay._compat.psycopg import BoundedConnection, Command
 from django_belay.storage.postgres.rows import array_parameter
 from django_belay.storage.postgres.session import Params, Reply, Rows
-from django_belay.storage.postgres.statements import is_unprepared, numbered_statement
+from django_belay.storage.postgres.statements import is_generic, is_unprepared, numbered_statement
 
 _BEGIN = b"BEGIN ISOLATION LEVEL READ COMMITTED"
 _SET_REQUIRED_SETTINGS = b"SET LOCAL array_nulls = on"
-_PLAN_CUSTOM = b"SELECT set_config('plan_cache_mode', 'force_custom_plan', true)"
+_PLAN_AS_NEEDED = b"SELECT set_config('plan_cache_mode', 'auto', true)"
 _PLAN_GENERIC = b"SELECT set_config('plan_cache_mode', 'force_generic_plan', true)"
 
 
@@ -32,6 +32,7 @@ class PipelinedTransaction:
         self._queued: list[tuple[str, Params | None]] = []
         self._results: list[Rows] = []
         self._has_failed = False
+        self._is_generic = True
 
     def run(self, name: str, params: Params | None = None) -> Rows:
         return self.send(name, params)()
@@ -78,11 +79,10 @@ class PipelinedTransaction:
                 commands.append(self._literal(_SET_REQUIRED_SETTINGS))
         commands += self._prepare([name for name, _ in queued])
         for name, params in queued:
-            command = self._bind(name, params), self._load
-            if connection.has_generic_plans and is_unprepared(name):
-                commands += [self._literal(_PLAN_CUSTOM), command, self._literal(_PLAN_GENERIC)]
-            else:
-                commands.append(command)
+            if connection.has_generic_plans and is_generic(name) != self._is_generic:
+                self._is_generic = not self._is_generic
+                commands.append(self._literal(_PLAN_GENERIC if self._is_generic else _PLAN_AS_NEEDED))
+            commands.append((self._bind(name, params), self._load))
         if commit and not is_implicit:
             commands.append(self._literal(b"COMMIT"))
         connection.run_commands(commands)

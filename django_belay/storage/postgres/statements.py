@@ -61,5 +61,11 @@ def is_unprepared(name: str) -> bool:
     return "\n-- unprepared\n" in _read(name)
 
 
+@cache
+def is_generic(name: str) -> bool:
+    """Return whether the statement hides parameters from the planner, and so is written for a generic plan."""
+    return "(SELECT %(" in statement(name) and not is_unprepared(name)
+
+
 def _read(name: str) -> str:
     return files("django_belay.storage.postgres").joinpath("sql", f"{name}.sql").read_text(encoding="utf-8")

@@ -200,12 +200,12 @@ def test_prepared_claim_uses_generic_plan(session: PoolSession, name: str) -> No
     assert _count_plans(session, name, limited_params()) == [(12, 0)]
 
 
-def test_only_unprepared_statements_are_planned_for_their_parameters(
+def test_generic_plan_is_forced_only_on_statements_written_for_one(
     session: PoolSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pipeline, "numbered_statement", lambda _: ("SHOW plan_cache_mode", ()))
-    modes = session.run_together(["claim", "find_passed", "claim"], {})
-    assert [mode for [(mode,)] in modes] == ["force_generic_plan", "force_custom_plan", "force_generic_plan"]
+    modes = session.run_together(["claim", "find_passed", "claim", "get_job"], {})
+    assert [mode for [(mode,)] in modes] == ["force_generic_plan", "auto"] * 2
 
 
 def test_plan_prepared_for_empty_table_does_not_scan_later_backlog(
@@ -264,6 +264,21 @@ def test_frequent_statements_use_generic_plans(
     for name in FREQUENT_STATEMENTS:
         [(generic, _)] = _count_plans(session, name, make_params(name))
         assert generic > 0, name
+
+
+def test_signal_does_not_scan_waiting_jobs_that_the_statistics_omit(
+    connection: psycopg.Connection[Any],
+) -> None:
+    insert = (
+        "INSERT INTO belay_jobs (kind, queue, state, inserted_at, await_scope, await_name) "
+        "SELECT 'k', 'q', %s, now(), 'job:' || n, 'go' FROM generate_series(1, 5000) AS n"
+    )
+    connection.execute(insert, ["succeeded"])
+    connection.execute("VACUUM ANALYZE belay_jobs")
+    connection.execute(insert, ["awaiting"])
+    for name in ("put_signal", "wake_awaiting"):
+        params = {**make_params("put_signal"), "scope": "job:9", "job_id": 9, "workflow_id": "w"}
+        assert_reads_few_rows(explain_generic(connection, name, params), name)
 
 
 def make_params(name: str) -> dict[str, Any]:

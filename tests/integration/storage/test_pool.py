@@ -33,6 +33,7 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> None:
     texts = {"slow": "SELECT pg_sleep(20)", "quick": "SELECT pg_backend_pid()"}
     monkeypatch.setattr(pipeline, "numbered_statement", lambda name: (texts[name], ()))
     monkeypatch.setattr(pipeline, "is_unprepared", lambda name: False)
+    monkeypatch.setattr(pipeline, "is_generic", lambda name: name != "add")
 
 
 @pytest.fixture

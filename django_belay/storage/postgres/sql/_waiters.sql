@@ -1,15 +1,18 @@
 -- The jobs waiting for a signal: those parked on its scope, the job of a job:<id> scope, the members of a
--- wf:<id> scope, and the subscribers.
+-- wf:<id> scope, and the subscribers. As in lock_rows, the conditions avoid full scans of the indexes of waiting jobs.
 ARRAY(
-       SELECT w.id FROM belay_jobs AS w
-        WHERE w.state = 'awaiting' AND w.await_name || '' = %(name)s::text AND w.await_scope = %(scope)s::text
+       (SELECT w.id FROM belay_jobs AS w, generate_series(1, (SELECT 1))
+         WHERE w.state = 'awaiting' AND w.await_name || '' = %(name)s::text
+           AND w.await_scope = ANY(ARRAY[(SELECT %(scope)s::text)])
+         ORDER BY w.await_scope OFFSET 0)
        UNION
        SELECT w.id FROM belay_jobs AS w
-        WHERE w.state = 'awaiting' AND w.id = %(job_id)s::bigint
+        WHERE w.state || '' = 'awaiting' AND w.id = %(job_id)s::bigint
           AND (w.await_name = %(name)s::text OR w.await_name || '' = '$any' AND {wait_list} ? %(name)s::text)
        UNION
        SELECT w.id FROM belay_jobs AS w
-        WHERE w.state = 'awaiting' AND w.workflow_id = %(workflow_id)s::text
+        WHERE w.state IN ('ready', 'running', 'awaiting', 'held', 'paused') AND w.state || '' = 'awaiting'
+          AND w.workflow_id = %(workflow_id)s::text
           AND (w.await_name = %(name)s::text OR w.await_name || '' = '$any' AND {wait_list} ? %(name)s::text)
        UNION
        SELECT (SELECT w.id FROM belay_jobs AS w WHERE w.id = {subscriber} AND w.await_name || '' = '$any')
