@@ -12,6 +12,7 @@ from django_belay.contract.job import Lease, NewJob, RunStatus
 from django_belay.contract.outcome import Awaiting, Changes, Snoozed, apply_outcome
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
+from django_belay.storage.postgres.bookmark import BookmarkMixin
 from django_belay.storage.postgres.changes import JobRow, encode_changes
 from django_belay.storage.postgres.grouping import (
     MIXED_WAIT_SHARE,
@@ -25,19 +26,18 @@ from django_belay.storage.postgres.rows import from_row
 from django_belay.storage.postgres.session import (
     Params,
     Session,
-    StoreMixin,
     Transaction,
     atomically,
     run_with_retries,
 )
-from django_belay.storage.postgres.transitions import Intent, apply_transition
+from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 
 # Acks per transition. Each locks its workflow, its parent and the signal scopes that it parks on, until commit.
 # The server's lock table is shared and by default has room for 64 locks per connection.
 MAX_GROUP = 100
 
 
-class AckMixin(StoreMixin):
+class AckMixin(BookmarkMixin):
     def ack(self, ack: Ack, *, now: datetime) -> AckResult:
         def send() -> AckResult:
             [result] = self._send_acks([ack], wait_ms=create_wait_budget(self.session)(), now=now)
@@ -75,16 +75,21 @@ class AckMixin(StoreMixin):
         if all(ack.is_simple for ack in acks):
             return _send_simple(self.session, acks, now=now)
 
-        def operation(transaction: Transaction) -> list[AckResult]:
+        def operation(transaction: Transaction) -> TransitionResult:
             intents = [_build_intent(ack, now) for ack in acks]
             applied = apply_transition(transaction, intents, wait_ms=wait_ms, poke=self.poke, now=now)
             written = (ack for ack in acks if ack.lease.job_id in applied.changes)
             follow_ups = [job for ack in written for job in _get_follow_ups(transaction, ack)]
             insert_follow_ups(transaction, follow_ups, poke=self.poke, now=now)
-            changes = ((ack.lease.job_id, applied.changes.get(ack.lease.job_id)) for ack in acks)
-            return [Applied(job_id, change.state) if change else Stale(job_id) for job_id, change in changes]
+            return applied
 
-        return atomically(self.session, operation, retry_lock_timeout=False)
+        applied = atomically(self.session, operation, retry_lock_timeout=False)
+        for job_id, change in applied.settled.items():
+            row = applied.rows[job_id]
+            if change.state == "ready" and row.ready_at and row.queue in self._bookmarks:
+                self._bookmarks[row.queue].go_back(row.priority, (row.ready_at, job_id))
+        changes = ((ack.lease.job_id, applied.changes.get(ack.lease.job_id)) for ack in acks)
+        return [Applied(job_id, change.state) if change else Stale(job_id) for job_id, change in changes]
 
 
 def _get_follow_ups(transaction: Transaction, ack: Ack) -> Sequence[NewJob]:

@@ -2,19 +2,22 @@
 
 Two things can fill the start of a queue: the index entries of claimed jobs, which PostgreSQL cannot remove while
 an older transaction is open, and the backlog of partition keys that are at their limit. A claim that starts after
-them misses jobs that become ready in that part, such as late commits and released workflow members. A bookmark is
+them misses jobs that become ready in that part, such as late commits. A bookmark is
 therefore used only if the last scan from the start was expensive, and only for a time in proportion to its cost.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Any, Final, TypeAlias
 
 from django_belay.storage.postgres.rows import EARLIEST
+from django_belay.storage.postgres.session import StoreMixin
 
 #: A job's ``ready_at`` and ID, which order the jobs of one priority.
 Position: TypeAlias = tuple[datetime, int]
@@ -45,6 +48,8 @@ class Bookmark:
     _scanned_at: datetime = EARLIEST
     _entries: int = 0
     _is_rescan: bool = True
+    # Any thread may append. Positions that do not fit wait for the next scan from the start.
+    _released: deque[tuple[int, Position]] = field(default_factory=lambda: deque(maxlen=1000))
 
     def begin_claim(self, now: datetime) -> None:
         """Go back to the start of the queue, if that is due."""
@@ -55,6 +60,14 @@ class Bookmark:
         if self._is_rescan:
             self.marks, self.passed = dict.fromkeys(self.marks), ()
             self._scanned_at, self._entries = now, 0
+        while self._released:
+            priority, position = self._released.popleft()
+            if mark := self.marks.get(priority):
+                self.marks[priority] = min(mark, position)
+
+    def go_back(self, priority: int, position: Position) -> None:
+        """Make the next claim read from a job that has become ready without moving to the end of the queue."""
+        self._released.append((priority, position))
 
     def add_cost(self, entries: int) -> None:
         """Count the index entries that the current claim has read, or other work in the same unit."""
@@ -79,6 +92,13 @@ class Bookmark:
             if ready_at is not None and ready_at > EARLIEST:  # Rows without a usable time come first.
                 position = min((ready_at, job_id), limit or (ready_at, job_id))
                 self.marks[priority] = max(position, self.marks.get(priority) or position)
+
+
+class BookmarkMixin(StoreMixin):
+    @cached_property
+    def _bookmarks(self) -> defaultdict[str, Bookmark]:
+        """The bookmarks of the worker's claim loop. Other claims start at the beginning of their queues."""
+        return defaultdict(Bookmark)
 
 
 def mark_params(bookmarks: Mapping[str, Bookmark]) -> dict[str, Any]:

@@ -38,6 +38,7 @@ class JobRow:
     await_name: str | None
     unique_key: str | None
     unique_mode: str | None
+    priority: int
 
 
 def read_rows(transaction: Transaction, ids: Sequence[int]) -> dict[int, JobRow]:

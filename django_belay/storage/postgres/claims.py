@@ -6,7 +6,6 @@ import itertools
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
-from functools import cached_property
 from typing import Any
 
 from django_belay.contract.admission import Limits, window_overlap, window_start
@@ -15,7 +14,7 @@ from django_belay.contract.names import queue_lock, resource_lock
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRound, Demand, LimitedDemand
 from django_belay.storage.postgres.acks import simple_ack_params
-from django_belay.storage.postgres.bookmark import Bookmark, Positions, mark_params
+from django_belay.storage.postgres.bookmark import Bookmark, BookmarkMixin, Positions, mark_params
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
 from django_belay.storage.postgres.rows import EARLIEST, job_from_row
@@ -24,7 +23,6 @@ from django_belay.storage.postgres.session import (
     Reply,
     Rows,
     Session,
-    StoreMixin,
     Transaction,
     atomically,
 )
@@ -42,12 +40,7 @@ ROW_COST = 20
 MAX_WAIT_MS = 1_000
 
 
-class ClaimMixin(StoreMixin):
-    @cached_property
-    def _bookmarks(self) -> defaultdict[str, Bookmark]:
-        """The bookmarks of the worker's claim loop. Other claims start at the beginning of their queues."""
-        return defaultdict(Bookmark)
-
+class ClaimMixin(BookmarkMixin):
     def claim(
         self, round_: ClaimRound, *, demands: Sequence[Demand], limited: Sequence[str] = (), now: datetime
     ) -> Claimed:

@@ -228,6 +228,18 @@ def test_claim_beside_an_old_transaction_rescans_dead_entries_only_now_and_then(
     assert ids(worker.claim(2, limits)) == [late, rows[-5]]
 
 
+def test_released_member_does_not_wait_for_a_scan_from_the_start(worker, clock, monkeypatch):
+    monkeypatch.setattr(bookmark, "MIN_ENTRIES", 0)
+    worker.add("a", workflow_id="w", wf_name="first")
+    second = worker.add("a", workflow_id="w", wf_name="second", wf_deps=("first",), state="held")
+    worker.add("abc")
+    clock.advance(timedelta(seconds=5))
+    [first, _] = worker.claim(2)
+    worker.store.ack(Ack(Lease.from_job(first), Succeeded()), now=clock.now())
+    monkeypatch.setattr(bookmark, "TIME_PER_ENTRY", timedelta(hours=1))
+    assert ids(worker.claim(1)) == second
+
+
 def test_late_commit_is_claimed_first_while_the_start_of_the_queue_is_cheap_to_read(worker, clock):
     enqueued_at = clock.now()
     rows = worker.add("abc", ready_at=clock.advance(timedelta(seconds=5)))
