@@ -11,6 +11,7 @@ import pytest
 
 from django_belay.storage.postgres import coalescing
 from django_belay.storage.postgres.coalescing import Coalescer
+from tests.crash.waiting import wait_until
 
 
 class Server:
@@ -49,7 +50,7 @@ class Callers:
         self._threads: list[threading.Thread] = []
 
     def submit(self, number: int) -> None:
-        thread = threading.Thread(target=self._submit, args=(number,))
+        thread = threading.Thread(target=self._submit, args=(number,), daemon=True)
         self._threads.append(thread)
         thread.start()
 
@@ -81,9 +82,7 @@ def queue_requests(
         assert server.arrived.acquire(timeout=20)
     for number in numbers:
         callers.submit(number)
-    waited = threading.Event()
-    while len(coalescer._waiting) < len(numbers):
-        waited.wait(0.001)
+    wait_until(lambda: len(coalescer._waiting) == len(numbers))
     return callers, coalescer
 
 
@@ -142,8 +141,7 @@ def test_enough_requests_start_a_batch_beside_a_running_one(
     server.go.release()
     assert server.arrived.acquire(timeout=20)
     server.go.release(coalescing.OVERLAP - 1)
-    while len(coalescer._batches) > 1:
-        threading.Event().wait(0.001)
+    wait_until(lambda: len(coalescer._batches) == 1)
     for number in (7, 8, 9):
         callers.submit(number)
     assert server.arrived.acquire(timeout=20)

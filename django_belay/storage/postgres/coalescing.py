@@ -31,6 +31,9 @@ class RunSeparately(Exception):
     """A batch result indicating that the request would block the batch and must run separately."""
 
 
+_NO_RESULT = RunSeparately()
+
+
 class Coalescer(Generic[Q, R]):
     """A batcher for requests from multiple threads.
 
@@ -80,10 +83,16 @@ class Coalescer(Generic[Q, R]):
             if request.is_leader:
                 # If the batch fails, each thread runs its own request and gets its own exception.
                 with suppress(Exception):
-                    self._resolve(self._fill_batch(request))
+                    batch = self._fill_batch(request)
+                    for one, result in zip(batch, self._run_batch([one.query for one in batch]), strict=True):
+                        one.result = result
         finally:
             self._leave(request)
-        return request.get_result() if request.has_result else self._run_one(query)
+        if isinstance(request.result, RunSeparately):
+            return self._run_one(query)
+        if isinstance(request.result, Exception):
+            raise request.result
+        return request.result
 
     def _completes_batch(self) -> bool:
         """Return whether one more request is enough to start a batch. Requires the lock."""
@@ -110,16 +119,10 @@ class Coalescer(Generic[Q, R]):
             self._waiting = [request for request in self._waiting if not request.batch]
             return batch.copy()
 
-    def _resolve(self, batch: Sequence[_Request[Q, R]]) -> None:
-        results = self._run_batch([request.query for request in batch])
-        for request, result in zip(batch, results, strict=True):
-            request.result = result
-            request.has_result = not isinstance(result, RunSeparately)
-
     def _leave(self, request: _Request[Q, R]) -> None:
         """Remove a finished or interrupted request. If it was first in its batch, wake the next thread."""
         with self._lock:
-            if not request.has_result and request in self._waiting:
+            if request in self._waiting:
                 self._waiting.remove(request)
             if not (batch := request.batch):
                 return
@@ -135,7 +138,7 @@ class Coalescer(Generic[Q, R]):
 class _Request(Generic[Q, R]):
     """A request whose thread blocks on ``gate`` until its batch has run or it becomes the leader."""
 
-    __slots__ = ("batch", "gate", "has_result", "is_leader", "query", "result")
+    __slots__ = ("batch", "gate", "is_leader", "query", "result")
 
     def __init__(self, query: Q) -> None:
         self.query = query
@@ -143,11 +146,4 @@ class _Request(Generic[Q, R]):
         self.gate.acquire()
         self.batch: list[_Request[Q, R]] = []
         self.is_leader = False
-        self.result: R | Exception | None = None
-        self.has_result = False
-
-    def get_result(self) -> R:
-        """Return the result, or raise it if it is an exception."""
-        if isinstance(self.result, Exception):
-            raise self.result
-        return self.result  # type: ignore[return-value]
+        self.result: R | Exception = _NO_RESULT

@@ -136,7 +136,7 @@ def create_step_writer(session: Session) -> Coalescer[StepWrite, StepWritten]:
         except Unavailable as error:
             # The batch may have committed, so repeating a paid step's write could charge it twice.
             return [copy(error) if write.step.has_cost else RunSeparately() for write in writes]
-        return [one or RunSeparately() for one in written]
+        return [written.get(write.pin.job_id) or RunSeparately() for write in writes]
 
     return Coalescer(partial(_put_step, session), write_batch, key=lambda write: write.pin.job_id)
 
@@ -150,10 +150,9 @@ def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = 
         names += ["lock_for_paid_step" if step.has_cost else "lock_for_free_step", "put_steps"]
         params |= write.pin.params | to_params(step) | {"ids": list(ancestor_ids)}
         rows = session.run_together(names, params)[-1]
-    [written] = _read_written(rows, [write])
-    if written is None:
+    if not rows:
         raise JobNotFound(write.pin.job_id)
-    return written
+    return _read_written(rows, [write])[write.pin.job_id]
 
 
 def _build_params(writes: Sequence[StepWrite]) -> dict[str, Any]:
@@ -175,13 +174,12 @@ def _build_params(writes: Sequence[StepWrite]) -> dict[str, Any]:
     return {"steps": json_text(steps), "data": data}
 
 
-def _read_written(rows: Rows, writes: Sequence[StepWrite]) -> list[StepWritten | None]:
-    """Return each write's result, without the value of an earlier record, or ``None`` if it was skipped."""
+def _read_written(rows: Rows, writes: Sequence[StepWrite]) -> dict[int, StepWritten]:
+    """Return the results of ``put_steps`` by job ID, without the values of earlier records."""
     values = {write.pin.job_id: write.step.value for write in writes}
-    written = {
+    return {
         job_id: StepWritten(
             value=values[job_id] if inserted else None, inserted=inserted, status=RunStatus(*status)
         )
         for job_id, inserted, *status in rows
     }
-    return [written.get(job_id) for job_id in values]
