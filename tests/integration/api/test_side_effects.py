@@ -260,7 +260,7 @@ def test_message_in_a_transaction_is_sent_until_that_commits(inbox, clock):
 
 
 @styles
-def test_replies_add_no_records_and_are_not_repeated_after_the_next_message(style):
+def test_replies_add_no_records_and_are_not_repeated_after_the_next_wait(style):
     runs = itertools.count()
 
     async def code(ctx, call):
@@ -272,7 +272,7 @@ def test_replies_add_no_records_and_are_not_repeated_after_the_next_message(styl
     for _ in range(3):
         receipts.append(handle.send())
         drain()
-    assert [receipt.reply(timeout=0) for receipt in receipts] == [1, 2, 2]
+    assert [receipt.reply(timeout=0) for receipt in receipts] == [0, 1, 2]
     names = [record.name for record in storage_for_client().storage.get_steps(handle.id)]
     assert not [name for name in names if name.startswith("$effects:")]
 
