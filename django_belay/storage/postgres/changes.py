@@ -6,8 +6,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-import orjson
-
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.fence import Fence
 from django_belay.contract.outcome import Changes
@@ -105,8 +103,7 @@ def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> Para
         elif change.await_name is not None:
             record.update(await_scope=change.await_scope, await_name=change.await_name)
         records.append(record)
-    # orjson does not serialize subclasses of datetime.
-    return {"changes": orjson.dumps(records, default=datetime.isoformat).decode()}
+    return {"changes": json_text(records)}
 
 
 def _by_id(rows: Sequence[tuple[object, ...]]) -> dict[int, JobRow]:

@@ -113,7 +113,7 @@ def _get_field_names(cls: type[Any]) -> tuple[str, ...]:
 
 def json_text(value: Any) -> str:
     """Serialize a value for a ``::jsonb`` parameter."""
-    return orjson.dumps(value).decode()
+    return orjson.dumps(value, default=datetime.isoformat).decode()  # orjson rejects subclasses of datetime.
 
 
 def array_parameter(values: list[Any]) -> str | list[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -133,3 +134,12 @@ def test_long_history_is_numbered_consecutively(store: Storage, clock: SimClock)
     for number in range(40):
         store.put_step(job.id, NewStep(name=str(number), value=b"1"), now=clock.now())
     assert [step.seq for step in store.get_steps(job.id)] == list(range(1, 41))
+
+
+def test_put_step_accepts_a_subclass_of_datetime(store: Storage, clock: SimClock) -> None:
+    class FrozenDatetime(datetime):
+        pass
+
+    [job] = add_running(store, clock)
+    store.put_step(job.id, NewStep(name="a", value=b"1"), now=FrozenDatetime(2040, 1, 1, tzinfo=UTC))
+    assert [step.name for step in store.get_steps(job.id)] == ["a"]
