@@ -2,8 +2,8 @@
 
 Two things can fill the start of a queue: the index entries of claimed jobs, which PostgreSQL cannot remove while
 an older transaction is open, and the backlog of partition keys that are at their limit. A claim that starts after
-them misses jobs that become ready in that part, such as late commits. A bookmark is
-therefore used only if the last scan from the start was expensive, and only for a time in proportion to its cost.
+them misses jobs that become ready in that part, such as late commits. A bookmark is therefore used only if the
+last scan from the start was expensive, and only for a time in proportion to its cost.
 """
 
 from __future__ import annotations
