@@ -104,11 +104,12 @@ def _serve_jobs(inbox: SimpleQueue[OwnSyncThread]) -> None:
     vars(SyncToAsync.threadlocal)  # Every call uses this, but overwrites it.
     is_unchanged = None
     while job := inbox.get():
-        job.connections.before_job()
-        is_unchanged = is_unchanged or watch_thread_state()
+        with suppress(Exception):  # The job is waiting, so its calls must be made in any case.
+            job.connections.before_job()
+            is_unchanged = is_unchanged or watch_thread_state()
         job.serve()
         del job
-        if len(_idle_threads) >= MAX_IDLE_THREADS or not is_unchanged():
+        if len(_idle_threads) >= MAX_IDLE_THREADS or not (is_unchanged and is_unchanged()):
             return
         _idle_threads.append(inbox)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -180,17 +182,20 @@ class _LimitedClaim:
             return self.send(transaction)
 
         jobs: list[Job] = []
-        for tries in itertools.count(1):
-            if not self._read(rows, jobs):
-                break
-            if tries == 2:  # Finding every key is expensive, so it is not the first resort.
-                self._skip_passed_keys()
-            else:
-                self._width = max(min(self._width * WIDTH_GROWTH, MAX_WIDTH), self._width)
-            try:
+        # The leases are not renewed until this returns. The next claim continues from the bookmark.
+        deadline = time.monotonic() + (self._params["lease_until"] - self._now).total_seconds() / 3
+        with suppress(Contended):  # What has been committed must reach the caller.
+            for tries in itertools.count(1):
+                marks = dict(self._bookmark.marks)
+                if not self._read(rows, jobs) or time.monotonic() > deadline:
+                    break
+                if tries == 2:  # Finding every key is expensive, so it is not the first resort.
+                    self._skip_passed_keys()
+                elif self._bookmark.marks == marks:  # No mark can pass jobs without a ready_at.
+                    self._width *= WIDTH_GROWTH
+                else:
+                    self._width = max(min(self._width * WIDTH_GROWTH, MAX_WIDTH), self._width)
                 rows = atomically(self._session, claim_again, retry_lock_timeout=False)()
-            except Contended:
-                break  # What has been committed must reach the caller.
         return jobs
 
     def _read(self, rows: Rows, jobs: list[Job]) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from collections import Counter
 from datetime import timedelta
+from itertools import count
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -175,6 +177,21 @@ def test_jobs_behind_full_partition_are_claimed_in_order(worker, key_index):
     rows = worker.add("a" * 600 + "bcbb")
     assert ids(worker.claim(9, PER_TENANT)) == [*rows[:2], *rows[600:603]]
     assert worker.claim(9, PER_TENANT) == []
+
+
+def test_job_behind_a_backlog_without_ready_at_is_claimed(worker, connection, monkeypatch):
+    monkeypatch.setattr(claims, "MAX_WIDTH", 20)
+    rows = worker.add("a" * 100 + "b")
+    connection.execute("UPDATE belay_jobs SET ready_at = NULL")
+    assert ids(worker.claim(3, PER_TENANT)) == [*rows[:2], rows[-1]]
+
+
+def test_long_search_returns_its_jobs_before_their_leases_expire(worker, monkeypatch):
+    rows = worker.add("a" * 100 + "b")
+    monkeypatch.setattr(claims, "time", SimpleNamespace(monotonic=count(step=3600).__next__))
+    assert ids(worker.claim(3, PER_TENANT)) == rows[:2]
+    monkeypatch.undo()
+    assert ids(worker.claim(3, PER_TENANT)) == rows[-1:]
 
 
 def test_backlog_of_full_partition_is_not_read(worker, key_index, clock):
