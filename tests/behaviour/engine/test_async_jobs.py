@@ -7,6 +7,7 @@ import contextvars
 import gc
 import threading
 import weakref
+from datetime import timedelta
 from typing import Any
 from unittest import mock
 
@@ -468,7 +469,8 @@ def test_unobserved_job_needs_no_blocking_thread(make_child: MakeChild) -> None:
 
     after_job = mock.Mock()  # Called after every use of a blocking thread.
     worker = make_child(job, hooks={"after_job": after_job})
-    job_id = worker.add()
+    # A job that is claimed in the millisecond in which it became due reads its history, as a resumed job does.
+    job_id = worker.add(ready_at=worker.bench.clock.now() - timedelta(seconds=1))
     worker.start()
     eventually(lambda: worker.state(job_id) == "succeeded")
     assert (result(worker, job_id), after_job.call_count) == (7, 0)
