@@ -87,6 +87,14 @@ def key_index(connection, empty_tables):
     connection.execute(f"DROP INDEX IF EXISTS {index_name(QUEUE, PARTITION)}".encode())
 
 
+@pytest.fixture(params=[1, 2, 10], ids="1 in {} ready".format)
+def stale_statistics(request, worker, connection):
+    """Statistics from a time when the table had few ready jobs. They survive ``TRUNCATE``."""
+    worker.add(["x" * 300] * 300)
+    connection.execute("UPDATE belay_jobs SET state = 'running' WHERE id %% %s <> 0", [request.param])
+    connection.execute("ANALYZE belay_jobs; TRUNCATE belay_jobs")
+
+
 @pytest.fixture
 def old_transaction(behaviour_params, worker):
     with psycopg.connect(**behaviour_params) as report:
@@ -194,7 +202,8 @@ def test_long_search_returns_its_jobs_before_their_leases_expire(worker, monkeyp
     assert ids(worker.claim(3, PER_TENANT)) == rows[-1:]
 
 
-def test_backlog_of_full_partition_is_not_read(worker, key_index, clock):
+@pytest.mark.slow
+def test_backlog_of_full_partition_is_not_read(worker, stale_statistics, key_index, clock):
     worker.add("a" * 10_000 + "b")
     clock.advance(timedelta(seconds=1))
     assert worker.count_reads(lambda: worker.claim(5, PER_TENANT)) < 1_000
@@ -203,7 +212,7 @@ def test_backlog_of_full_partition_is_not_read(worker, key_index, clock):
 @pytest.mark.slow
 @pytest.mark.parametrize("has_index", [True, False])
 def test_claim_behind_a_noisy_tenant_visits_neither_its_backlog_nor_every_key(
-    request, worker, clock, monkeypatch, has_index
+    request, worker, stale_statistics, clock, monkeypatch, has_index
 ):
     if has_index:
         request.getfixturevalue("key_index")
@@ -225,7 +234,7 @@ def test_claim_behind_a_noisy_tenant_visits_neither_its_backlog_nor_every_key(
 @pytest.mark.slow
 @pytest.mark.parametrize("limits", [None, Limits(rate=Rate(allowed=10**6, period_s=60))])
 def test_claim_beside_an_old_transaction_rescans_dead_entries_only_now_and_then(
-    worker, old_transaction, connection, clock, limits
+    worker, stale_statistics, old_transaction, connection, clock, limits
 ):
     [first, *_] = worker.add("a" * 5_000, priority=-1)
     rows = worker.add("a" * 5_010)
