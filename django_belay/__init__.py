@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_belay._version import __version__
 from django_belay.contract.money import Budget, Cost
-from django_belay.registry import Chunk, Isolation, Unique
+from django_belay.registry import Chunk, Debounce, Isolation, Unique
 
 if TYPE_CHECKING:
     from django_belay.batches import Batch
@@ -49,6 +49,7 @@ __all__ = [
     "Chunk",
     "ChunkContext",
     "Cost",
+    "Debounce",
     "Deferred",
     "Isolation",
     "JobContext",

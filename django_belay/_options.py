@@ -15,12 +15,12 @@ from django_belay.contract.parsing import hint_for
 from django_belay.contract.settings import as_delays, as_seconds
 from django_belay.contract.validation import MAX_INT4, check_name
 from django_belay.exceptions import ConfigurationError, InvalidInput
-from django_belay.registry import Chunk, Isolation, JobOptions, Unique
+from django_belay.registry import Chunk, Debounce, Isolation, JobOptions, Unique
 
 #: Options that are stored with each job, so ``.using()`` can override them.
 OF_THE_ROW = (
-    "queue", "priority", "max_attempts", "unique", "budget", "meta", "partition_key", "run_after",
-    "encrypted",
+    "queue", "priority", "max_attempts", "unique", "debounce", "budget", "meta", "partition_key",
+    "run_after", "encrypted",
 )  # fmt: skip
 
 #: Options that have no column. Workers read them from the job's definition.
@@ -30,6 +30,8 @@ OF_THE_CODE = (
 
 # A smaller limit was almost certainly not meant in bytes.
 MIN_MEMORY = 1024 * 1024
+# A longer delay is probably in the wrong unit.
+MAX_DEBOUNCE_S = 366 * 86_400
 
 
 def merge_options(
@@ -45,7 +47,15 @@ def merge_options(
                 hint = "Use max_attempts, which includes the first attempt."
             raise ConfigurationError(f"{where} does not accept the option {name!r}. {hint}")
         cleaned[name] = _CHECKS[name](f"{where}: {name}", value)
-    return replace(base, **cleaned)
+    if base.debounce and cleaned.get("debounce") and not isinstance(overrides["debounce"], Debounce):
+        # With another key, the run could overlap those of the other calls.
+        cleaned["debounce"] = replace(base.debounce, delay=overrides["debounce"])
+    merged = replace(base, **cleaned)
+    if merged.unique is not None and merged.debounce is not None:
+        raise ConfigurationError(
+            f"{where}: unique cannot be combined with debounce. Set one of them to None."
+        )
+    return merged
 
 
 def _invalid(label: str, expected: str, value: object) -> ConfigurationError:
@@ -82,16 +92,16 @@ def _check_errors(label: str, value: Any) -> Any:
     return tuple(errors)
 
 
+def _check_key(label: str, key: object) -> None:
+    if key is not True and not callable(key) and not (isinstance(key, str) and key):
+        raise _invalid(f"{label} key", "a non-empty string, a callable or True", key)
+
+
 def _check_unique(label: str, value: Any) -> Unique | None:
     if value is None or value is False:
         return None
     unique = value if isinstance(value, Unique) else Unique(value)
-    if (
-        unique.key is not True
-        and not callable(unique.key)
-        and not (isinstance(unique.key, str) and unique.key)
-    ):
-        raise _invalid(f"{label} key", "a non-empty string, a callable or True", unique.key)
+    _check_key(label, unique.key)
     if unique.scope not in ("incomplete", "always"):
         raise _invalid(f"{label}.scope", "'incomplete' or 'always'", unique.scope)
     if unique.within is None:
@@ -102,6 +112,19 @@ def _check_unique(label: str, value: Any) -> Unique | None:
     if seconds is None or seconds < 1 or seconds != int(seconds):
         raise _invalid(f"{label}.within", "a positive whole number of seconds", seconds or unique.within)
     return replace(unique, within=timedelta(seconds=seconds))
+
+
+def _check_debounce(label: str, value: Any) -> Debounce | None:
+    if value is None or value is False:
+        return None
+    debounce = value if isinstance(value, Debounce) else Debounce(value)
+    _check_key(label, debounce.key)
+    delay, max_delay = as_seconds(debounce.delay), as_seconds(debounce.max_delay)
+    if delay is None or not 0 <= delay <= MAX_DEBOUNCE_S:
+        raise _invalid(label, "a delay of zero to a year, in seconds or as a timedelta, or a Debounce", value)
+    if debounce.max_delay is not None and (max_delay is None or not delay <= max_delay <= MAX_DEBOUNCE_S):
+        raise _invalid(f"{label}.max_delay", f"a delay of {delay:g} seconds to a year", debounce.max_delay)
+    return debounce
 
 
 def _check_budget(label: str, value: Any) -> Budget | None:
@@ -177,6 +200,7 @@ _CHECKS: dict[str, Callable[[str, Any], Any]] = {
     "timeout": _check_seconds,
     "expires": _check_seconds,
     "unique": _check_unique,
+    "debounce": _check_debounce,
     "budget": _check_budget,
     "meta": _check_meta,
     "partition_key": _check_partition_key,

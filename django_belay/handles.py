@@ -74,7 +74,8 @@ class JobHandle(Generic[R_co]):
 
     On the journal backend, a job enqueued inside ``atomic()`` is inserted after the commit. Until then,
     ``id`` is a reserved ID and ``duplicate`` is ``None``. If the job turns out to be a duplicate, ``id``
-    changes to the ID of the existing job.
+    changes to the ID of the existing job. On PostgreSQL too, the handle of a debounced job is final only
+    after the commit.
     """
 
     __slots__ = ("_duplicate", "_id", "_index", "_insertion", "_job", "_state")
@@ -115,7 +116,7 @@ class JobHandle(Generic[R_co]):
 
     @property
     def duplicate(self) -> bool | None:
-        """Whether enqueueing found an existing job with the same unique key, or ``None`` if not yet known."""
+        """Whether enqueueing found a job with the same unique or debounce key, or ``None`` if not yet known."""
         self._resolve_insert()
         return self._duplicate
 
@@ -143,7 +144,7 @@ class JobHandle(Generic[R_co]):
 
         Raises:
             JobNotFound: The job was pruned or rolled back.
-            StillDeferred: On the journal backend, the enqueueing transaction has not committed.
+            StillDeferred: The job is debounced or in the journal, and its transaction has not committed.
         """
         self._require_insert()
         self._job = control.get_row(self.id)

@@ -41,6 +41,22 @@ class Unique:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
+class Debounce:
+    """The ``debounce`` option. Calls with the same key share one waiting job, and its runs never overlap.
+
+    Attributes:
+        delay: How long after the last call the job starts, in seconds or as a ``timedelta``.
+        key: A string, or a callable that receives the job's arguments by keyword and returns one. The
+            default, ``True``, derives the key from the arguments. Each kind has its own keys.
+        max_delay: How long after the first call further calls stop postponing the job.
+    """
+
+    delay: float | timedelta = field(kw_only=False)
+    key: str | Callable[..., str] | Literal[True] = True
+    max_delay: float | timedelta | None = None
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
 class Chunk:
     """The ``chunk`` option. Each call gets up to ``size`` jobs, collected for up to ``gather`` seconds."""
 
@@ -71,6 +87,7 @@ class JobOptions:
     timeout: float | None = None
     expires: float | None = None
     unique: Unique | None = None
+    debounce: Debounce | None = None
     budget: Budget | None = None
     meta: Mapping[str, JSON] = field(default_factory=dict)
     partition_key: str | Callable[..., str] | None = None

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from django_belay.contract.debounce import current_key, is_next
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.exceptions import Interrupt
@@ -47,6 +48,8 @@ class Inbox:
 
     @classmethod
     def of(cls, job: Job) -> Inbox:
+        if is_next(job.unique_key):  # The job will have the other key when it reads its messages.
+            return cls(current_key(job.unique_key), job.id)
         if job.unique_key is None or job.unique_mode != "incomplete":
             return cls.of_id(job.id)
         first_id = job.meta.get(FIRST_KEY) if isinstance(job.meta, dict) else None

@@ -18,6 +18,7 @@ from django.core.signals import setting_changed
 
 from django_belay import conf, db
 from django_belay.conf import _default_journal
+from django_belay.contract.debounce import is_next
 from django_belay.contract.job import NewJob
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import InsertCallback, Insertion, journal_connection
@@ -104,7 +105,9 @@ class JournalClient:
             elif workflow_id is not None:
                 results[:] = self.storage.insert_members(jobs, ids, workflow_id=workflow_id, now=now)
             else:
-                results[:] = self.storage.insert_reserved(jobs, ids, now=now)
+                # The delay of a debounced job starts at the commit.
+                at = conf.clock().now() if any(is_next(job.unique_key) for job in jobs) else now
+                results[:] = self.storage.insert_reserved(jobs, ids, now=at)
             then(results)
             return results
 

@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime
 from functools import cache, lru_cache, partial
 from inspect import ismethod
@@ -25,13 +26,15 @@ from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.postgresql.base import DatabaseWrapper
 
-from django_belay import conf
-from django_belay._compat.django import has_execute_wrappers, without_execute_wrappers
+from django_belay import conf, db
+from django_belay._compat.django import has_execute_wrappers, is_test_block, without_execute_wrappers
+from django_belay.contract.debounce import is_next
 from django_belay.contract.job import NewJob
 from django_belay.contract.masking import mask_secrets
 from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
+from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError, SchemaMissing
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.postgres import schema
@@ -327,8 +330,32 @@ class PostgresClient:
             inserted = self.storage.insert_jobs(jobs, now=now)
         else:
             inserted = atomically(self.session, lambda _: self._insert_chunks(jobs, now))
+        if any(is_next(job.unique_key) for job in jobs):
+            return self._merge_calls(jobs, inserted, then)
         then(inserted)
         return Insertion(inserted)
+
+    def _merge_calls(self, jobs: Sequence[NewJob], calls: list[Inserted], then: InsertCallback) -> Insertion:
+        """Merge the calls of a debounced job after the commit, so that an open transaction locks no job."""
+        connection, results = self.session.connection, list[Inserted]()
+
+        def merge() -> list[Inserted]:
+            results[:] = self.storage.merge_calls(jobs, calls, now=conf.clock().now())
+            then(results)
+            return results
+
+        # A TestCase never commits, and run_inline() does not wait for the commit.
+        if not self.session.is_joined() or is_test_block(connection, 0) or db.after_insert_hooks:
+            return Insertion(merge())
+        expected = self.storage.find_waiting_jobs(jobs, calls)
+        if not connection.in_atomic_block or not connection.commit_on_exit:
+            then(expected)  # Without autocommit there is no commit hook, so the sweeper merges the calls.
+            return Insertion(expected)
+        results += (replace(result, duplicate=None) for result in expected)
+        description = f"debouncing {jobs[0].kind}"
+        return Insertion(
+            results, JoiningDeferred.until_commit(merge, using=connection.alias, description=description)
+        )
 
     def _insert_chunks(self, jobs: Sequence[NewJob], now: datetime) -> list[Inserted]:
         """Sort the rows by unique key, so that concurrent callers with the same keys do not deadlock."""

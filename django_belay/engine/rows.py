@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
 
+from django_belay.contract.debounce import make_call
 from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, dump_jsonb
+from django_belay.contract.settings import as_seconds
 from django_belay.contract.shared_budget import SHARED_KEY, without_budget_keys
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
@@ -68,8 +70,8 @@ def wrap_insert(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterat
 class RowBuilder:
     """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
-    ``decode`` converts an input back to the arguments that callable unique and partition keys receive.
-    ``derive_key`` returns the key of an input for ``unique=True``.
+    ``decode`` converts an input back to the arguments that callable keys receive. ``derive_key`` returns
+    the default unique or debounce key of an input.
     """
 
     def __init__(
@@ -101,14 +103,16 @@ class RowBuilder:
         }
         if budget and budget.include_children:
             self._shared["meta"][SHARED_KEY] = True
-        self._is_plain = options.unique is None and options.partition_key is None and not options.encrypted
+        self._is_plain = not (
+            options.unique or options.debounce or options.partition_key or options.encrypted
+        )
 
     def make(self, value: dict[str, Any], data: bytes, *, path: str = "input", **fields: Any) -> NewJob:
         """Build a row from a validated input and its JSON encoding. ``fields`` sets additional columns.
 
         Raises:
             PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
-            InvalidInput: The unique key or partition key is invalid.
+            InvalidInput: The unique, debounce or partition key is invalid.
         """
         if len(data) > self._limits.max_input_bytes:
             limit = self._limits.max_input_bytes
@@ -117,24 +121,21 @@ class RowBuilder:
             return NewJob(input=value, **self._shared, **fields)
         options = self._options
         unique = self._unique_columns(value)
-        return NewJob(
+        job = NewJob(
             input=encrypt(data, self._limits.encryption_keys) if options.encrypted else value,
             partition_key=self._resolve_key("partition_key", options.partition_key, value),
             **unique,
             **self._shared,
             **fields,
         )
+        if (debounce := options.debounce) and (key := self._resolve_key("debounce", debounce.key, value)):
+            delay, max_delay = as_seconds(debounce.delay) or 0, as_seconds(debounce.max_delay)
+            return make_call(job, key, delay=delay, max_delay=max_delay)
+        return job
 
     def _unique_columns(self, value: dict[str, Any]) -> dict[str, Any]:
         unique = self._options.unique
-        if unique is None:
-            return {}
-        if unique.key is True:
-            assert self._derive_key is not None
-            key: str | None = self._derive_key(value)
-        else:
-            key = self._resolve_key("unique", unique.key, value)
-        if key is None:
+        if unique is None or (key := self._resolve_key("unique", unique.key, value)) is None:
             return {}
         if unique.within is not None:
             key = window_key(key, window=unique.within, now=self._now)
@@ -142,9 +143,12 @@ class RowBuilder:
         return {"unique_key": key, "unique_mode": unique.scope}
 
     def _resolve_key(
-        self, name: str, key: str | Callable[..., str] | None, value: dict[str, Any]
+        self, name: str, key: str | Callable[..., str] | Literal[True] | None, value: dict[str, Any]
     ) -> str | None:
-        """Evaluate and validate a unique or partition key. A callable may return ``None`` for no key."""
+        """Evaluate and validate a key. A callable may return ``None`` for no key."""
+        if key is True:
+            assert self._derive_key is not None
+            return self._derive_key(value)
         if callable(key):
             key = key(**self._decode(value))
             if key is not None and not (isinstance(key, str) and key):
@@ -233,10 +237,10 @@ def _resolve(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | No
         raise TypeError(
             f"job must be a @job function, a call_kind() or a kind name, got {type(job).__name__}."
         )
-    if resolved[2].unique is not None:
+    if option := "unique" if resolved[2].unique else "debounce" if resolved[2].debounce else None:
         raise ConfigurationError(
-            f"Cannot spawn {resolved[0]} because child jobs cannot have their own unique key. "
-            "Remove the option, or pass job.using(unique=None) instead."
+            f"Cannot spawn {resolved[0]} because child jobs cannot have their own {option} key. "
+            f"Remove the option, or pass job.using({option}=None) instead."
         )
     return resolved
 

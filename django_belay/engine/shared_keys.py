@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from django_belay.contract.debounce import NEXT
 from django_belay.contract.job import NewJob
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.exceptions import BelayError
@@ -25,7 +26,7 @@ def warn_about_shared_keys(storage: Storage, jobs: Sequence[NewJob], inserted: S
         for job, result in zip(jobs, inserted, strict=True)
         if result.duplicate
         and job.unique_key
-        and not job.unique_key.startswith(DERIVED_PREFIX)
+        and not job.unique_key.startswith((DERIVED_PREFIX, NEXT))
         and job.kind not in _warned_kinds
     }
     if not skipped:

@@ -41,7 +41,8 @@ def get_input(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def get_job_options(err: OutputWrapper, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the job options that were specified."""
-    values = {name: options.get(name) for name in ("priority", "max_attempts", "unique", "partition_key")}
+    names = ("priority", "max_attempts", "unique", "debounce", "partition_key")
+    values = {name: options.get(name) for name in names}
     values["queue"] = arguments.get_target_queue(err, "--queue", options["queue"])
     if options["meta"] is not None:
         values["meta"] = arguments.get_object("--meta", options["meta"])

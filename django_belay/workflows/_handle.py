@@ -23,6 +23,7 @@ from django_belay._api.results import (
 )
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Retry
+from django_belay.contract.debounce import is_next
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import workflow_scope
 from django_belay.contract.settlement import DOOMED, Member
@@ -77,11 +78,15 @@ class Group:
 
 
 def _check_keys(rows: Sequence[NewJob]) -> None:
-    """Reject members that share a unique key. The journal backend might only notice after the commit."""
+    """Reject debounced members, and members that share a unique key, before anything is written."""
     names: dict[tuple[str, bool], str | None] = {}
     for row in rows:
         if row.unique_key is None:
             continue
+        if is_next(row.unique_key):
+            raise InvalidWorkflow(
+                f"Member {row.wf_name!r} cannot be debounced. Use job.using(debounce=None)."
+            )
         key = row.unique_key, row.unique_mode == "incomplete"
         if key in names:
             raise InvalidWorkflow(

@@ -123,6 +123,17 @@ def test_held_job_lists_dependencies(admin_client: Client) -> None:
     assert "Waiting for 1 dependency to finish. build ready" in page
 
 
+def test_debounced_jobs_link_to_each_other(admin_client: Client) -> None:
+    first = jobs.echo.using(debounce=0).enqueue(1)
+    assert "The job is debounced. Another call replaces its arguments" in read(admin_client, first.id)
+    claim()
+    second = jobs.echo.using(debounce=0).enqueue(1)
+    assert f"Next run {second.id}" in read(admin_client, first.id)
+    page = read(admin_client, second.id)
+    assert "It will start after the current run has finished." in page
+    assert f"Current run {first.id}" in page
+
+
 def test_error_code_is_shown_as_text(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     run(Failed(error={"error": "lease_expired", "at": "2026-01-01T00:00:00Z"}))

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from unittest import mock
 
 import psutil
 from django.conf import settings
-from django.db import connections
+from django.db import connections, transaction
 from django.test import override_settings
 
 from django_belay.exceptions import Unavailable
@@ -50,6 +51,19 @@ def eventually(condition: Callable[[], Any], *, timeout_s: float = 60.0, what: o
             description = what() if callable(what) else what
             raise AssertionError(f"Timed out after {timeout_s:g} s waiting for {description or condition}")
         time.sleep(0.02)
+
+
+@contextmanager
+def open_transaction() -> Iterator[Callable[..., Any]]:
+    """Yield a function that makes calls in another thread's transaction, which commits on exit."""
+    with ThreadPoolExecutor(1) as pool:
+        block = transaction.atomic()
+        pool.submit(block.__enter__).result()
+        try:
+            yield lambda *call: pool.submit(*call).result(timeout=20)
+        finally:
+            pool.submit(block.__exit__, None, None, None).result()
+            pool.submit(connections.close_all).result()
 
 
 def is_running(pid: int) -> bool:

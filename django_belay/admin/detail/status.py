@@ -29,6 +29,7 @@ from django_belay.admin.payload import format_name, is_celery_task, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract import fork
 from django_belay.contract.cleanup import Cancellation
+from django_belay.contract.debounce import current_key, is_debounced, is_next, next_key
 from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
 from django_belay.contract.outcome import ANY_SIGNAL
@@ -105,6 +106,8 @@ class StatusSummary:
         else:
             text = _("Due since {when}. Waiting for a worker on queue {queue}.")
             yield format_html(text, when=format_timestamp(due, self.now), queue=format_name(self.job.queue))
+        if is_debounced(self.job.unique_key) and self.job.started_at is None:
+            yield _("The job is debounced. Another call replaces its arguments and can postpone it.")
         if self.queue_is_paused:
             yield _("The queue is paused, so no jobs will start.")
 
@@ -184,6 +187,9 @@ class StatusSummary:
         return format_html_join(" " + _("or") + " ", "{}", ((thing,) for thing in things))
 
     def _held(self) -> Iterator[str]:
+        if is_next(self.job.unique_key):
+            yield _("The job is debounced. It will start after the current run has finished.")
+            return
         dependencies = self.dependencies
         if dependencies.missing:
             names = ", ".join(sanitize(name) for name in dependencies.missing[:MAX_LISTED])
@@ -299,6 +305,13 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
         key = Cancellation.latest(job.pk, job.errors).key
         for pk in Job.objects.filter(unique_key=key).values_list("pk", flat=True)[:1]:
             rows.append((_("Cleanup job"), link(str(pk), "job_change", pk)))
+    if job.state in INCOMPLETE and is_debounced(job.unique_key):
+        is_waiting = is_next(job.unique_key)
+        other = Job.objects.filter(unique_key=(current_key if is_waiting else next_key)(job.unique_key))
+        for pk in other.filter(state__in=INCOMPLETE, unique_mode="incomplete").values_list("pk", flat=True)[
+            :1
+        ]:
+            rows.append((_("Current run") if is_waiting else _("Next run"), link(str(pk), "job_change", pk)))
     if children.total:
         rows.append((_("Child jobs"), _children(job, children, urls)))
     if job.workflow_id:

@@ -59,7 +59,7 @@ def _build_follow_up(services: Services, job_id: int, kind: str, on_failure: str
     value: dict[str, Any] = {name: field for name, field in fields.items() if name in parameters}
     builder = RowBuilder(
         definition.kind,
-        replace(definition.options, unique=None),
+        replace(definition.options, unique=None, debounce=None),
         limits=services.options,
         meta_sources=(),
         now=services.clock.now(),

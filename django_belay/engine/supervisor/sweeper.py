@@ -93,6 +93,7 @@ class Sweeper:
         changed += self._try("reconcile signal waits", lambda: storage.resettle_signals(now=now))
         changed += self._try("reconcile messages", lambda: storage.resettle_messages(now=now))
         changed += self._try("reconcile workflows", lambda: storage.resettle_workflows(now=now))
+        changed += self._try("reconcile debounced jobs", lambda: storage.resettle_debounced(now=now))
         changed += self._try("enqueue cleanup jobs", lambda: self._cleanups.scan(now))
         return changed
 

@@ -22,6 +22,12 @@ class Command(output.PrintingCommand):
             metavar="WHEN",
             help="When the job is due: a delay (seconds, 90m, 2h, 7d), a date or an ISO 8601 timestamp.",
         )
+        parser.add_argument(
+            "--debounce",
+            type=arguments.seconds,
+            metavar="DELAY",
+            help="Share one job with other calls of the same key, and start it after this delay.",
+        )
         parser.add_argument("--foreign", action="store_true", help="Allow an unregistered job kind.")
         output.add_format(parser)
 

@@ -87,7 +87,7 @@ class QueueStats:
         scheduled: The number of ready jobs that are due in the future.
         running: The number of running jobs.
         awaiting: The number of jobs waiting for a signal or for child jobs.
-        held: The number of workflow members waiting for their dependencies.
+        held: The number of workflow members and debounced jobs that are waiting for other jobs.
         paused: The number of frozen jobs.
         failed: The number of failed jobs that have not been pruned.
         oldest_ready_at: When the longest-waiting ready job became due, or ``None`` if no job is due.

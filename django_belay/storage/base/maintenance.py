@@ -45,3 +45,7 @@ class MaintenanceStorage(Protocol):
     @write(repeatable=True)
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
         """Release or cancel held workflow members according to their dependencies. Return the count."""
+
+    @write(repeatable=True)
+    def resettle_debounced(self, *, now: datetime) -> int:
+        """Merge any remaining calls of debounced jobs, and release next jobs that can run. Return the count."""

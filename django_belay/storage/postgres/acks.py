@@ -9,11 +9,14 @@ from itertools import chain, count
 
 from django_belay.contract.fence import is_held
 from django_belay.contract.job import Lease, NewJob, RunStatus
+from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Changes, Snoozed, apply_outcome
+from django_belay.contract.state import is_terminal
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.storage.postgres.bookmark import BookmarkMixin
 from django_belay.storage.postgres.changes import JobRow, encode_changes
+from django_belay.storage.postgres.debounce import merge_keys
 from django_belay.storage.postgres.grouping import (
     MIXED_WAIT_SHARE,
     chunks,
@@ -73,7 +76,7 @@ class AckMixin(BookmarkMixin):
         self, acks: Sequence[Ack], *, wait_ms: int | None, now: datetime
     ) -> Sequence[AckResult | Contended]:
         if all(ack.is_simple for ack in acks):
-            return _send_simple(self.session, acks, now=now)
+            return _send_simple(self.session, acks, poke=self.poke, now=now)
 
         def operation(transaction: Transaction) -> TransitionResult:
             intents = [_build_intent(ack, now) for ack in acks]
@@ -84,6 +87,8 @@ class AckMixin(BookmarkMixin):
             return applied
 
         applied = atomically(self.session, operation, retry_lock_timeout=False)
+        finished = (applied.rows[pk] for pk, change in applied.changes.items() if is_terminal(change.state))
+        merge_keys(self.session, [row.unique_key for row in finished], poke=self.poke, now=now)
         for job_id, change in applied.settled.items():
             row = applied.rows[job_id]
             if change.state == "ready" and row.ready_at and row.queue in self._bookmarks:
@@ -108,7 +113,9 @@ def _group_acks(acks: Sequence[Ack]) -> list[Sequence[int]]:
     return [*(group for group in groups if acks[group[0]].is_simple), *chain(*others)]
 
 
-def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> list[AckResult | Contended]:
+def _send_simple(
+    session: Session, acks: Sequence[Ack], *, poke: PokePolicy, now: datetime
+) -> list[AckResult | Contended]:
     """Write simple acks, which need no lock or read before the write.
 
     An unwritten ack is either stale or blocked by a row lock, held for example by a lease renewal or an
@@ -116,7 +123,9 @@ def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> lis
     """
     params = simple_ack_params(acks, now=now)
     results: dict[int, AckResult | Contended]
-    results = {job_id: Applied(job_id, state) for job_id, state in session.run("apply_changes", params)}
+    written = session.run("apply_changes", params)
+    merge_keys(session, [key for _, _, key in written if key], poke=poke, now=now)
+    results = {job_id: Applied(job_id, state) for job_id, state, _ in written}
     for (job_id,) in session.run("find_current_leases", params) if len(results) < len(acks) else []:
         error = Contended(f"Job {job_id} is locked by another transaction. The ack will be retried.")
         results.setdefault(job_id, error)

@@ -8,6 +8,7 @@ from datetime import datetime
 from functools import partial
 
 from django_belay.contract.actions import Action, Cancel, Erase, Retry, Subject, Transition, Update
+from django_belay.contract.debounce import is_next
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict
 from django_belay.storage.base.control import Controlled, ControlStorage
@@ -132,7 +133,7 @@ def _intent(transaction: Transaction, action: Transition, job: JobRow, now: date
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
         if row.state not in action.states or row.state == "running":
             return None
-        has_deps = row.has_deps and row.workflow_id is not None
+        has_deps = (row.has_deps and row.workflow_id is not None) or is_next(row.unique_key)
         is_waiting = action.resumes_wait and row.await_name is not None
         should_wake = is_waiting and (signal_present or park is None)
         return action.get_changes(Subject(has_deps, is_waiting, should_wake), now)

@@ -6,14 +6,15 @@ from datetime import datetime
 
 from django_belay.contract.job import JSON, NewJob
 from django_belay.storage.base import CronRow, ForeignCronRow, Inserted, NodeRow, QueueRow
+from django_belay.storage.postgres.debounce import DebounceMixin
 from django_belay.storage.postgres.grouping import create_wait_budget
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import from_row, json_text, to_params
-from django_belay.storage.postgres.session import StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.session import Transaction, atomically
 
 
-class RuntimeMixin(StoreMixin):
+class RuntimeMixin(DebounceMixin):
     def read_clock(self) -> datetime:
         [(now,)] = self.session.run("read_clock")
         assert isinstance(now, datetime)
@@ -93,7 +94,8 @@ class RuntimeMixin(StoreMixin):
                 return None  # Another SDK already fired this slot.
             return inserted
 
-        return atomically(self.session, operation, retry_lock_timeout=False)
+        fired = atomically(self.session, operation, retry_lock_timeout=False)
+        return fired and self.merge_calls([job], [fired], now=now)[0]
 
     def heartbeat(self, node: NodeRow) -> None:
         self.session.run("heartbeat", {**to_params(node), "facts": json_text(node.facts)})

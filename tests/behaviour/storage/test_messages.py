@@ -215,7 +215,8 @@ def test_sweeper_works_with_an_older_owner(
     remote_store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
-    del dispatcher.OPERATIONS["resettle_messages"]
+    del dispatcher.OPERATIONS["resettle_messages"], dispatcher.OPERATIONS["resettle_debounced"]
+    assert remote_store.resettle_debounced(now=clock.now()) == 0
     assert remote_store.resettle_messages(now=clock.now()) == 0
 
 

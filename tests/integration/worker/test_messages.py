@@ -2,32 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from typing import Any
-
 import pytest
-from django.db import connections, transaction
 
 from django_belay import client
 from tests.app.message_jobs import isolated_countdown, tally
-from tests.integration.workers import StartWorker, eventually
+from tests.integration.workers import StartWorker, eventually, open_transaction
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
-
-
-@contextmanager
-def open_transaction() -> Iterator[Callable[..., Any]]:
-    """Yield a function that makes calls in another thread's transaction, which commits on exit."""
-    with ThreadPoolExecutor(1) as pool:
-        block = transaction.atomic()
-        pool.submit(block.__enter__).result()
-        try:
-            yield lambda *call: pool.submit(*call).result(timeout=20)
-        finally:
-            pool.submit(block.__exit__, None, None, None).result()
-            pool.submit(connections.close_all).result()
 
 
 def test_kills_neither_lose_nor_repeat_messages(start_worker: StartWorker) -> None:

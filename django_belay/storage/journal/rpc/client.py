@@ -262,6 +262,12 @@ class RemoteStore(_Forwarder):
         except UnknownOperation:
             return 0
 
+    def resettle_debounced(self, *, now: datetime) -> int:
+        try:
+            return super().resettle_debounced(now=now)
+        except UnknownOperation:
+            return 0
+
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
         try:
             return super().find_needing_cleanup(since=since, limit=limit)

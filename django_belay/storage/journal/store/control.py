@@ -10,6 +10,7 @@ from typing import Any
 
 from django_belay.contract import names
 from django_belay.contract.actions import Action, Cancel, Columns, Erase, Retry, Subject, Transition, Update
+from django_belay.contract.debounce import is_next
 from django_belay.contract.erasure import ERASED, ERASED_TEXT
 from django_belay.contract.outcome import iso
 from django_belay.contract.shared_budget import is_stopped_by_ancestor, shares_budget
@@ -55,14 +56,13 @@ class ControlOperations(Operations, ControlStorage):
 def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[Controlled]:
     """Apply an action to jobs, then settle their workflows and signal their parents."""
     results: dict[int, Controlled] = {}
-    taken_keys: dict[str, int] = {}
     for job_id in job_ids:
         row = txn.find(job_id)
         if row is None:
             results[job_id] = Controlled.missing(job_id)
         elif row["state"] not in action.states:
             results[job_id] = Controlled.refused(job_id, row["state"])
-        elif isinstance(action, Retry) and (holder := _take_key(txn, row, taken_keys)) is not None:
+        elif isinstance(action, Retry) and (holder := _take_key(txn, row)) is not None:
             results[job_id] = Controlled.blocked(job_id, row["state"], holder_id=holder)
         elif isinstance(action, Cancel) and row["state"] == "running" and txn.memory.profile != "strict":
             txn.edit(row)["cancel_requested"] = True
@@ -114,7 +114,7 @@ def _update(txn: Transaction, row: Row, columns: Columns) -> None:
 def _transition(txn: Transaction, row: Row, action: Transition) -> None:
     is_waiting = action.resumes_wait and row["await_name"] is not None
     job = Subject(
-        has_deps=bool(row["wf_deps"]) and row["workflow_id"] is not None,
+        has_deps=(bool(row["wf_deps"]) and row["workflow_id"] is not None) or is_next(row["unique_key"]),
         is_waiting=is_waiting,
         signal_present=is_waiting and transitions.is_wait_over(txn, row),
     )
@@ -125,14 +125,14 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
         updated["max_attempts"] = max(updated["max_attempts"], min(updated["attempt"], 2**31 - 2) + 1)
 
 
-def _take_key(txn: Transaction, row: Row, taken_keys: dict[str, int]) -> int | None:
+def _take_key(txn: Transaction, row: Row) -> int | None:
     """Take the unique key of a job that is being retried, or return the ID of the job that holds it."""
     key = row["unique_key"]
     if row["unique_mode"] != "incomplete" or key is None:
         return None
-    holder = taken_keys.get(key) or txn.indexes.open_keys.get(key)
+    holder = txn.find_key_holder(key)
     if holder is None:
-        taken_keys[key] = row["id"]
+        txn.open_keys[key] = row["id"]
     return holder
 
 

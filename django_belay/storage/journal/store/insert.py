@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Final
 
+from django_belay.contract.debounce import is_next
 from django_belay.contract.job import NewJob
 from django_belay.contract.state import State
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
@@ -15,6 +16,7 @@ from django_belay.storage.base.marks import write
 from django_belay.storage.journal.format.messages import REJECTED
 
 from .capacity import JOB_BYTES
+from .debounce import merge_call
 from .ids import check_job_id, find_marked
 from .indexes import WINDOWED
 from .operations import atomic
@@ -118,7 +120,6 @@ class Inserter:
 
     def __init__(self, txn: Transaction) -> None:
         self._txn = txn
-        self._open_keys: dict[str, int] = {}
         self._retained_keys: dict[str, int] = {}
         self._slots: dict[tuple[str, int], int] = {}
 
@@ -152,21 +153,19 @@ class Inserter:
         row = _build_row(job, job_id, txn)
         check_numbers(row)
         check_payloads(row["input"], row["meta"])
-        txn.add(row, id_map.new_key(job_id, mark))
-        self._remember(job, job_id)
+        if not is_next(job.unique_key) or (row := merge_call(txn, row))["id"] == job_id:
+            txn.add(row, id_map.new_key(job_id, mark))
+            self._remember(job, job_id)
         if row["state"] == "ready" and (row["ready_at"] or 0) <= txn.now_ms:
             txn.queues_due.add(row["queue"])
-        return Inserted(job_id=job_id, state=row["state"])
+        return Inserted(job_id=row["id"], state=row["state"], duplicate=row["id"] != job_id)
 
     def _find_duplicate(self, job: NewJob) -> int | None:
         """Return the ID of the job that already has this job's unique key or schedule slot (§5.2)."""
         key, indexes = job.unique_key, self._txn.indexes
         holder_id: int | None = None
         if key is not None and job.unique_mode == "incomplete":
-            holder_id = indexes.open_keys.get(key)
-            if holder_id in self._txn.finished:  # The indexes are updated only when the transaction commits.
-                holder_id = None
-            holder_id = self._open_keys.get(key) or holder_id
+            holder_id = self._txn.find_key_holder(key)
         elif key is not None and job.unique_mode in WINDOWED:
             holder_id = self._retained_keys.get(key) or indexes.find_retained_key(key)
         if holder_id is None and job.cron_name is not None and job.cron_slot is not None:
@@ -192,7 +191,7 @@ class Inserter:
         """
         key = job.unique_key
         if key is not None and job.unique_mode == "incomplete":
-            self._open_keys[key] = job_id
+            self._txn.open_keys[key] = job_id
         elif key is not None and job.unique_mode in WINDOWED:
             self._retained_keys[key] = job_id
         if job.cron_name is not None and job.cron_slot is not None:

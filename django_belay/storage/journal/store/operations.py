@@ -11,6 +11,7 @@ from django_belay.storage.journal.files.journal import Journal
 
 from . import responses
 from .capacity import Capacity
+from .debounce import release_next_jobs
 from .memory import Memory
 from .notify import Notifier
 from .transaction import Transaction
@@ -74,6 +75,7 @@ class Operations:
             txn = Transaction(self.memory, name, now)
             try:
                 result = operation(txn)
+                release_next_jobs(txn, txn.finished + txn.reheld)  # A continuation has taken its key by now.
                 written = self.memory.commit(txn)
             except BaseException:
                 self.memory.indexes.requeue(txn.taken)

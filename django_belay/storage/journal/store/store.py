@@ -20,7 +20,7 @@ from django_belay.storage.base import Capabilities, Listener, Storage
 from django_belay.storage.base.marks import read
 from django_belay.storage.journal.files.journal import Journal
 
-from . import responses, transitions
+from . import debounce, responses, transitions
 from .acks import AckOperations
 from .capacity import Capacity
 from .claims import ClaimOperations
@@ -104,6 +104,9 @@ class JournalOperations(
             self._write("resettle", now, partial(transitions.resettle, workflow_id=workflow_id))
             for workflow_id in sorted(value for value in held if value is not None)[:limit]
         )
+
+    def resettle_debounced(self, *, now: datetime) -> int:
+        return self._write("resettle", now, debounce.resettle)
 
 
 class JournalStore(JournalOperations):

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from django_belay.contract.state import State
+from django_belay.contract.state import TERMINAL, State
 from django_belay.exceptions import JobNotFound
 
 from .row import Row, check_payloads
@@ -42,6 +42,8 @@ class Transaction:
         #: Jobs that a claim removed from their ready queues. They're put back if the transaction fails.
         self.taken: list[Row] = []
         self.taken_values = 0
+        #: The unfinished jobs that have taken a unique key in this transaction.
+        self.open_keys: dict[str, int] = {}
         self.queues_due: set[str] = set()
         self.finished: list[int] = []
         self.reheld: list[int] = []
@@ -95,6 +97,12 @@ class Transaction:
         """Return a job's state without decoding its row, or ``None`` if the job doesn't exist."""
         row = self.rows.get(job_id)
         return self.memory.get_state(job_id) if row is None else row["state"]
+
+    def find_key_holder(self, key: str) -> int | None:
+        """Return the ID of the unfinished job that has a unique key, including uncommitted changes."""
+        job_id = self.indexes.open_keys.get(key)
+        is_finished = job_id in self.rows and self.rows[job_id]["state"] in TERMINAL
+        return self.open_keys.get(key) or (None if is_finished else job_id)
 
     def table_row(self, table: str, key: str) -> dict[str, Any] | None:
         """Return a row of an extension table, or ``None`` if it doesn't exist."""
