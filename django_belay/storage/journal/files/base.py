@@ -79,7 +79,7 @@ class BaseWriter:
             self._seal()
         return tuple(self.sealed)
 
-    def abandon(self) -> None:
+    def close(self) -> None:
         """Close the current segment file without sealing it."""
         file, self._file = self._file, None
         if file is not None:
@@ -131,7 +131,7 @@ class BaseWriter:
         disk.write(self._file, self._flushed, footer, "compact.base.footer.write")
         self._sha.update(footer)
         disk.fsync(self._file, "compact.base.fsync")
-        self.abandon()
+        self.close()
         self.sealed.append(
             BaseSegment(
                 size=self._flushed + FOOTER_BYTES,

@@ -11,9 +11,10 @@ import hashlib
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 from django_belay.exceptions import JournalError, JournalFull
 from django_belay.storage.journal.format.errors import journal_error
@@ -273,12 +274,8 @@ def _digest_sources(
     for segment_id, name, _ in layout.list_segments(segments):
         if segment_id >= below:
             break
-        file = disk.open_file(segments, name)
-        try:
-            digest = compute_sha256(file)
-        finally:
-            file.close()
-        result.append(SourceSegment(sha256=digest, segment_id=segment_id))
+        with closing(disk.open_file(segments, name)) as file:
+            result.append(SourceSegment(sha256=compute_sha256(file), segment_id=segment_id))
         throttle(0)
     if len(result) != below - 1:
         raise journal_error("changed_view", "source_segments_missing", path=segments.path)
@@ -309,7 +306,7 @@ def _write_candidate(
     )
     digest = hashlib.sha256()
     written = 0
-    try:
+    with closing(writer):
         for number, (kind, schema, payload) in enumerate(selection.records(), start=1):
             writer.add(kind, schema, payload)
             digest.update(b"%d.%d.%d." % (kind, schema, len(payload)))
@@ -320,9 +317,6 @@ def _write_candidate(
             if number % STEP_RECORDS == 0:
                 throttle(number)
         bases = writer.finish()
-    except BaseException:
-        writer.abandon()
-        raise
     manifest = Manifest(
         base_segments=bases,
         captured_at=selection.captured_at,
@@ -364,10 +358,16 @@ def _check_base(
     digest = hashlib.sha256()
     expected = 1
     for base in build.manifest.base_segments:
-        file = disk.open_file(segments, segment_name(base.segment_id))
-        try:
+        with closing(disk.open_file(segments, segment_name(base.segment_id))) as file:
             build.fingerprints[base.segment_id] = get_fingerprint(file)
-            for kind, schema, sequence, payload, _ in _scan(file, base.size, base.segment_id, build):
+            scan = SegmentScan(
+                partial(disk.read_exactly, file.fd),
+                base.size,
+                expected_id=base.segment_id,
+                expected_store=build.manifest.store_id,
+                is_last=False,
+            )
+            for kind, schema, sequence, payload, _ in scan:
                 if sequence != expected:
                     raise journal_error("physical_corruption", reason, sequence, path=file.path)
                 expected += 1
@@ -376,8 +376,6 @@ def _check_base(
                 digest.update(payload)
                 if expected % STEP_RECORDS == 0:
                     throttle(expected)
-        finally:
-            file.close()
     if digest.digest() != build.digest:
         raise journal_error("physical_corruption", reason, path=segments.path)
     _check_digests(segments, build, reason, throttle)
@@ -386,12 +384,9 @@ def _check_base(
 def _check_digests(segments: Directory, build: _Build, reason: str, throttle: Callable[[int], None]) -> None:
     """Check each base segment against its SHA-256 digest in the manifest."""
     for base in build.manifest.base_segments:
-        file = disk.open_file(segments, segment_name(base.segment_id))
-        try:
+        with closing(disk.open_file(segments, segment_name(base.segment_id))) as file:
             if compute_sha256(file) != base.sha256:
                 raise journal_error("physical_corruption", reason, path=file.path)
-        finally:
-            file.close()
         throttle(base.last_sequence)
 
 
@@ -401,26 +396,12 @@ def _check_untouched(build: _Build, reason: str) -> None:
     Writes are paused during this check, so only files that may have been modified are read again.
     """
     for base in build.manifest.base_segments:
-        file = disk.open_file(build.segments, segment_name(base.segment_id))
-        try:
+        with closing(disk.open_file(build.segments, segment_name(base.segment_id))) as file:
             fingerprint = build.fingerprints[base.segment_id]
             if (fingerprint is None or get_fingerprint(file) != fingerprint) and compute_sha256(
                 file
             ) != base.sha256:
                 raise journal_error("physical_corruption", reason, path=file.path)
-        finally:
-            file.close()
-
-
-def _scan(file: File, size: int, segment_id: int, build: _Build) -> Iterator[Any]:
-    def read_at(position: int, count: int) -> bytes:
-        return disk.read_exactly(file.fd, position, count)
-
-    return iter(
-        SegmentScan(
-            read_at, size, expected_id=segment_id, expected_store=build.manifest.store_id, is_last=False
-        )
-    )
 
 
 def _drain(

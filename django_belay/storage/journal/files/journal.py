@@ -10,7 +10,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Final, Literal, Self
 
@@ -31,7 +31,7 @@ from .generations import Generation, recheck_generation
 from .ownership import Ownership, acquire
 from .recovery import Progress, ReadBudgets, RecoveredStore, check_unchanged, recover, revalidate
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail, create_segment
-from .writer import InlineWriter, SegmentWriter, SubprocessWriter
+from .writer import SegmentWriter, SubprocessWriter
 
 # A compaction switch that takes longer than this is assumed to be stuck.
 _SWITCH_TIMEOUT_S: Final = 30.0
@@ -75,7 +75,8 @@ class Journal:
         self.lock = threading.RLock()
         self._writes_resumed = threading.Condition(self.lock)
         self.tail = tail
-        self._accepting = True
+        #: False during a compaction switch.
+        self.accepts_writes = True
         self._space = DiskSpace(ownership.root, options.reserve_bytes)
         self._commit = GroupCommit(
             lambda runs: self.tail.write(runs),
@@ -112,11 +113,6 @@ class Journal:
     def last_write_s(self) -> float | None:
         """The time in seconds taken to write and sync the last batch, or None before the first batch."""
         return self._commit.last_write_s
-
-    @property
-    def accepts_writes(self) -> bool:
-        """Whether new records are accepted. False after closing and during a compaction switch."""
-        return self._accepting and not self.closed
 
     def submit(self, items: Sequence[Payload], *, is_new_work: bool = False) -> int:
         """Apply records atomically, queue them for writing, and return the last sequence number.
@@ -216,15 +212,14 @@ class Journal:
         """
         deadline = time.monotonic() + _SWITCH_TIMEOUT_S
         with self.lock:
-            while not self._accepting and not self.closed and not self.tail.poisoned:
+            while not self.accepts_writes and not self.closed and not self.tail.poisoned:
                 if not self._writes_resumed.wait(_POLL_INTERVAL_S) and time.monotonic() >= deadline:
                     break  # submit() will raise the appropriate error.
             yield
 
     def pause_and_sync(self) -> None:
         """Stop accepting records, then write and sync all pending records."""
-        with self.lock:
-            self._accepting = False
+        self.pause_writes()
         self.flush()
         with self.lock:
             try:
@@ -236,7 +231,7 @@ class Journal:
     def pause_writes(self) -> None:
         """Stop accepting records without waiting for pending writes."""
         with self.lock:
-            self._accepting = False
+            self.accepts_writes = False
 
     @contextmanager
     def lock_when_idle(self) -> Iterator[None]:
@@ -273,7 +268,7 @@ class Journal:
 
     def resume_writes(self) -> None:
         with self.lock:
-            self._accepting = True
+            self.accepts_writes = True
             self._writes_resumed.notify_all()
 
     def close(self) -> None:
@@ -312,7 +307,7 @@ class Journal:
 
     def _check_accepting(self) -> None:
         self._check_process()
-        if self.closed or not self._accepting:
+        if self.closed or not self.accepts_writes:
             raise journal_error("argument", "mutation_not_admitted", path=self.path)
         if self._frame_thread is not None and self._frame_thread != threading.get_ident():
             raise journal_error(
@@ -330,38 +325,41 @@ class Journal:
 
 
 def open_journal(
-    path: str, options: JournalOptions | None = None, *, progress: Progress | None = None
+    path: str,
+    options: JournalOptions | None = None,
+    *,
+    progress: Progress | None = None,
+    has_owner: Callable[[], bool] = lambda: False,
 ) -> Journal:
     """Lock a store, replay its records and open it for writing.
+
+    Args:
+        has_owner: Returns whether the lock's holder is serving the store, so that waiting is pointless.
 
     Raises:
         JournalLocked: Another journal owner or its writer process holds the lock.
         JournalError: The store cannot be opened. A store that fails validation is not modified.
     """
     options = options or JournalOptions()
-    ownership = _acquire_within(path, options.lock_wait_s)
-    try:
+    with ExitStack() as on_error:
+        ownership = on_error.enter_context(_acquire_within(path, options.lock_wait_s, has_owner))
         with disk.wrap_os_errors(ownership.root.path):
             check_durable(ownership.root, options.durability, validated=options.validated_filesystem)
             recovered = recover(ownership, options.budgets, progress=progress)
-            try:
-                return activate(ownership, recovered, options)
-            except BaseException:
-                recovered.close()
-                raise
-    except BaseException:
-        ownership.release()
-        raise
+            on_error.callback(recovered.close)
+            journal = activate(ownership, recovered, options)
+        on_error.pop_all()
+    return journal
 
 
-def _acquire_within(path: str, wait_s: float) -> Ownership:
+def _acquire_within(path: str, wait_s: float, has_owner: Callable[[], bool]) -> Ownership:
     """Lock the store, waiting up to ``wait_s`` for a previous owner's writer process to exit."""
     deadline = time.monotonic() + wait_s
     while True:
         try:
             return acquire(path)
         except JournalLocked:
-            if time.monotonic() >= deadline:
+            if time.monotonic() >= deadline or has_owner():
                 raise
         time.sleep(0.005)
 
@@ -378,19 +376,16 @@ def activate(ownership: Ownership, recovered: RecoveredStore, options: JournalOp
     revalidate(ownership, recovered, options.budgets)
     ownership.check_noreplace()
     recovered.activated = True
-    writer: SegmentWriter = InlineWriter() if options.writer == "inline" else SubprocessWriter(ownership)
+    writer = SegmentWriter() if options.writer == "inline" else SubprocessWriter(ownership)
     try:
         _prepare_files(ownership, recovered)
         journal = Journal(ownership, recovered, _open_tail(recovered, writer, options), writer, options)
         _abort_open_frame(journal)
-    except OSError as error:
+    except BaseException as error:
         writer.close()
-        raise _activation_error(disk.io_error(error, ownership.root.path)) from error
-    except JournalError as error:
-        writer.close()
-        raise _activation_error(error) from error
-    except BaseException:
-        writer.close()
+        cause = disk.io_error(error, ownership.root.path) if isinstance(error, OSError) else error
+        if isinstance(cause, JournalError):
+            raise _activation_error(cause) from error
         raise
     return journal
 
@@ -425,11 +420,8 @@ def _prepare_files(ownership: Ownership, recovered: RecoveredStore) -> None:
         (root, layout.CURRENT),
         (generation.epoch, layout.MANIFEST),
     ):
-        file = disk.open_file(directory, name)
-        try:
+        with closing(disk.open_file(directory, name)) as file:
             disk.fsync(file, "activate.metadata.fsync")
-        finally:
-            file.close()
     for directory in (generation.epoch, generation.epochs, root, generation.segments):
         disk.fsync_dir(directory, "activate.fsync_dir")
 

@@ -6,7 +6,7 @@ import gc
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
@@ -252,16 +252,9 @@ class _Replay:
             self.progress(self.next_sequence - 1, self._bytes_before + position, self._bytes_total)
 
 
-@contextmanager
-def _open_file(directory: Directory, name: str) -> Iterator[File]:
-    try:
-        file = disk.open_file(directory, name)
-    except OSError as error:
-        raise disk.io_error(error, directory.child(name)) from error
-    try:
-        yield file
-    finally:
-        file.close()
+def _open_file(directory: Directory, name: str) -> closing[File]:
+    with disk.wrap_os_errors(directory.child(name)):
+        return closing(disk.open_file(directory, name))
 
 
 @contextmanager

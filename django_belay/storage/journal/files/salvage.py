@@ -40,7 +40,7 @@ from .inspection import Summary, inspect
 from .ownership import Ownership, acquire, create_lock
 from .recovery import PROGRESS_RECORDS, Progress, ReadBudgets, create_state
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail
-from .writer import InlineWriter
+from .writer import SegmentWriter
 
 _BATCH_RECORDS: Final = 1024
 _BATCH_BYTES: Final = 1 << 20
@@ -281,7 +281,7 @@ def _write_tail(
     )
     disk.write_new(segments, segment_name(manifest.tail_segment_id), header, "salvage.tail")
     position = Position(manifest.tail_segment_id, HEADER_BYTES, first, first)
-    tail = Tail(InlineWriter(), segments, manifest.store_id, position, crc=crc32c(header), sync=False)
+    tail = Tail(SegmentWriter(), segments, manifest.store_id, position, crc=crc32c(header), sync=False)
     with closing(tail):
         runs: list[PendingWrite] = []
         size = 0

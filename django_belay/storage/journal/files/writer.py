@@ -1,6 +1,6 @@
 """Segment writers, which write either in this process or through a separate writer process.
 
-Only the inline writer triggers failpoints. The writer process completes a batch even if the journal
+Only writes in this process trigger failpoints. The writer process completes a batch even if the journal
 owner is killed (see ``writer_process``).
 """
 
@@ -11,7 +11,6 @@ import socket
 import struct
 import subprocess
 import threading
-from typing import Protocol
 
 from django_belay.utils.interpreter import find_python
 
@@ -22,8 +21,8 @@ from .ownership import Ownership
 _WRITER_SCRIPT = writer_process.__file__
 
 
-class SegmentWriter(Protocol):
-    """The interface for writing segment files. Failed calls raise OSError and are never retried."""
+class SegmentWriter:
+    """Writes segment files in the current process. Failed calls raise OSError and are never retried."""
 
     def register(self, file: File) -> None:
         """Register an open segment file for appending."""
@@ -32,15 +31,22 @@ class SegmentWriter(Protocol):
         self, file: File, offset: int, data: bytes, cuts: list[int], *, sync: bool, point: str = "append"
     ) -> None:
         """Append data, read it back and optionally sync it. ``offset`` must equal the file's size."""
+        disk.write(file, offset, data, f"{point}.write", cuts=cuts)
+        if sync:
+            disk.fsync(file, f"{point}.fsync")
 
     def fsync(self, file: File, point: str) -> None:
         """Sync a segment file to disk."""
+        disk.fsync(file, point)
 
     def create(self, directory: Directory, name: str, data: bytes, point: str) -> None:
         """Create, write, sync and close a small file."""
+        disk.write_new(directory, name, data, point)
 
     def rename_new(self, directory: Directory, old: str, new: str, point: str) -> None:
         """Rename a file and sync its directory. The new name must not already exist."""
+        disk.rename_new(directory, old, new, f"{point}.rename")
+        disk.fsync_dir(directory, f"{point}.fsync_dir")
 
     def release(self, file: File) -> None:
         """Unregister a segment file."""
@@ -49,40 +55,10 @@ class SegmentWriter(Protocol):
         """Finish pending writes and shut down the writer."""
 
 
-class InlineWriter:
-    """A segment writer that writes in the current process."""
-
-    def register(self, file: File) -> None:
-        return None
-
-    def append(
-        self, file: File, offset: int, data: bytes, cuts: list[int], *, sync: bool, point: str = "append"
-    ) -> None:
-        disk.write(file, offset, data, f"{point}.write", cuts=cuts)
-        if sync:
-            disk.fsync(file, f"{point}.fsync")
-
-    def fsync(self, file: File, point: str) -> None:
-        disk.fsync(file, point)
-
-    def create(self, directory: Directory, name: str, data: bytes, point: str) -> None:
-        disk.write_new(directory, name, data, point)
-
-    def rename_new(self, directory: Directory, old: str, new: str, point: str) -> None:
-        disk.rename_new(directory, old, new, f"{point}.rename")
-        disk.fsync_dir(directory, f"{point}.fsync_dir")
-
-    def release(self, file: File) -> None:
-        return None
-
-    def close(self) -> None:
-        return None
-
-
-class SubprocessWriter:
+class SubprocessWriter(SegmentWriter):
     """A segment writer that sends each write to a subprocess, which shares the store's lock."""
 
-    def __init__(self, ownership: Ownership, *, log_fd: int | None = None) -> None:
+    def __init__(self, ownership: Ownership) -> None:
         parent_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         with child_socket:
             try:
@@ -91,7 +67,7 @@ class SubprocessWriter:
                     pass_fds=(child_socket.fileno(), ownership.lock.fd),
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
-                    stderr=subprocess.DEVNULL if log_fd is None else log_fd,
+                    stderr=subprocess.DEVNULL,
                     start_new_session=True,
                     close_fds=True,
                 )

@@ -7,16 +7,16 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Literal, Protocol, Self
 
 from django_belay.contract.state import State
-from django_belay.exceptions import JournalError, JournalFull, JournalLocked
+from django_belay.exceptions import JournalError, JournalFull
 from django_belay.storage.journal.files.filesystem import Durability
-from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
+from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.files.recovery import Progress, ReadBudgets
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
@@ -32,7 +32,6 @@ from .server import Server
 logger = get_logger("django_belay.journal")
 
 _HOUR: Final = timedelta(hours=1)
-_LOCK_RETRY_S: Final = 0.005
 #: How long shutdown waits for a stalled disk.
 SHUTDOWN_TIMEOUT_S: Final = 10.0
 # How often the status file and the log report progress while the store is being opened.
@@ -153,30 +152,35 @@ class Owner:
         journal_dir.prepare()
         journal_dir.check_import_finished()
         reporter = _ProgressReporter(journal_dir, progress)
-        try:
-            journal = _open_within(journal_dir, options, wait_s, reporter)
-            try:
-                reporter.publish("building its indexes")
-                storage = JournalStore(
-                    journal,
-                    now=now,
-                    lease_ttl=options.lease_ttl,
-                    profile=options.profile,
-                    max_state_bytes=options.max_state_bytes,
-                    max_history_bytes=options.max_history_bytes,
-                )
-                storage.prune_on_startup(options.retention, now=now)
-                storage.memory.ids.begin(
-                    floor_ms(now) + int(reporter.elapsed_s * 1000),
-                    previous_limit=journal_dir.read_id_limit(),
-                    save_limit=journal_dir.save_id_limit,
-                )
-            except BaseException:
-                journal.close()
-                raise
-        except BaseException:
-            reporter.status.clear()
-            raise
+        journal_options = JournalOptions(
+            durability=options.durability,
+            validated_filesystem=options.validated_filesystem,
+            rotation_target_bytes=options.segment_bytes,
+            lock_wait_s=wait_s,
+            budgets=options.read_budgets,
+        )
+        with ExitStack() as on_error:
+            on_error.callback(reporter.status.clear)
+            journal = open_journal(
+                str(journal_dir.store), journal_options, progress=reporter, has_owner=journal_dir.has_owner
+            )
+            on_error.callback(journal.close)
+            reporter.publish("building its indexes")
+            storage = JournalStore(
+                journal,
+                now=now,
+                lease_ttl=options.lease_ttl,
+                profile=options.profile,
+                max_state_bytes=options.max_state_bytes,
+                max_history_bytes=options.max_history_bytes,
+            )
+            storage.prune_on_startup(options.retention, now=now)
+            storage.memory.ids.begin(
+                floor_ms(now) + int(reporter.elapsed_s * 1000),
+                previous_limit=journal_dir.read_id_limit(),
+                save_limit=journal_dir.save_id_limit,
+            )
+            on_error.pop_all()
         logger.info(
             "Process %s now owns the journal at %s (records: %s, loaded in %.1f s).",
             os.getpid(), journal_dir.directory, f"{journal.recovered.records:,}", reporter.elapsed_s,
@@ -268,9 +272,7 @@ class Owner:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         self.close()
 
     def _log_startup_warnings(self) -> None:
@@ -366,29 +368,6 @@ class Owner:
                 self.storage.close()
             finally:
                 self.stopped.set()
-
-
-def _open_within(
-    journal_dir: JournalDirectory, options: OwnerOptions, wait_s: float, reporter: _ProgressReporter
-) -> Journal:
-    """Open the journal, waiting up to ``wait_s`` for a previous owner to release the lock."""
-    deadline = time.monotonic() + wait_s
-    while True:
-        try:
-            return open_journal(
-                str(journal_dir.store),
-                JournalOptions(
-                    durability=options.durability,
-                    validated_filesystem=options.validated_filesystem,
-                    rotation_target_bytes=options.segment_bytes,
-                    budgets=options.read_budgets,
-                ),
-                progress=reporter,
-            )
-        except JournalLocked:
-            if time.monotonic() >= deadline or journal_dir.has_owner():
-                raise
-        time.sleep(_LOCK_RETRY_S)
 
 
 class _ProgressReporter:

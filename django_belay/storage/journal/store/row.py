@@ -6,7 +6,6 @@ UTF-8. Stored rows are never modified in place, so copy a row before changing it
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias, TypedDict
 
@@ -15,11 +14,14 @@ import orjson
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import State
 from django_belay.exceptions import StorageError
+from django_belay.storage.transfer import decode_bytes, encode_bytes
 
 from .timestamps import to_datetime
 
 #: Bytes as a JSON value. Only envelopes from other SDKs can be invalid UTF-8 and need the base64 form.
 Packed: TypeAlias = "str | dict[str, str]"
+#: Rows store bytes as export files do.
+pack, unpack = encode_bytes, decode_bytes
 
 
 class Row(TypedDict):
@@ -136,20 +138,3 @@ def row_to_job(row: Row) -> Job:
         to_datetime(row["started_at"]),
         to_datetime(row["finished_at"]),
     )
-
-
-def pack(data: bytes | None) -> Packed | None:
-    """Convert bytes to a JSON value, using base64 if they aren't valid UTF-8."""
-    if data is None:
-        return None
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return {"base64": base64.b64encode(data).decode()}
-
-
-def unpack(packed: Packed | None) -> bytes | None:
-    """Convert a JSON value created by :func:`pack` back to bytes."""
-    if packed is None:
-        return None
-    return packed.encode() if isinstance(packed, str) else base64.b64decode(packed["base64"])
