@@ -19,7 +19,7 @@ from django_belay._compat.cpython import watch_thread_state
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
 from django_belay.engine.context.blocking import call_for_future
-from django_belay.engine.telemetry import Hooks
+from django_belay.engine.telemetry import Hooks, worker_log
 
 MAX_IDLE_THREADS = 100
 # Starting a thread costs about as much as a query.
@@ -104,9 +104,11 @@ def _serve_jobs(inbox: SimpleQueue[OwnSyncThread]) -> None:
     vars(SyncToAsync.threadlocal)  # Every call uses this, but overwrites it.
     is_unchanged = None
     while job := inbox.get():
-        with suppress(Exception):  # The job is waiting, so its calls must be made in any case.
+        try:
             job.connections.before_job()
             is_unchanged = is_unchanged or watch_thread_state()
+        except Exception:  # The job is waiting, so its calls must be made in any case.
+            worker_log.exception("Could not prepare a thread for the synchronous calls of an async job.")
         job.serve()
         del job
         if len(_idle_threads) >= MAX_IDLE_THREADS or not (is_unchanged and is_unchanged()):

@@ -123,6 +123,14 @@ def test_async_job_waits_for_its_running_call_and_skips_cancelled_ones(
     asyncio.run(job())
 
 
+def test_failure_to_prepare_a_thread_is_logged_and_the_call_still_runs(
+    job_connections: JobConnections, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(job_connections, "before_job", lambda: 1 / 0)
+    assert run_jobs(job_connections, lambda: "called") == ["called"] * 20
+    assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [ZeroDivisionError] * 20
+
+
 def test_stop_iteration_in_a_sync_call_does_not_hang_the_job(job_connections: JobConnections) -> None:
     with pytest.raises(RuntimeError, match="StopIteration"):
         run_jobs(job_connections, lambda: next(iter(())))
