@@ -7,8 +7,8 @@ variant with an ``a`` prefix. Invalid names and options raise ``InvalidQueue``.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
@@ -68,12 +68,22 @@ class QueueInfo:
 
 
 def check(name: str, opts: object) -> dict[str, JSON]:
-    """Validate a dictionary of options for ``put()`` and return it as it would be stored."""
+    """Validate a dictionary of options for ``put()`` and return it in its normal form."""
     _check_name(name)
     parsed, problems = queue_opts.parse(opts)
     if problems:
         raise InvalidQueue(f"Invalid options for queue {name!r}: {' '.join(map(str, problems))}")
     return queue_opts.to_json(parsed)
+
+
+def prepare(name: str, opts: object) -> dict[str, JSON]:
+    """Validate options together with the settings and the other queues, and return them as they are stored."""
+    stored = queue_opts.to_stored(check(name, opts))
+    if "rate" in stored:
+        rows = [*storage_for_client().storage.list_queues(), QueueRow(name=name, opts=stored)]
+        if problems := _describe_all(rows)[name].problems:
+            raise InvalidQueue(f"Invalid options for queue {name!r}: {' '.join(problems)}")
+    return stored
 
 
 def put(name: str, **opts: Any) -> QueueInfo:
@@ -82,12 +92,13 @@ def put(name: str, **opts: Any) -> QueueInfo:
     - ``limit``: The concurrency per worker process, or ``{"min": 1, "max": 8}`` for an adaptive range.
     - ``global_limit``: The concurrency across all workers.
     - ``rate``: A rate limit, such as ``{"allowed": 100, "period": 60}`` with the period in seconds. Add
-      ``"estimate"`` for the units that each job uses, or ``"resource"`` to share the limit between queues.
+      ``"estimate"`` for the units that each job uses, or ``"resource"`` to share the limit between queues. With
+      ``"strict": True``, no interval exceeds the limit. ``"per_key": True`` applies it to each partition key.
     - ``partition``: ``("input", key)`` or ``("meta", key)``, to limit concurrency per value of that key.
 
     Elixir nodes serve every queue that has runtime options, so this logs a warning if there are Elixir jobs.
     """
-    stored = check(name, opts)
+    stored = prepare(name, opts)
     if warning := get_override_warning(name):
         logger.warning("%s", warning, extra={"belay_queue": name})
     storage_for_client().storage.put_queue(name, stored, now=conf.clock().now())
@@ -144,10 +155,11 @@ def _check_node(node: str | None) -> str | None:
 def _describe(name: str, row: QueueRow | None) -> QueueInfo:
     static = conf.served_queues(conf.get()).get(name)
     base = QueueOpts(limit=conf.DEFAULT_LIMIT) if static is None else static.opts
-    opts, problems = queue_opts.parse({} if row is None else row.opts)
+    stored = None if row is None else queue_opts.from_stored(row.opts)
+    opts, problems = queue_opts.parse({} if row is None else stored)
     return QueueInfo(
         name=name,
-        opts=None if row is None else row.opts,
+        opts=stored,
         effective=opts.over(base),
         is_paused=(static is not None and static.paused) or (row is not None and row.paused),
         paused_nodes=() if row is None else row.paused_nodes,
@@ -157,11 +169,21 @@ def _describe(name: str, row: QueueRow | None) -> QueueInfo:
     )
 
 
+def _describe_all(rows: Iterable[QueueRow]) -> dict[str, QueueInfo]:
+    by_name = {row.name: row for row in rows}
+    names = sorted({*by_name, *conf.served_queues(conf.get())})
+    infos = {name: _describe(name, by_name.get(name)) for name in names}
+    limits, conflicts = queue_opts.reconcile({name: info.effective.limits for name, info in infos.items()})
+    for name, info in infos.items():
+        problems = (*info.problems, str(conflicts[name])) if name in conflicts else info.problems
+        infos[name] = replace(info, effective=replace(info.effective, limits=limits[name]), problems=problems)
+    return infos
+
+
 # Defined last because it shadows the builtin.
 def list() -> Sequence[QueueInfo]:
     """Return all queues that are configured in the settings or at runtime, ordered by name."""
-    rows = {row.name: row for row in storage_for_client().storage.list_queues()}
-    return [_describe(name, rows.get(name)) for name in sorted({*rows, *conf.served_queues(conf.get())})]
+    return [*_describe_all(storage_for_client().storage.list_queues()).values()]
 
 
 adelete = make_async(delete)

@@ -93,6 +93,16 @@ class QueueForm(forms.Form):
         required=False,
         help_text=_("Queues with the same resource name share one rate limit."),
     )
+    rate_strict = forms.BooleanField(
+        label=_("Strict rate limit"),
+        required=False,
+        help_text=_("Never exceed the rate limit in any interval. Otherwise a burst can be twice as large."),
+    )
+    rate_per_key = forms.BooleanField(
+        label=_("Rate limit per key"),
+        required=False,
+        help_text=_("Apply the rate limit to each partition key instead of the whole queue."),
+    )
     partition_column = forms.ChoiceField(
         label=_("Partition by"),
         required=False,
@@ -138,6 +148,7 @@ def _to_initial(stored: object) -> dict[str, Any]:
         rate = limits.rate
         initial |= {"rate_allowed": rate.allowed, "rate_period": rate.period_s}
         initial |= {"rate_estimate": rate.estimate, "rate_resource": rate.resource}
+        initial |= {"rate_strict": rate.strict, "rate_per_key": rate.per_key}
     if limits.partition is not None:
         initial |= {"partition_column": limits.partition.column, "partition_key": limits.partition.key}
     return initial
@@ -145,7 +156,8 @@ def _to_initial(stored: object) -> dict[str, Any]:
 
 def _to_options(data: Mapping[str, Any]) -> dict[str, Any]:
     """Convert cleaned form data to queue options, omitting blank fields."""
-    rate = {key: value for key in queue_opts.RATE_KEYS if (value := data[f"rate_{key}"]) not in (None, "")}
+    values = {key: data[f"rate_{key}"] for key in queue_opts.RATE_KEYS}
+    rate = {key: value for key, value in values.items() if value not in (None, "") and value is not False}
     minimum, maximum = data["limit_min"], data["limit_max"]
     partition = [data["partition_column"], data["partition_key"]]
     opts = {
@@ -331,6 +343,10 @@ def _describe_limits(opts: QueueOpts) -> Iterator[str]:
             yield gettext("Rate limit: %(allowed)s per %(period)s s") % params
         else:
             yield gettext("Rate limit: %(allowed)s per %(period)s s (shared resource %(resource)s)") % params
+        if rate.strict:
+            yield gettext("Strict rate limit")
+        if rate.per_key:
+            yield gettext("Rate limit per key")
     if limits.partition is not None:
         yield gettext("Partitioned by %(column)s key %(key)s") % {
             "key": limits.partition.key,

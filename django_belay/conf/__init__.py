@@ -297,6 +297,10 @@ def _read_queues(root: Section) -> dict[str, QueueOptions]:
         queues[name] = _read_queue(
             entries.subsection(name, value if isinstance(value, Mapping) else {"limit": value})
         )
+    for name, problem in queue_opts.reconcile({name: queue.limits for name, queue in queues.items()})[
+        1
+    ].items():
+        entries.subsection(name, {}).reject("rate", problem.message, problem.hint)
     return queues
 
 

@@ -6,11 +6,13 @@ held across a round trip. A property test compares the two.
 
 from __future__ import annotations
 
+import json
 import math
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
+from django_belay.contract.job import Job
 from django_belay.contract.names import queue_bucket, resource_bucket
 
 # The belay_rate.count column is a 32-bit integer.
@@ -21,13 +23,21 @@ MAX_COUNT = 2**31 - 1
 class Rate:
     """A sliding-window rate limit of ``allowed`` units per ``period_s`` seconds.
 
-    Claiming a job uses ``estimate`` units. Queues with the same ``resource`` share one counter.
+    Claiming a job uses ``estimate`` units. Queues with the same ``resource`` share one counter. ``strict`` and
+    ``per_key`` are outside the contract. See ``slices``.
     """
 
     allowed: int
     period_s: int
     estimate: int = 1
     resource: str | None = None
+    strict: bool = False
+    per_key: bool = False
+
+    @property
+    def is_sliced(self) -> bool:
+        """Whether usage is counted in slices of the period, in addition to the contract's windows."""
+        return self.strict or self.per_key
 
     def bucket(self, queue: str) -> str:
         """Return the name of the counter that tracks usage of this rate limit."""
@@ -36,10 +46,17 @@ class Rate:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Partition:
-    """The key in a job's input or metadata that groups jobs for per-group concurrency limits."""
+    """The key in a job's input or metadata that groups jobs for per-group limits."""
 
     column: Literal["input", "meta"]
     key: str
+
+    def get_key(self, document: object) -> str:
+        """Return the key in a job's ``column`` as text, like the result of PostgreSQL's ``->>`` operator."""
+        value = document.get(self.key) if isinstance(document, dict) else None
+        if value is None or isinstance(value, str):
+            return value or ""
+        return str(value) if type(value) is int else json.dumps(value, ensure_ascii=False)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -58,6 +75,17 @@ class Limits:
     def is_limited(self) -> bool:
         """Whether any limit is set, in which case claims must hold the queue's lock (§6)."""
         return self.global_limit is not None or self.rate is not None or self.partition is not None
+
+    @property
+    def has_key_rates(self) -> bool:
+        """Whether the rate limit applies to each partition key instead of the whole queue."""
+        return self.rate is not None and self.rate.per_key and self.partition is not None
+
+    def get_rate_key(self, job: Job) -> str:
+        """Return the partition key that a job's usage counts for, which is empty unless the rate is per key."""
+        if self.partition is None or not self.has_key_rates:
+            return ""
+        return self.partition.get_key(getattr(job, self.partition.column))
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

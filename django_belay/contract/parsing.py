@@ -454,5 +454,6 @@ _QUEUE_OPTION_PARSERS: dict[str, Callable[[str], Any]] = {
     "limit": _parse_limit,
     "rate": lambda text: dict(zip(("allowed", "period"), parse_rate(text), strict=True)),
     "rate.period": parse_period,
+    **dict.fromkeys(("rate.strict", "rate.per_key"), parse_boolean),
     "partition": _parse_partition,
 }

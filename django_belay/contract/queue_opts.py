@@ -5,8 +5,9 @@ Other SDKs also write to the table, so parsing never raises and an invalid optio
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Final
 
@@ -16,7 +17,8 @@ from django_belay.contract.job import JSON
 #: The only keys that may be stored. The Elixir SDK stops syncing its queues if it finds an unknown key.
 KEYS: Final = ("limit", "global_limit", "rate", "partition")
 BOUND_KEYS: Final = ("min", "max")
-RATE_KEYS: Final = ("allowed", "period", "resource", "estimate")
+RATE_FLAGS: Final = ("strict", "per_key")
+RATE_KEYS: Final = ("allowed", "period", "resource", "estimate", *RATE_FLAGS)
 
 #: The maximum concurrency of a queue in one process.
 MAX_LIMIT: Final = 10_000
@@ -80,7 +82,7 @@ def parse(opts: object) -> tuple[QueueOpts, list[OptionProblem]]:
 
 
 def to_json(opts: QueueOpts) -> dict[str, JSON]:
-    """Serialize queue options for ``belay_queues.opts``, omitting unset values."""
+    """Serialize queue options, omitting unset values."""
     limits = opts.limits
     stored: dict[str, JSON] = {}
     if opts.limit is not None:
@@ -95,10 +97,61 @@ def to_json(opts: QueueOpts) -> dict[str, JSON]:
             "period": rate.period_s,
             **resource,
             "estimate": rate.estimate,
+            **{flag: True for flag in RATE_FLAGS if getattr(rate, flag)},
         }
     if limits.partition is not None:
         stored["partition"] = [limits.partition.column, limits.partition.key]
     return stored
+
+
+def to_stored(opts: dict[str, JSON]) -> dict[str, JSON]:
+    """Move the flags of a serialized rate limit to ``rate_flags``, which PostgreSQL stores in another table.
+
+    Released workers ignore a rate limit that has an unknown key.
+    """
+    rate = dict(opts.get("rate", {}))
+    flags = [flag for flag in RATE_FLAGS if rate.pop(flag, False)]
+    return {**opts, "rate": rate, "rate_flags": flags} if flags else opts
+
+
+def from_stored(stored: JSON) -> JSON:
+    """Undo ``to_stored()``."""
+    match stored:
+        case {"rate": {**rate}, "rate_flags": [*flags], **others}:
+            return {**others, "rate": rate | {flag: True for flag in RATE_FLAGS if flag in flags}}
+    return stored
+
+
+def reconcile(queues: Mapping[str, Limits]) -> tuple[dict[str, Limits], dict[str, OptionProblem]]:
+    """Return the limits to apply to each queue, and the problems that no single option reveals.
+
+    A resource is strict if any of its queues says so. If its queues cannot share slices, they admit no jobs.
+    """
+    applied, problems = dict(queues), {}
+    by_bucket: defaultdict[str, dict[str, Rate]] = defaultdict(dict)
+    for name, limits in queues.items():
+        if rate := limits.rate:
+            by_bucket[rate.bucket(name)][name] = rate
+            if rate.per_key and limits.partition is None:
+                hint = "Set the queue's 'partition', or remove 'per_key'."
+                problems[name] = OptionProblem(
+                    path=("rate",), message="is per key without a partition", hint=hint
+                )
+    for rates in by_bucket.values():
+        is_strict = any(rate.strict for rate in rates.values())
+        is_sliced = any(rate.is_sliced for rate in rates.values())
+        has_conflict = is_sliced and len({(rate.period_s, rate.per_key) for rate in rates.values()}) > 1
+        for name, rate in rates.items():
+            allowed = 0 if has_conflict else rate.allowed
+            applied[name] = replace(queues[name], rate=replace(rate, strict=is_strict, allowed=allowed))
+            if has_conflict:
+                problems[name] = OptionProblem(
+                    path=("rate",),
+                    message=f"admits no jobs, because the queues {', '.join(map(repr, sorted(rates)))} share "
+                    f"the resource {rate.resource!r} but differ in 'period' or 'per_key'",
+                    hint="Use the same values for these queues, or another resource name.",
+                )
+    return applied, problems
 
 
 @dataclass(slots=True, frozen=True)
@@ -168,6 +221,10 @@ class _Reader:
         )
         estimate = self.integer(("rate", "estimate"), values.get("estimate", 1), minimum=0, maximum=MAX_COUNT)
         resource = self._resource(values.get("resource"))
+        flags = {flag: values.get(flag, False) for flag in RATE_FLAGS}
+        for flag, is_set in flags.items():
+            if not isinstance(is_set, bool):
+                self.report(("rate", flag), f"cannot be {_short_repr(is_set)}", "Use True or False.")
         if allowed is None or period is None or estimate is None or len(self.findings) > problem_count:
             return None
         if estimate > allowed > 0:
@@ -177,7 +234,7 @@ class _Reader:
                 f"is {estimate}, but the rate limit allows only {allowed}, so no job can ever be claimed",
                 "Lower 'estimate' or raise 'allowed'.",
             )
-        return Rate(allowed=allowed, period_s=period, estimate=estimate, resource=resource)
+        return Rate(allowed=allowed, period_s=period, estimate=estimate, resource=resource, **flags)
 
     def _required_integer(
         self, values: Mapping[str, Any], key: str, *, minimum: int = 1, maximum: int

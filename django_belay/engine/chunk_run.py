@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -62,13 +63,13 @@ class ChunkCollector:
         self._open: dict[tuple[str, str], _OpenChunk] = {}
         self._full: list[ChunkRun] = []
 
-    def add(self, run: Run) -> bool:
+    def add(self, run: Run, *, max_wait_s: float = math.inf) -> bool:
         """Add a job to its kind's chunk. Return whether this opened a new chunk, which needs a slot."""
         key = (run.job.queue, run.definition.kind)
         is_new = key not in self._open
         if is_new:
             chunk: Any = run.definition.options.chunk
-            due_at = self._monotonic() + min(chunk.gather, self._max_wait_s)
+            due_at = self._monotonic() + min(chunk.gather, self._max_wait_s, max_wait_s)
             self._open[key] = _OpenChunk(size=chunk.size, due_at=due_at)
         open_chunk = self._open[key]
         open_chunk.members.append(run)

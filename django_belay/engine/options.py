@@ -167,10 +167,12 @@ class WorkerOptions(BaseSettings):
 
     Attributes:
         serves_dynamic_queues: Whether to also serve queues that are defined only in ``belay_queues``.
+        other_queues: The queues in the settings that are not served, but may share a resource with those that are.
     """
 
     queues: Mapping[str, QueueOptions] = field(default_factory=lambda: {"default": QueueOptions()})
     serves_dynamic_queues: bool = True
+    other_queues: Mapping[str, QueueOptions] = field(default_factory=dict)
     middleware: tuple[Middleware, ...] = ()
     meta_sources: tuple[MetaSource, ...] = ()
     new_argument_wait: timedelta = timedelta(hours=1)
@@ -199,4 +201,5 @@ class WorkerOptions(BaseSettings):
             queues[name] = (
                 queue if limit is None else replace(queue, limit=limit, min_limit=None, is_fixed=True)
             )
-        return replace(self, queues=queues, serves_dynamic_queues=False)
+        others = {name: queue for name, queue in self.queues.items() if name not in queues}
+        return replace(self, queues=queues, other_queues=others, serves_dynamic_queues=False)

@@ -10,12 +10,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from django_belay.contract import queue_opts
-from django_belay.contract.admission import Rate
+from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.job import JSON
-from django_belay.contract.queue_opts import QueueOpts
+from django_belay.contract.queue_opts import OptionProblem, QueueOpts
 from django_belay.engine.options import QueueOptions, WorkerOptions
 from django_belay.engine.telemetry import worker_log
 from django_belay.storage.base import QueueRow
+
+_DEFAULTS = QueueOptions()
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -35,6 +37,7 @@ class QueueTable:
 
     def __init__(self, options: WorkerOptions, *, reports: bool = False) -> None:
         self._static = options.queues
+        self._known = {**options.other_queues, **options.queues}
         self._node = options.node_name
         self._serves_dynamic_queues = options.serves_dynamic_queues
         self._reports = reports
@@ -54,13 +57,14 @@ class QueueTable:
         """The names of the queues that are paused in the settings or at run time."""
         return self.state.paused
 
+    def get_limits(self, queue: str) -> Limits:
+        """Return a queue's limits, which are empty if it is not served."""
+        return self.state.served.get(queue, _DEFAULTS).limits
+
     def rates(self, queue: str) -> Iterator[tuple[str, Rate]]:
         """Yield the name and rate limit of each rate-limited queue, starting with ``queue``."""
-        served = self.state.served
-        ordered = [queue, *(name for name in served if name != queue)]
-        for name in ordered:
-            rate = served[name].limits.rate if name in served else None
-            if rate is not None:
+        for name in (queue, *(name for name in self.served if name != queue)):
+            if (rate := self.get_limits(name).rate) is not None:
                 yield name, rate
 
     def apply(self, rows: Sequence[QueueRow]) -> bool:
@@ -69,28 +73,30 @@ class QueueTable:
         names = list(self._static)
         if self._serves_dynamic_queues:
             names += sorted(name for name in by_name if name not in self._static)
-        served = {name: self._merge(name, by_name.get(name)) for name in names}
+        merged = {name: self._merge(name, by_name.get(name)) for name in {*self._known, *by_name}}
+        limits, conflicts = queue_opts.reconcile({name: queue.limits for name, (queue, _) in merged.items()})
+        served = {}
+        for name in names:
+            queue, problems = merged[name]
+            served[name] = replace(queue, limits=limits[name])
+            self._report(name, tuple(str(problem) for problem in (*problems, conflicts.get(name)) if problem))
         paused = {row.name for row in rows if is_paused(row, self._node)}
         paused |= {name for name, queue in served.items() if queue.paused}
         state = QueueState(served=served, paused=frozenset(paused))
         changed = state != self.state
         self.state = state
-        self._reported = {name: problems for name, problems in self._reported.items() if name in by_name}
+        self._reported = {name: problems for name, problems in self._reported.items() if name in served}
         return changed
 
-    def _merge(self, name: str, row: QueueRow | None) -> QueueOptions:
-        base = self._static.get(name, QueueOptions())
-        if row is None:
-            return base
-        overrides, problems = queue_opts.parse(row.opts)
-        self._report(name, tuple(str(problem) for problem in problems))
+    def _merge(self, name: str, row: QueueRow | None) -> tuple[QueueOptions, list[OptionProblem]]:
+        base = self._known.get(name, _DEFAULTS)
+        overrides, problems = queue_opts.parse({} if row is None else queue_opts.from_stored(row.opts))
         merged = overrides.over(QueueOpts(limits=base.limits))
         if merged.limit is None or base.is_fixed:
-            return replace(base, limits=merged.limits)
+            return replace(base, limits=merged.limits), problems
         minimum, maximum = merged.limit
-        return replace(
-            base, limit=maximum, min_limit=minimum if minimum < maximum else None, limits=merged.limits
-        )
+        min_limit = minimum if minimum < maximum else None
+        return replace(base, limit=maximum, min_limit=min_limit, limits=merged.limits), problems
 
     def _report(self, name: str, problems: tuple[str, ...]) -> None:
         if not self._reports or self._reported.get(name, ()) == problems:
@@ -112,9 +118,8 @@ def is_paused(row: QueueRow, node: str) -> bool:
 
 def rows_to_json(rows: Sequence[QueueRow], *, node: str) -> list[list[JSON]]:
     """Encode queue rows for a worker process on ``node``, omitting invalid options."""
-    return [
-        [row.name, queue_opts.to_json(queue_opts.parse(row.opts)[0]), is_paused(row, node)] for row in rows
-    ]
+    parsed = ((row, queue_opts.parse(queue_opts.from_stored(row.opts))[0]) for row in rows)
+    return [[row.name, queue_opts.to_json(opts), is_paused(row, node)] for row, opts in parsed]
 
 
 def rows_from_json(items: Sequence[Sequence[JSON]]) -> list[QueueRow]:

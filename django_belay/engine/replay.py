@@ -352,8 +352,10 @@ class _ReadOnlyStorage:
     def find_message(self, inbox: object) -> None:
         """Hide unread messages, which only the job itself may take."""
 
-    def debit_rate(self, bucket: str, **_: object) -> None:
+    def debit_rate(self, _counter: object, **_: object) -> None:
         """Discard the debit, which the original run has already made."""
+
+    debit_counters = debit_rate
 
     def clear_signal_in_run(self, lease: Lease, scope: str, name: str, **_: object) -> bool | None:
         """Stop the replay, unless ``wait_children()`` is only clearing its own wake-up signal."""

@@ -62,6 +62,7 @@ class Run:
 
     Attributes:
         claimed_at: The time of the claim, which equals the job's ``started_at`` on its first run.
+        charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the claim loop has already read it.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
@@ -81,6 +82,7 @@ class Run:
         "_sent",
         "_thread_id",
         "_waited",
+        "charged_at",
         "claimed_at",
         "definition",
         "is_abandoned",
@@ -99,7 +101,7 @@ class Run:
         self.job = job
         self.definition = definition
         self.lease = Lease.from_job(job)
-        self.claimed_at = claimed_at
+        self.claimed_at = self.charged_at = claimed_at
         # Comparing started_at is normally enough. The other conditions cover frozen clocks in tests, where
         # two claims can have the same timestamp.
         self.is_first = (

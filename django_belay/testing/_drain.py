@@ -228,8 +228,9 @@ class _Drain:
         while self._is_below_limit():
             before = len(self._runs)
             for queue in self._active_queues():
-                if self._is_below_limit() and (job := self._claim(queue)) is not None:
-                    self._run(job)
+                now = self._clock.now()
+                if self._is_below_limit() and (job := self._claim(queue, now)) is not None:
+                    self._run(job, now)
             if len(self._runs) == before:
                 break
         return len(self._runs) > runs_before
@@ -244,8 +245,7 @@ class _Drain:
         candidates = [configured.get(name) or QueueInfo(name=name) for name in sorted(names)]
         return [info for info in candidates if not _is_paused_here(info)]
 
-    def _claim(self, queue: QueueInfo) -> Job | None:
-        now = self._clock.now()
+    def _claim(self, queue: QueueInfo, now: datetime) -> Job | None:
         self._rounds += 1
         round_ = ClaimRound(
             leased_by=f"{self._incarnation}:{self._rounds}",
@@ -261,9 +261,9 @@ class _Drain:
             )
         return jobs[0] if jobs else None
 
-    def _run(self, job: Job) -> None:
+    def _run(self, job: Job, claimed_at: datetime) -> None:
         self._error = self._written = None
-        self._execute(job, self._clock.now())
+        self._execute(job, claimed_at)
         ack, result = self._written or (None, None)
         outcome = None if ack is None else ack.outcome
         if self._error is None and isinstance(outcome, Failed | Retried):

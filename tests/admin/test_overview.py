@@ -22,6 +22,7 @@ from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.exceptions import Unavailable
 from django_belay.models import Job
 from django_belay.storage.base import CronRow, NodeRow
+from django_belay.testing import drain
 from django_belay.testing.postgres import PostgresServer
 from tests.admin.helpers import page_text
 from tests.app import jobs
@@ -257,3 +258,18 @@ def test_alert_for_unavailable_storage(viewer: Client, monkeypatch: pytest.Monke
     monkeypatch.setattr("django_belay.admin.overview.views.read_metrics", raise_unavailable)
     [alert] = get_alerts(viewer)
     assert "the journal has no owner" in alert
+
+
+@pytest.mark.parametrize(
+    ("per_key", "usage"), [(False, "Rate limit: 2 of 2"), (True, "Rate limit of the busiest key: 2 of 2")]
+)
+def test_usage_of_a_strict_rate_limit(viewer: Client, per_key: bool, usage: str) -> None:
+    rate = {"allowed": 2, "period": 3600, "strict": True, "per_key": per_key}
+    queues.put("default", rate=rate, partition=("meta", "tenant"))
+    for tenant in "aaab":
+        jobs.echo.using(meta={"tenant": tenant}, run_after=timezone.now() - timedelta(minutes=20)).enqueue(1)
+    assert len(drain()) == 2 + per_key
+    send_heartbeat()
+    assert usage in read(viewer)
+    [alert] = get_alerts(viewer)
+    assert "rate limit has been reached" in alert

@@ -140,3 +140,13 @@ def leaks_settings(ctx) -> None:
     from django_belay import conf
 
     raise ConnectionError(f"no connection with {settings.DATABASES}", conf.get(), conf.worker_options())
+
+
+@job(queue="work")
+def calls_api(tenant: str) -> None:
+    note(tenant, str(time.time()))
+
+
+@job(queue="work")
+async def calls_api_async(tenant: str) -> None:
+    note(tenant, str(time.time()))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from django.db.models import Q
+from django.db.models import Q, Sum
 
 from django_belay import client, conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
@@ -15,6 +15,7 @@ from django_belay._api.timezones import to_aware
 from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.job import JSON
+from django_belay.contract.slices import Slices
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.failures import count_retrying
@@ -68,7 +69,7 @@ class QueueMetrics:
         retrying: The number of scheduled jobs that wait for a retry.
         outcomes: Counts of recently succeeded and failed jobs.
         slots: The combined concurrency of active workers, or ``None`` if no worker serves the queue.
-        rate_spent: The rate limit units currently used.
+        rate_spent: The rate limit units currently used, by the busiest key if the limit is per key.
     """
 
     name: str
@@ -181,7 +182,7 @@ def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) 
 
 
 def _rates_spent(infos: Mapping[str, QueueInfo], now: datetime) -> dict[str, int]:
-    """Return the rate limit units used by each queue, in a single query."""
+    """Return the rate limit units used by each queue, in a single query for the contract's limits."""
     rates = {
         name: info.effective.limits.rate
         for name, info in infos.items()
@@ -198,7 +199,24 @@ def _rates_spent(infos: Mapping[str, QueueInfo], now: datetime) -> dict[str, int
         (bucket, start): count
         for bucket, start, count in windows.values_list("bucket", "window_start", "count")
     }
-    return {name: _spent(rate, rate.bucket(name), counts, now) for name, rate in rates.items()}
+    return {
+        name: _spent_in_slices(Slices(rate, name, now))
+        if rate.is_sliced
+        else _spent(rate, rate.bucket(name), counts, now)
+        for name, rate in rates.items()
+    }
+
+
+def _spent_in_slices(slices: Slices) -> int:
+    def read(bucket: str, first: int, last: int) -> dict[int, int]:
+        windows = RateWindow.objects.filter(bucket=bucket, window_start__range=(first, last))
+        return dict(windows.values_list("window_start", "count"))
+
+    rows = RateWindow.objects.filter(
+        bucket__startswith=slices.slice_prefix, window_start__range=slices.slice_range, count__gt=0
+    )
+    by_key = rows.values("bucket").annotate(units=Sum("count")).order_by("-units")
+    return slices.count_unsliced(read) + int(by_key.values_list("units", flat=True).first() or 0)
 
 
 def _spent(rate: Rate, bucket: str, counts: Mapping[tuple[str, int], int], now: datetime) -> int:

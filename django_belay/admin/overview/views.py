@@ -333,6 +333,8 @@ def _usages(queue: QueueMetrics) -> Iterator[Context]:
         yield {"text": _("Global concurrency: %(max)s per %(key)s") % params, "used": 0, "limit": 0}
     if limits.rate is not None:
         text = _("Rate limit: %(used)s of %(max)s %(unit)s per %(period)s s")
+        if limits.rate.per_key:
+            text = _("Rate limit of the busiest key: %(used)s of %(max)s %(unit)s per %(period)s s")
         unit = limits.rate.resource or _("jobs")
         period = format_number(limits.rate.period_s)
         yield _usage(text, queue.rate_spent, limits.rate.allowed, unit=unit, period=period)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NoReturn, TypeAlias
 
-from django_belay.contract.job import JSON, Job
+from django_belay.contract.job import JSON
 from django_belay.engine.context.debits import Debits
 from django_belay.engine.context.sync_context import JobLog
 from django_belay.engine.run import Run
@@ -48,15 +48,15 @@ class ChunkContext:
 
     __slots__ = ("_debits", "_outcomes", "_run", "_services", "id", "job", "jobs", "kind")
 
-    def __init__(self, run: Run, jobs: Sequence[Job], services: Services) -> None:
-        self.jobs = tuple(jobs)
+    def __init__(self, run: Run, members: Sequence[Run], services: Services) -> None:
+        self.jobs = tuple(member.job for member in members)
         self.job = run.job
         self.id = run.job.id
         self.kind = run.job.kind
         self._run = run
         self._services = services
         self._outcomes: dict[int, ItemOutcome] = {}
-        self._debits: Debits | None = None
+        self._debits = Debits(run, services, members=members)
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
@@ -99,8 +99,6 @@ class ChunkContext:
 
         See ``JobContext.debit()`` for the arguments, result and exceptions.
         """
-        if self._debits is None:
-            self._debits = Debits(self._run, self._services, jobs=len(self.jobs))
         return self._debits.debit(amount, resource=resource)
 
     def cancel(self, reason: str) -> NoReturn:

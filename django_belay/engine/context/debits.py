@@ -1,79 +1,124 @@
-"""Replace the rate limit usage that was estimated at claim time with a job's actual usage (§6)."""
+"""Correct the time and amount of the rate limit usage that was counted when a job was claimed (§6)."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
-from django_belay.contract.admission import MAX_COUNT, Rate
+from django_belay.contract.admission import MAX_COUNT, Limits, Rate, window_start
 from django_belay.contract.names import resource_bucket
+from django_belay.contract.slices import Slices, get_margin
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import Unavailable
+from django_belay.exceptions import StorageError, Unavailable
+
+
+def is_late(run: Run, services: Services) -> bool:
+    """Return whether a run that starts now would outlast the margin of its queue's strict rate limit."""
+    rate = services.queues.get_limits(run.job.queue).rate
+    return rate is not None and rate.strict and services.clock.now() - run.charged_at > get_margin(rate) / 2
+
+
+def confirm_start(runs: Sequence[Run], services: Services) -> bool:
+    """Move the estimates of one queue's late runs to the present, and return whether the runs may start.
+
+    They may not if the estimates have stopped counting, because other jobs may have used the units since.
+    """
+    lead = timedelta(0)
+    while late := [run for run in runs if is_late(run, services)]:
+        queue, now = late[0].job.queue, services.clock.now()
+        if (rate := (limits := services.queues.get_limits(queue)).rate) is None:
+            break
+        expires_at = min(run.charged_at for run in late) + timedelta(seconds=rate.period_s)
+        changes = _Changes(queue, limits, rate)
+        for run in late:
+            changes.add(run, -rate.estimate, at=run.charged_at)
+            run.charged_at = now + lead
+            changes.add(run, rate.estimate, at=run.charged_at)
+        try:
+            if now < expires_at and (debits := changes.to_list()):
+                services.storage.debit_counters(debits, now=now)
+        except StorageError:
+            return False
+        if services.clock.now() >= expires_at:
+            return False
+        lead = 2 * (services.clock.now() - now)  # If the write made them late again, allow for the next one.
+    return True
+
+
+class _Changes:
+    """The net changes to the counters of one queue's rate limit."""
+
+    def __init__(self, queue: str, limits: Limits, rate: Rate) -> None:
+        self.queue, self.rate, self._limits = queue, rate, limits
+        self._amounts: Counter[tuple[str, int]] = Counter()
+
+    def add(self, run: Run, amount: int, *, at: datetime) -> None:
+        for counter in Slices(self.rate, self.queue, at).list_counters(self._limits.get_rate_key(run.job)):
+            self._amounts[counter] += amount
+
+    def to_list(self) -> list[tuple[str, int, int]]:
+        return [(bucket, window, amount) for (bucket, window), amount in self._amounts.items() if amount]
 
 
 class Debits:
-    """The rate limit debits of one run.
+    """The rate limit debits of one run. The ``members`` of a chunk share each debit equally.
 
-    The first debit against the queue's own rate limit refunds the estimate to the time window of the claim.
+    The first debit against the queue's own rate limit refunds the estimate to the time at which it was counted.
     During an outage, a debit may count twice and a refund may be lost, so usage is never undercounted.
     """
 
-    def __init__(self, run: Run, services: Services, *, jobs: int = 1) -> None:
+    def __init__(self, run: Run, services: Services, *, members: Sequence[Run] = ()) -> None:
         self._run = run
         self._services = services
-        self._jobs = jobs
+        self._members = members or (run,)
         self._is_refunded = False
 
     def debit(self, amount: int, *, resource: str | None) -> bool:
         """Debit ``amount`` and return whether a matching rate limit exists."""
         _check(amount, resource)
-        limit = self._find(resource)
-        if limit is None:
+        changes = self._find(resource)
+        if changes is None:
             self._warn(resource)
             return False
-        bucket, rate = limit
+        rate, now = changes.rate, self._services.clock.now()
         with self._run.engine():
-            if not self._is_refunded and bucket == self._claimed_bucket():
-                self._is_refunded = True
-                self._replace_estimate(bucket, rate, amount)
-            else:
-                self._add(bucket, rate, amount)
+            refunds = not self._is_refunded and changes.queue == self._run.job.queue
+            self._is_refunded |= refunds
+            for index, member in enumerate(self._members):
+                units = (amount + index) // len(self._members)
+                # Slices keep the usage that the estimate covered at the job's start.
+                kept = min(units, rate.estimate) if refunds and rate.is_sliced else 0
+                changes.add(member, kept - rate.estimate if refunds else 0, at=member.charged_at)
+                changes.add(member, units - kept, at=now)
+            if refunded := [change for change in changes.to_list() if change[2] < 0]:
+                with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
+                    self._write(rate, refunded, now)
+            if used := [change for change in changes.to_list() if change[2] > 0]:
+                write = partial(self._write, rate, used, now)
+                retry_during_outage(self._run, write, timeout_s=self._services.options.ack_retry_s)
         return True
 
-    def _find(self, resource: str | None) -> tuple[str, Rate] | None:
-        """Return the bucket and rate limit of ``resource``, or of the job's queue if it is ``None``."""
-        queue = self._run.job.queue
-        for name, rate in self._services.queues.rates(queue):
+    def _find(self, resource: str | None) -> _Changes | None:
+        """Find the rate limit of ``resource``, or of the job's queue if it is ``None``."""
+        queue, queues = self._run.job.queue, self._services.queues
+        for name, rate in queues.rates(queue):
             if name == queue if resource is None else rate.resource == resource:
-                return rate.bucket(name), rate
+                return _Changes(name, queues.get_limits(name), rate)
         return None
 
-    def _claimed_bucket(self) -> str | None:
-        limit = self._find(None)
-        return None if limit is None else limit[0]
-
-    def _replace_estimate(self, bucket: str, rate: Rate, amount: int) -> None:
-        claimed_at, now = self._run.claimed_at, self._services.clock.now()
-        estimate = rate.estimate * self._jobs
-        if claimed_at.timestamp() // rate.period_s == now.timestamp() // rate.period_s:
-            self._add(bucket, rate, amount - estimate)
+    def _write(self, rate: Rate, debits: Sequence[tuple[str, int, int]], now: datetime) -> None:
+        if rate.is_sliced:
+            self._services.storage.debit_counters(debits, now=now)
             return
-        self._add(bucket, rate, -estimate, at=claimed_at)
-        self._add(bucket, rate, amount)
-
-    def _add(self, bucket: str, rate: Rate, amount: int, *, at: datetime | None = None) -> None:
-        services = self._services
-        now = at or services.clock.now()
-        debit = partial(services.storage.debit_rate, bucket, amount=amount, period_s=rate.period_s, now=now)
-        if amount > 0:
-            retry_during_outage(self._run, debit, timeout_s=services.options.ack_retry_s)
-        elif amount < 0:
-            with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
-                debit()
+        for bucket, window, amount in debits:  # Older journal owners have only this operation.
+            at = now if window == window_start(now, rate.period_s) else datetime.fromtimestamp(window, UTC)
+            self._services.storage.debit_rate(bucket, amount=amount, period_s=rate.period_s, now=at)
 
     def _warn(self, resource: str | None) -> None:
         # Rate limits can be removed at run time, which must not fail a job that has done its work.

@@ -25,6 +25,7 @@ from django_belay.engine.context.async_context import get_async_context
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.child_waits import park_again
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
+from django_belay.engine.context.debits import confirm_start
 from django_belay.engine.context.pools import track_pools
 from django_belay.engine.context.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.execution import cancellation
@@ -132,11 +133,22 @@ class Runner:
 
     def start_or_park(self, attempt: Attempt) -> list[Ack]:
         """Announce the job's start, or submit and return an ack if it cannot resume here yet."""
-        if attempt.run.is_first or (outcome := self._get_wait_outcome(attempt)) is None:
+        run = attempt.run
+        outcome = None if run.is_first else self._get_wait_outcome(attempt)
+        if outcome is None and confirm_start([run], self._services):
             call_hook(self._services.hooks.job_started, get_context(attempt))
             return []
-        attempt.run.end()
-        acks = [Ack(lease=attempt.run.lease, outcome=outcome)]
+        return self._park(run, [run], outcome)
+
+    def _park(self, run: Run, members: Sequence[Run], outcome: Awaiting | Snoozed | None = None) -> list[Ack]:
+        """Submit and return the acks of jobs that do not start. By default, they keep their place in the queue."""
+        run.end()
+        acks = [
+            Ack(
+                lease=member.lease, outcome=outcome or Snoozed(until=member.job.ready_at or member.claimed_at)
+            )
+            for member in members
+        ]
         self.finisher.submit(acks, False)
         return acks
 
@@ -198,6 +210,8 @@ class Runner:
     def _run_chunk(self, run: ChunkRun) -> list[Ack]:
         """Call a chunk's function once, and return the acks of the jobs that still hold their leases (§6)."""
         members = [member for member in run.members if not member.is_interrupted]
+        if not confirm_start(members, self._services):
+            return self._park(run, members)
         for member in members:
             call_hook(self._services.hooks.job_started, JobContext(Attempt(member, self._services)))
         started = time.perf_counter()
@@ -222,7 +236,7 @@ class Runner:
             return error
 
     def _call_chunk(self, run: ChunkRun, valid: Sequence[tuple[Run, Any]]) -> list[ItemOutcome]:
-        context = ChunkContext(run, [member.job for member, _ in valid], self._services)
+        context = ChunkContext(run, [member for member, _ in valid], self._services)
         try:
             returned = self._call_chunk_function(run, context, [value for _, value in valid])
             run.end()

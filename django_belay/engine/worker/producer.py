@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -39,6 +40,8 @@ from django_belay.storage.base import (
 # The pause for a queue whose shared limits admitted no jobs. It is skipped while this process has
 # pending acks, because writing them may free capacity.
 THROTTLE_PAUSE_S = 0.25
+# Under a sliced rate limit, a pause is allowance lost, so it lasts for at most this share of the period.
+THROTTLE_SHARE = 0.02
 # The maximum backoff for a queue whose claim lock is contended. Each try delays the other queues, but
 # the backoff starts small because concurrent claims also hold the lock briefly.
 MAX_LOCK_BACKOFF_S = 10.0
@@ -256,12 +259,14 @@ class Producer:
 
     def _allocate_slots(self, free: int) -> dict[str, int]:
         now = time.monotonic()
+        self._throttled_until = {queue: at for queue, at in self._throttled_until.items() if at > now}
         paused = self._services.queues.paused
         order = [
             queue
             for queue in self._queues
             if queue not in paused
-            and max(self._throttled_until.get(queue, 0.0), self._paused_until.get(queue, 0.0)) <= now
+            and queue not in self._throttled_until
+            and self._paused_until.get(queue, 0.0) <= now
         ]
         quiet = {queue for queue in order if self._empty_rounds.get(queue, 0) >= QUIET_AFTER}
         capacities = get_capacities(self._limits, self._slots.running, order)
@@ -291,7 +296,13 @@ class Producer:
         elif queue in self._busy_limited:
             self._busy_limited.remove(queue)  # It may be empty. The next round's check tells.
         elif not self._awaits_acks:
-            self._throttled_until[queue] = time.monotonic() + THROTTLE_PAUSE_S
+            pause_s = min(THROTTLE_PAUSE_S, self._get_sliced_period_s(queue) * THROTTLE_SHARE)
+            self._throttled_until[queue] = time.monotonic() + pause_s
+
+    def _get_sliced_period_s(self, queue: str) -> float:
+        """Return the period of a queue's strict or per-key rate limit, or infinity if it has none."""
+        rate = self._services.queues.get_limits(queue).rate
+        return rate.period_s if rate is not None and rate.is_sliced else math.inf
 
     def _record_round(
         self, shares: dict[str, int], counts: Counter[str], *, claimable: Sequence[str]
@@ -356,7 +367,7 @@ class Producer:
                 return
             self._slots.take(run.job.queue)
             self._executor.add(run)
-        elif self.chunks.add(run):
+        elif self.chunks.add(run, max_wait_s=self._get_sliced_period_s(run.job.queue) / 2):
             self._slots.take(run.job.queue)
 
     def _has_slot(self, queue: str) -> bool:
@@ -412,7 +423,12 @@ class Producer:
                     if queue.limits.is_limited
                 )
             )
-            self._pause(self._idle_backoff.next_s(), completions=1 if is_full else 0)
+            retries_s = [
+                max(until - time.monotonic(), 0.0)
+                for queue, until in self._throttled_until.items()
+                if self._get_sliced_period_s(queue) < math.inf
+            ]
+            self._pause(min([self._idle_backoff.next_s(), *retries_s]), completions=1 if is_full else 0)
             return
         self._idle_backoff.reset()
         backlogged = [

@@ -55,6 +55,11 @@ class Command(output.PrintingCommand):
         put.add_argument(
             "--estimate", type=arguments.integer, metavar="UNITS", help="The rate limit units each job uses."
         )
+        for flag, text in (
+            ("--strict", "Never exceed the rate limit in any interval of its period."),
+            ("--per-key", "Apply the rate limit to each partition key."),
+        ):
+            put.add_argument(flag, action="store_const", const=True, help=text)
         put.add_argument(
             "--partition", metavar="input:KEY|meta:KEY", help="Limit concurrency per value of this field."
         )
@@ -87,7 +92,7 @@ class Command(output.PrintingCommand):
         self.write_items("queues", queues.list(), as_json=_as_json, columns=COLUMNS, row=_row)
 
     def _put(self, options: dict[str, Any]) -> None:
-        stored = queues.check(options["name"], _parse_options(options))
+        stored = queues.prepare(options["name"], _parse_options(options))
         known = queue_names.get_known_names()
         if suggest(options["name"], known):  # Any other unknown name is a new queue.
             arguments.warn(self.stderr, queue_names.get_spelling_warning(options["name"], known))
@@ -95,7 +100,7 @@ class Command(output.PrintingCommand):
         if not options["dry_run"]:
             # queues.put() would repeat the warning in the log.
             storage_for_client().storage.put_queue(options["name"], stored, now=conf.clock().now())
-        self._report(options, "set", opts=stored)
+        self._report(options, "set", opts=queue_opts.from_stored(stored))
 
     def _delete(self, options: dict[str, Any]) -> None:
         before = queues.get(options["name"])
@@ -153,9 +158,10 @@ def _parse_options(options: dict[str, Any]) -> dict[str, Any]:
         for key in queue_opts.KEYS
         if options[key] is not None
     }
-    if extra := {key: options[key] for key in ("resource", "estimate") if options[key] is not None}:
+    keys = ("resource", "estimate", *queue_opts.RATE_FLAGS)
+    if extra := {key: options[key] for key in keys if options[key] is not None}:
         if "rate" not in opts:
-            raise CommandError("--resource and --estimate require --rate.")
+            raise CommandError("--strict, --per-key, --resource and --estimate require --rate.")
         opts["rate"] |= extra
     if options["opts"] is None:
         return opts

@@ -41,10 +41,12 @@ class Bookmark:
     Attributes:
         marks: The position at which to start reading each priority, or ``None`` to start at its first row.
         passed: The partition keys that have jobs before the marks.
+        has_key_rates: Whether the queue has a rate limit per key. Any number of keys can then be at their limit.
     """
 
     marks: dict[int, Position | None] = field(default_factory=dict)
     passed: Sequence[str] = ()
+    has_key_rates: bool = False
     _scanned_at: datetime = EARLIEST
     _entries: int = 0
     _is_rescan: bool = True
@@ -53,7 +55,7 @@ class Bookmark:
 
     def begin_claim(self, now: datetime) -> None:
         """Go back to the start of the queue, if that is due."""
-        if len(self.marks) + len(self.passed) > MAX_SIZE:
+        if len(self.marks) + (0 if self.has_key_rates else len(self.passed)) > MAX_SIZE:
             self.marks, self._entries = {}, 0
         expires_at = self._scanned_at + self._entries * TIME_PER_ENTRY
         self._is_rescan = self._entries < MIN_ENTRIES or not self._scanned_at <= now < expires_at

@@ -13,6 +13,7 @@ from typing import Any
 from django_belay.contract.admission import Limits, window_overlap, window_start
 from django_belay.contract.job import Job
 from django_belay.contract.names import queue_lock, resource_lock
+from django_belay.contract.slices import Slices
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRound, Demand, LimitedDemand
 from django_belay.storage.postgres.acks import simple_ack_params
@@ -68,9 +69,11 @@ class ClaimMixin(BookmarkMixin):
         return _claim(self.session, self._bookmarks, acks, round_, demands, limited, limited_demand, now)
 
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-        self.session.run(
-            "debit_rate", {"bucket": bucket, "window": window_start(now, period_s), "amount": amount}
-        )
+        self.debit_counters([(bucket, window_start(now, period_s), amount)], now=now)
+
+    def debit_counters(self, debits: Sequence[tuple[str, int, int]], *, now: datetime) -> None:
+        buckets, windows, amounts = map(list, zip(*debits, strict=True))
+        self.session.run("debit_counters", {"buckets": buckets, "windows": windows, "amounts": amounts})
 
 
 def lock_queue(transaction: Transaction, queue: str, limits: Limits, *, wait_ms: int | None) -> None:
@@ -157,7 +160,9 @@ class _LimitedClaim:
         self._session, self._limits, self._now = session, wanted.limits, lease["now"]
         self._queue = wanted.demand.queue
         self._bookmark = bookmarks[self._queue]
+        self._bookmark.has_key_rates = wanted.limits.has_key_rates
         self._bookmark.begin_claim(self._now)
+        self._throttled: Reply = list  # The passed keys that were at their rate limit in the last try.
         self._take = wanted.demand.take
         self._width = max(self._take, 1) * WIDTH_FACTOR
         self._params = {**lease, **_limit_params(wanted, self._now)}
@@ -170,11 +175,13 @@ class _LimitedClaim:
     def send(self, transaction: Transaction) -> Reply:
         params = {**self._params, **mark_params({self._queue: self._bookmark})}
         params |= {"take": self._take, "width": self._width, "passed": list(self._bookmark.passed)}
+        is_sliced = self._limits.rate is not None and self._limits.rate.is_sliced
         if self._limits.partition is None:
-            return transaction.send("claim_limited", params)
+            return transaction.send("claim_limited_sliced" if is_sliced else "claim_limited", params)
         if self._bookmark.passed:
-            transaction.send("find_passed", params)
-        return transaction.send("claim_partitioned", params)
+            name = "find_passed_per_key" if self._limits.has_key_rates else "find_passed"
+            self._throttled = transaction.send(name, params)
+        return transaction.send("claim_partitioned_sliced" if is_sliced else "claim_partitioned", params)
 
     def finish(self, rows: Rows) -> list[Job]:
         """Return the claimed jobs. While keys at their limit fill the scanned rows, claim again after them."""
@@ -211,7 +218,8 @@ class _LimitedClaim:
             return False
         if not admitted:
             return False
-        has_more, priorities, ready_ats, ids, self._bookmark.passed = scan
+        has_more, priorities, ready_ats, ids, passed = scan
+        self._bookmark.passed = list(set(passed).union(*(keys for row in self._throttled() for keys in row)))
         last = dict(zip(priorities, zip(ready_ats, ids, strict=True), strict=True)) if priorities else {}
         self._bookmark.advance(last, has_more=has_more, now=self._now)
         if is_blocked := bool(has_more and len(claimed) < admitted):
@@ -225,13 +233,15 @@ class _LimitedClaim:
             "index": index_name(self._queue, self._limits.partition),
             "passed": list(self._bookmark.passed),
         }
-        rows = self._session.run("skip_passed", self._params | params)
-        self._bookmark.move_to({priority: (ready_at, job_id) for priority, ready_at, job_id, _ in rows})
-        self._bookmark.add_cost(ROUND_TRIP_COST + (rows[0][3] * ROW_COST if rows else 0))
+        name = "skip_passed_per_key" if self._limits.has_key_rates else "skip_passed"
+        rows = self._session.run(name, self._params | params)
+        self._bookmark.move_to({priority: (ready_at, job_id) for priority, ready_at, job_id, *_ in rows})
+        key_count, self._bookmark.passed = rows[0][3:] if rows else (0, self._bookmark.passed)
+        self._bookmark.add_cost(ROUND_TRIP_COST + key_count * ROW_COST)
 
 
 def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
-    """Return the parameters of ``sql/_admit.sql``, and those that describe a partition."""
+    """Return the parameters of ``sql/_admit.sql`` or its sliced variant, and those that describe a partition."""
     queue, limits = wanted.demand.queue, wanted.limits
     params: dict[str, Any] = dict.fromkeys(("bucket", "window", "previous", "overlap", "allowed", "estimate"))
     params |= {"queue": queue, "global_limit": limits.global_limit}
@@ -243,6 +253,13 @@ def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
             "allowed": rate.allowed,
             "estimate": rate.estimate,
         }
+    if rate and rate.is_sliced:
+        slices = Slices(rate, queue, now)
+        params |= {"slice_prefix": slices.slice_prefix, "slice": slices.slice}
+        params |= {"mirror": slices.mirror, "mirror_offset": slices.mirror_offset}
+        params["first_slice"], params["last_slice"] = slices.slice_range
+        params["first_window"], params["last_window"] = slices.window_range
+        params["is_per_key"] = limits.has_key_rates
     if partition := limits.partition:
         per_key = wanted.local_limit if limits.global_limit is None else limits.global_limit
         params |= {"field": partition.column, "key": partition.key, "per_key": per_key, "global_limit": None}

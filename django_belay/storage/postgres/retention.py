@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 
+from django_belay.contract import slices
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.exceptions import StorageError, Unavailable
@@ -37,7 +38,8 @@ class RetentionMixin(StoreMixin):
         return len(self.session.run("prune_signals", {"older_than": older_than, "limit": limit}))
 
     def prune_rate(self, *, older_than: datetime) -> int:
-        return len(self.session.run("prune_rate", {"older_than": int(older_than.timestamp())}))
+        params = {"prefix": slices.PREFIX, "expired_before": slices.get_prune_cutoff(older_than)}
+        return len(self.session.run("prune_rate", {**params, "older_than": int(older_than.timestamp())}))
 
     def prune_nodes(self, *, older_than: datetime) -> int:
         return len(self.session.run("prune_nodes", {"older_than": older_than}))

@@ -9,11 +9,14 @@ from typing import Any
 
 import pytest
 
+from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
+from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand
 from django_belay.storage.journal.rpc import connection, dispatcher
 from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.codec import build_codec
 from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
@@ -121,3 +124,20 @@ def test_older_owner_only_gets_claims_until_it_is_replaced(
     journal.replace_owner()
     journal.client.check_schema()
     assert journal.ack_and_claim(make_ack(job))[0] == [Applied(job.id, "succeeded")]
+
+
+def test_older_owner_is_never_asked_to_approximate_a_strict_limit(
+    journal: Journal, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def claim(rate: Rate) -> list[Job]:
+        round_ = ClaimRound(leased_by="next", lease_until=clock.now() + LEASE_TTL)
+        demand = Demand(queue="default", take=1)
+        return journal.client.claim_limited(
+            round_, demand=demand, limits=Limits(rate=rate), local_limit=1, now=clock.now()
+        )
+
+    monkeypatch.setattr(dispatcher, "OPERATIONS", {"claim_limited": OPERATIONS["claim_limited"]})
+    with pytest.raises(Contended, match="older version"):
+        claim(Rate(allowed=5, period_s=60, strict=True))
+    assert len(claim(Rate(allowed=5, period_s=60))) == 1
+    assert build_codec(Rate, where="rate").to_json(Rate(allowed=5, period_s=60)) == [5, 60, 1, None]

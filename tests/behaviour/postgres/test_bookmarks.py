@@ -15,6 +15,7 @@ from django_belay.contract import admission
 from django_belay.contract.admission import Limits, Partition, Rate, WindowUsage
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
+from django_belay.contract.slices import Slices
 from django_belay.storage.base import Ack, ClaimRound, Demand, LimitedDemand
 from django_belay.storage.postgres import bookmark, claims, schema
 from django_belay.storage.postgres.partition import index_name
@@ -121,7 +122,23 @@ def expect(connection, take, limits, finished, now):
         if (state == "ready" and at is None) or (state in ("ready", "awaiting") and at and at <= now)
     ]
     limits = limits or Limits()
-    if rate := limits.rate:
+    if (rate := limits.rate) and rate.is_sliced:
+        counters = Slices(rate, QUEUE, now)
+
+        def read(*bounds):
+            query = "SELECT window_start, count FROM belay_rate WHERE bucket = %s AND window_start BETWEEN %s AND %s"
+            return dict(connection.execute(query, bounds).fetchall())
+
+        def admit(key):
+            used = WindowUsage(current=counters.count_unsliced(read) + counters.count_sliced(read, key))
+            return admission.admit_under_rate(rate, used, demand=take, now=now)
+
+        if limits.has_key_rates:
+            rooms = {key: iter(range(admit(key), 0, -1)) for key in {key for _, key in due}}
+            due = [(pk, key) for pk, key in due if next(rooms[key], 0)]
+        else:
+            take = admit("")
+    elif rate:
         counts = dict(connection.execute("SELECT window_start, count FROM belay_rate").fetchall())
         window = admission.window_start(now, rate.period_s)
         used = WindowUsage(current=counts.get(window, 0), previous=counts.get(window - rate.period_s, 0))
@@ -137,7 +154,7 @@ def expect(connection, take, limits, finished, now):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(42))
 def test_claims_follow_the_rules_of_the_contract(request, worker, connection, clock, monkeypatch, seed):
     """Without late commits, neither a bookmark nor the index changes which jobs are claimed."""
     rng = random.Random(seed)
@@ -150,6 +167,9 @@ def test_claims_follow_the_rules_of_the_contract(request, worker, connection, cl
         monkeypatch.setattr(bookmark, "TIME_PER_ENTRY", timedelta(seconds=rng.choice([0.1, 60])))
     rate = rng.choice([None, Rate(allowed=rng.randint(10, 40), period_s=3, estimate=rng.randint(0, 3))])
     partition = rng.choice([None, PARTITION, PARTITION])
+    if seed >= 30:
+        flags = {"strict": seed % 3 > 0, "per_key": seed % 3 < 2}
+        rate = Rate(allowed=rng.randint(4, 12), period_s=3, estimate=rng.randint(1, 3), **flags)
     limits = Limits(global_limit=rng.choice([None, 1, 2, 7]), rate=rate, partition=partition)
     limits = limits if limits.is_limited else None
 
@@ -280,3 +300,31 @@ def test_key_longer_than_index_entry_limit(worker, key_index):
     rng = random.Random(1)
     rows = worker.add(["".join(chr(rng.randrange(0x4E00, 0x9FFF)) for _ in range(2_000))])
     assert ids(worker.claim(9, PER_TENANT)) == rows
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tenants", [1, 300])
+def test_claim_behind_tenants_at_their_rate_limit_does_not_read_their_backlog(
+    worker, key_index, stale_statistics, clock, monkeypatch, tenants
+):
+    limits = Limits(rate=Rate(allowed=1, period_s=60, per_key=True), partition=PARTITION)
+    worker.add([f"noisy {number % tenants}" for number in range(6_000)])
+    first = worker.claim(tenants, limits)
+    assert len(first) == tenants
+    worker.call(first)
+    clock.advance(timedelta(seconds=5))
+    others = worker.add("abcdef")
+    clock.advance(timedelta(seconds=5))
+    claimed, round_trips, flush = [], [], PipelinedTransaction._flush
+
+    def claim():
+        with monkeypatch.context() as patch:
+            patch.setattr(PipelinedTransaction, "_flush", lambda *a, **k: round_trips.append(flush(*a, **k)))
+            claimed.extend(worker.claim(2, limits))
+
+    assert worker.count_reads(claim) < 3_000  # A scan from the start visits each key.
+    claim()  # It marks the index entries of the finished jobs as dead.
+    round_trips.clear()
+    assert worker.count_reads(claim) < 50
+    assert len(round_trips) == 1
+    assert ids(claimed) == others

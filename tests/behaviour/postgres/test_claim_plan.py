@@ -26,7 +26,8 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 BACKLOG = 30_000
 # The most rows that one plan node may read. A claim of 100 jobs merges two index scans.
 MAX_ROWS = 250
-CLAIMS = ("claim", "claim_limited", "claim_partitioned", "find_claimable")
+SLICED_CLAIMS = ("claim_limited_sliced", "claim_partitioned_sliced")
+CLAIMS = ("claim", "claim_limited", "claim_partitioned", "find_claimable", *SLICED_CLAIMS)
 
 
 @pytest.fixture
@@ -88,6 +89,8 @@ def claim_params(**changes: Any) -> dict[str, Any]:
 
 def limited_params(**changes: Any) -> dict[str, Any]:
     rate = {"bucket": "b", "window": 60, "previous": 0, "overlap": 0.5, "allowed": 1000, "estimate": 1}
+    rate |= {"mirror": "m", "mirror_offset": 0, "first_window": 0, "last_window": 60, "is_per_key": True}
+    rate |= {"slice_prefix": "s", "slice": 9, "first_slice": 0, "last_slice": 9}
     partition = {"field": "input", "key": "t", "per_key": 5, "width": 100, "passed": [], "index": "none"}
     return claim_params(**{"queue": "q", "take": 100, "global_limit": 10**6, **rate, **partition, **changes})
 
@@ -461,3 +464,19 @@ def test_statements_do_not_trigger_jit_on_unanalyzed_database(connection: psycop
             costs[name] = _parse_plan(row)[0]["Total Cost"]
             connection.execute("DEALLOCATE probe")
     assert {name: cost for name, cost in costs.items() if cost >= limit / 2} == {}
+
+
+@pytest.mark.parametrize("analyzed_rows", [0, 3, BACKLOG])
+def test_sliced_claim_reads_only_its_own_counters(
+    connection: psycopg.Connection[Any], analyzed_rows: int
+) -> None:
+    insert = "INSERT INTO belay_rate SELECT (ARRAY['b', 'm', n::text])[n %% 3 + 1], %s * n, 1 FROM generate_series(1, %s) AS n"
+    connection.execute("ALTER TABLE belay_rate SET (autovacuum_enabled = false)")
+    connection.execute(insert, [1, analyzed_rows])
+    connection.execute("VACUUM ANALYZE belay_rate")
+    connection.execute(insert, [-1, BACKLOG])
+    connection.execute("INSERT INTO belay_jobs (kind, queue, inserted_at) VALUES ('k', 'q', now())")
+    for name, get_plan in product((*SLICED_CLAIMS, "find_passed_per_key"), (explain, explain_generic)):
+        plan = get_plan(connection, name, limited_params(passed=["a"]))
+        assert any(node.get("Relation Name") == "belay_rate" and node["Actual Loops"] for node in plan)
+        assert_reads_few_rows(plan, name, get_plan.__name__)

@@ -70,7 +70,7 @@ def populate() -> None:
     flow.add("a", jobs.plain, 1)
     flow.add("b", jobs.plain, 2, deps=["a"], ignore=["cancelled"])
     flow.enqueue()
-    queues.put("mail", limit=3)
+    queues.put("mail", limit=3, rate={"allowed": 5, "period": 60, "strict": True})
     queues.pause("ai")
     storage.pause_queue("mail", node="n1", now=now)
     schedules.put("nightly", "0 3 * * *", jobs.plain, {"number": 1})

@@ -20,7 +20,7 @@ from django_belay.contract.admission import Limits
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried
-from django_belay.exceptions import JournalFull
+from django_belay.exceptions import Contended, JournalFull
 from django_belay.storage.base import (
     Ack,
     AckResult,
@@ -31,6 +31,7 @@ from django_belay.storage.base import (
     Demand,
     FollowUps,
     Inserted,
+    LimitedDemand,
     Listener,
     NewStep,
     Reclaimed,
@@ -230,7 +231,16 @@ class RemoteStore(_Forwarder):
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:
-        jobs = super().claim_limited(round_, demand=demand, limits=limits, local_limit=local_limit, now=now)
+        if (rate := limits.rate) is not None and rate.is_sliced:
+            wanted = LimitedDemand(demand=demand, limits=limits, local_limit=local_limit)
+            try:
+                jobs = self.claim_sliced(round_, wanted, strict=rate.strict, per_key=rate.per_key, now=now)
+            except UnknownOperation as error:  # Only this queue waits for an owner that runs a newer version.
+                raise Contended(str(error)) from error
+        else:
+            jobs = super().claim_limited(
+                round_, demand=demand, limits=limits, local_limit=local_limit, now=now
+            )
         self._held_leases.add(jobs)
         return jobs
 

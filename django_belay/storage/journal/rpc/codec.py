@@ -20,6 +20,7 @@ from functools import cache, lru_cache, partial
 from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
 
+from django_belay.contract.admission import Rate
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting
 
 Convert: TypeAlias = Callable[[Any], Any]
@@ -35,6 +36,8 @@ _PLAIN: Final[dict[Any, tuple[type, ...]]] = {
 }
 _LISTS: Final = frozenset({list, Sequence, Collection})
 _MAPS: Final = frozenset({dict, Mapping})
+#: Fields that released versions do not know. See ``_awaiting_codec()`` and ``claim_sliced()``.
+_SENT_SEPARATELY: Final = frozenset({(Awaiting, "others"), (Rate, "strict"), (Rate, "per_key")})
 #: An older journal owner resumes a job that waits for several signals after this long.
 _POLL_INTERVAL: Final = timedelta(seconds=5)
 
@@ -225,7 +228,7 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
     """Return a codec that encodes a dataclass as the list of its fields."""
     name = cls.__name__
     hints = get_type_hints(cls)
-    names = tuple(field.name for field in fields(cls) if (cls, field.name) != (Awaiting, "others"))
+    names = tuple(field.name for field in fields(cls) if (cls, field.name) not in _SENT_SEPARATELY)
     codecs = [build_codec(hints[field], where=f"{name}.{field}", trusted=trusted) for field in names]
     encoders = [(index, codec.encode) for index, codec in enumerate(codecs) if codec.encode is not None]
     decoders = [

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
@@ -12,8 +12,10 @@ from typing import Any, TypeAlias
 
 import orjson
 
+from django_belay.contract import slices
 from django_belay.contract.admission import (
     Limits,
+    Rate,
     WindowUsage,
     admit_under_global_limit,
     admit_under_rate,
@@ -44,6 +46,7 @@ from django_belay.utils.log import get_logger
 from . import transitions
 from .acks import Success, apply_successes, find_independent_successes
 from .insert import Inserter
+from .memory import rate_key
 from .operations import Operations, atomic, locked
 from .row import Row, row_to_job
 from .timestamps import ceil_ms, floor_ms
@@ -175,23 +178,44 @@ class ClaimOperations(Operations):
         local_limit: int,
         now: datetime,
     ) -> list[Job]:
-        take = _count_admitted(txn, demand, limits)
+        take, rate, partition = demand.take, limits.rate, limits.partition
+        get_room = _build_rate_admission(txn, demand, rate)
+        if limits.global_limit is not None and partition is None:
+            running = txn.indexes.list_leased(demand.queue, txn.now_ms)
+            take = admit_under_global_limit(limits.global_limit, len(running), demand=take)
+        take = take if limits.has_key_rates else min(take, get_room(""))
         if take <= 0:
             return []
         ready_queue = txn.indexes.get_ready_queue(demand.queue)
-        if limits.partition is None:
+        if partition is None:
             rows = ready_queue.take(take, txn.now_ms)
         else:
-            per_key = limits.global_limit if limits.global_limit is not None else local_limit
-            running = txn.indexes.list_leased(demand.queue, txn.now_ms)
-            rows = ready_queue.take(take, txn.now_ms, limits.partition, per_key=per_key, running=running)
-        jobs = [row_to_job(row) for row in _start_all(txn, rows, round_)]
-        if limits.rate is not None and jobs:
-            rate = limits.rate
-            _debit_rate(
-                txn, rate.bucket(demand.queue), amount=len(jobs) * rate.estimate, period_s=rate.period_s
+            rows = ready_queue.take(
+                take,
+                txn.now_ms,
+                partition,
+                per_key=limits.global_limit if limits.global_limit is not None else local_limit,
+                running=txn.indexes.list_leased(demand.queue, txn.now_ms),
+                get_room=get_room if limits.has_key_rates else lambda key: take,
             )
+        jobs = [row_to_job(row) for row in _start_all(txn, rows, round_)]
+        if rate is not None:
+            counters = slices.Slices(rate, demand.queue, txn.now)
+            for key, count in Counter(limits.get_rate_key(job) for job in jobs).items():
+                for bucket, window in counters.list_counters(key):
+                    _debit(txn, bucket, window, count * rate.estimate)
         return jobs
+
+    @write(repeatable=True)
+    def claim_sliced(
+        self, round_: ClaimRound, wanted: LimitedDemand, *, strict: bool, per_key: bool, now: datetime
+    ) -> list[Job]:
+        """Claim under a rate limit with flags, which the RPC form of ``Rate`` and older owners lack."""
+        assert wanted.limits.rate is not None
+        limits = replace(wanted.limits, rate=replace(wanted.limits.rate, strict=strict, per_key=per_key))
+        return self.claim_limited(
+            round_, demand=wanted.demand, limits=limits, local_limit=wanted.local_limit, now=now
+        )
 
     @locked
     def find_claimed(self, txn: Transaction, rounds: Sequence[ClaimRound]) -> list[Lease]:
@@ -319,19 +343,31 @@ class ClaimOperations(Operations):
 
     @atomic("debit_rate")
     def debit_rate(self, txn: Transaction, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-        _debit_rate(txn, bucket, amount=amount, period_s=period_s)
+        _debit(txn, bucket, window_start(now, period_s), amount)
+
+    @atomic("debit_rate")
+    def debit_counters(
+        self, txn: Transaction, debits: Sequence[tuple[str, int, int]], *, now: datetime
+    ) -> None:
+        for bucket, window, amount in debits:
+            _debit(txn, bucket, window, amount)
 
     @atomic("prune_rate")
     def prune_rate(self, txn: Transaction, *, older_than: datetime) -> int:
         """Delete the rate limit counters of old windows, and return how many were deleted (§8.7).
 
         Each bucket's two newest windows are kept regardless of age, because they may still affect the limit.
+        Slices and mirrors are deleted once they have expired.
         """
         cutoff = int(older_than.timestamp())
         buckets: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
         for key, row in txn.table("rate"):
             buckets[row["bucket"]].append((row["window_start"], key))
         old = [key for windows in buckets.values() for start, key in sorted(windows)[:-2] if start < cutoff]
+        expired_before = slices.get_prune_cutoff(older_than)
+        for bucket, windows in buckets.items():
+            if bucket.startswith(slices.PREFIX):
+                old += [key for start, key in windows if start < expired_before]
         for key in old:
             txn.drop("rate", key)
         return len(old)
@@ -376,47 +412,29 @@ def _skip_unsupported(txn: Transaction, row: Row) -> bool:
     return True
 
 
-def _count_admitted(txn: Transaction, demand: Demand, limits: Limits) -> int:
-    """Return how many jobs the global concurrency and rate limits allow to be claimed.
-
-    For a partitioned queue, the caller applies the global concurrency limit per key.
-    """
-    take = demand.take
-    if limits.global_limit is not None and limits.partition is None:
-        running = len(txn.indexes.list_leased(demand.queue, txn.now_ms))
-        take = admit_under_global_limit(limits.global_limit, running, demand=take)
-    if limits.rate is not None:
-        take = admit_under_rate(
-            limits.rate, _get_rate_usage(txn, demand.queue, limits), demand=take, now=txn.now
-        )
-    return take
+def _build_rate_admission(txn: Transaction, demand: Demand, rate: Rate | None) -> Callable[[str], int]:
+    """Return a function that says how many of the demanded jobs the rate limit admits for a partition key."""
+    if rate is None:
+        return lambda key: demand.take
+    counters, read = slices.Slices(rate, demand.queue, txn.now), txn.memory.read_counts
+    admit = partial(admit_under_rate, rate, demand=demand.take, now=txn.now)
+    if rate.is_sliced:
+        unsliced = counters.count_unsliced(read)
+        return lambda key: admit(WindowUsage(current=unsliced + counters.count_sliced(read, key)))
+    window, bucket = counters.window, counters.bucket
+    current, previous = (_get_count(txn, bucket, start) for start in (window, window - rate.period_s))
+    return lambda key: admit(WindowUsage(current=current, previous=previous))
 
 
-def _get_rate_usage(txn: Transaction, queue: str, limits: Limits) -> WindowUsage:
-    assert limits.rate is not None
-    bucket, period_s = limits.rate.bucket(queue), limits.rate.period_s
-    window = window_start(txn.now, period_s)
-    current, previous = (
-        txn.table_row("rate", rate_key(bucket, start)) for start in (window, window - period_s)
-    )
-    return WindowUsage(
-        current=0 if current is None else current["count"],
-        previous=0 if previous is None else previous["count"],
-    )
+def _get_count(txn: Transaction, bucket: str, window: int) -> int:
+    row = txn.table_row("rate", rate_key(bucket, window))
+    return 0 if row is None else int(row["count"])
 
 
-def rate_key(bucket: str, window: int) -> str:
-    """Return the table key of a rate limit bucket's counter for one window."""
-    return f"{bucket}\0{window}"
-
-
-def _debit_rate(txn: Transaction, bucket: str, *, amount: int, period_s: int) -> None:
-    """Add ``amount``, which may be negative, to a rate limit bucket's current window (§6)."""
-    window = window_start(txn.now, period_s)
-    key = rate_key(bucket, window)
-    before = txn.table_row("rate", key)
-    count = debit(0 if before is None else before["count"], amount)
-    txn.put("rate", key, {"bucket": bucket, "window_start": window, "count": count})
+def _debit(txn: Transaction, bucket: str, window: int, amount: int) -> None:
+    """Add ``amount``, which may be negative, to a rate limit counter (§6)."""
+    count = debit(_get_count(txn, bucket, window), amount)
+    txn.put("rate", rate_key(bucket, window), {"bucket": bucket, "window_start": window, "count": count})
 
 
 def _adopt(txn: Transaction, leases: Sequence[Lease]) -> None:

@@ -6,6 +6,7 @@ requires the journal's lock.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping
 from heapq import merge
 from itertools import groupby
@@ -47,6 +48,11 @@ ACK_GRACE_MS: Final = 15_000
 _COLUMN_SET: Final = frozenset(COLUMNS)
 
 
+def rate_key(bucket: str, window: int) -> str:
+    """Return the table key of a rate limit bucket's counter for one window."""
+    return f"{bucket}\0{window}"
+
+
 class Memory:
     """The journal's state together with the indexes derived from it.
 
@@ -71,6 +77,8 @@ class Memory:
         # For unfinished jobs, these cache the table key of each step name, and the last event's number.
         self._step_keys: dict[int, dict[str, str]] = {}
         self._last_events: dict[int, int] = {}
+        # The sorted windows of each rate limit bucket, from the first time that a range of them is read.
+        self._rate_windows: dict[str, list[int]] | None = None
         self._recover(now_ms + lease_ms)
 
     def find(self, job_id: int) -> Row | None:
@@ -198,6 +206,7 @@ class Memory:
             self._index_job(key, records.old_rows[job_id], txn.rows[job_id])
         if txn.tables:
             self._index_histories(txn.tables)
+            self._index_rates(txn.tables.get("rate", {}))
         for observer in self.observers:
             observer(sequence, txn.rows, txn.tables)
         return sequence
@@ -224,6 +233,26 @@ class Memory:
         for event in tables.get("events", {}).values():
             if event is not None and (job_id := event["job_id"]) in self._last_events:
                 self._last_events[job_id] = max(self._last_events[job_id], event["seq"])
+
+    def _index_rates(self, rows: Mapping[str, object]) -> None:
+        if self._rate_windows is None:
+            return
+        for key, row in rows.items():
+            bucket, _, window = key.rpartition("\0")
+            windows, start = self._rate_windows.setdefault(bucket, []), int(window)
+            windows[bisect_left(windows, start) : bisect_right(windows, start)] = [start] if row else []
+            if not windows:
+                del self._rate_windows[bucket]
+
+    def read_counts(self, bucket: str, first: int, last: int) -> dict[int, int]:
+        """Return a rate limit bucket's committed counts by window, from ``first`` to ``last``."""
+        table = self.table("rate")
+        if self._rate_windows is None:
+            self._rate_windows = {}
+            self._index_rates(table)
+        windows = self._rate_windows.get(bucket, [])
+        found = windows[bisect_left(windows, first) : bisect_right(windows, last)]
+        return {window: table[rate_key(bucket, window)]["count"] for window in found}
 
     def get_key(self, job_id: int) -> bytes:
         """Return the 16-byte key of an existing job."""

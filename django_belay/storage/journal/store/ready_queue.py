@@ -6,7 +6,6 @@ Heap entries are deleted lazily. An entry whose job has changed is skipped when 
 from __future__ import annotations
 
 import heapq
-import json
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -64,23 +63,28 @@ class ReadyQueue:
         *,
         per_key: int = sys.maxsize,
         running: Iterable[Row] = (),
+        get_room: Callable[[str], int] = lambda key: sys.maxsize,
     ) -> list[Row]:
         """Remove and return up to ``count`` due jobs in claim order. The caller must claim them.
 
         Skip the jobs of partition keys that have ``per_key`` jobs, counting those that are ``running``.
+        Take no more jobs of a key than ``get_room`` returns for it.
         """
         self._set_partition(partition)
         self._collect_due(now_ms)
         busy = Counter(map(self._key, running))
+        room: dict[str, int] = {}
         taken: dict[int, Row] = {}  # The heaps may contain duplicates.
         full = set()
         while len(taken) < count and (row := self._peek(now_ms)) is not None:
             key = self._heads[0][1]
-            if not admit_under_global_limit(per_key, busy[key], demand=1):
+            if key not in room:
+                room[key] = admit_under_global_limit(per_key, busy[key], demand=get_room(key))
+            if not room[key]:
                 full.add(heapq.heappop(self._heads))
                 continue
             self._pop()
-            busy[key] += row["id"] not in taken
+            room[key] -= row["id"] not in taken
             taken[row["id"]] = row
         for head in full:
             heapq.heappush(self._heads, head)
@@ -148,25 +152,4 @@ class ReadyQueue:
                 self._add(entry, self._key(row))
 
     def _key(self, row: Row) -> str:
-        return "" if self._partition is None else partition_key(row, self._partition)
-
-
-def partition_key(row: Row, partition: Partition) -> str:
-    """Return a job's partition key as text, formatted like the result of PostgreSQL's ``->>`` operator."""
-    document = row["input"] if partition.column == "input" else row["meta"]
-    value = document.get(partition.key) if isinstance(document, dict) else None
-    return _text(value)
-
-
-def _text(value: object) -> str:
-    if value is None:
-        return ""
-    if isinstance(value, str):
-        return value
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    return str(value) if isinstance(value, int) else _json(value)
-
-
-def _json(value: object) -> str:
-    return json.dumps(value, separators=(", ", ": "), ensure_ascii=False)
+        return "" if self._partition is None else self._partition.get_key(row[self._partition.column])

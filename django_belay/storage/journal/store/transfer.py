@@ -20,7 +20,7 @@ from django_belay.storage.transfer import (
 from django_belay.utils.log import get_logger
 
 from . import transitions
-from .claims import rate_key
+from .memory import rate_key
 from .row import check_numbers, check_payloads, row_to_job
 from .store import JournalStore
 from .timestamps import ceil_ms, floor_ms, to_datetime

@@ -1,11 +1,6 @@
 -- "wanted" is the number of jobs that the limits admit, by the arithmetic of contract.admission (§6). A limit
 -- that is not set is null, which LEAST ignores. The caller holds the queue's lock.
-running AS MATERIALIZED (
-  SELECT j.ctid AS tid FROM belay_jobs AS j
-   WHERE j.state = 'running' AND j.lease_until > (SELECT %(now)s::timestamptz)
-     AND j.queue = (SELECT %(queue)s::text)
-   ORDER BY j.lease_until LIMIT (SELECT NULL::int)  -- Unlike a bitmap scan, this marks the dead entries.
-),
+{running},
 spent AS (
   SELECT COALESCE(sum(CASE WHEN r.window_start = %(window)s::bigint THEN r.count
                            ELSE floor(r.count * %(overlap)s::float8 + 0.5) END), 0)::bigint AS units

@@ -1,6 +1,10 @@
--- Add the amount in "debit" to the current window. It is clamped so that the int4 column cannot overflow.
+-- Add the amounts in "debit" to their counters. They are clamped so that the int4 column cannot overflow.
+-- The order prevents deadlocks between claims and the debits of running jobs.
 INSERT INTO belay_rate AS r (bucket, window_start, count)
-SELECT %(bucket)s::text, %(window)s::bigint, greatest(least(debit.amount, 2147483647), -2147483647)::int
-  FROM debit
+SELECT d.bucket, d.window_start, greatest(least(d.amount, 2147483647), -2147483647)::int
+  FROM debit AS d ORDER BY d.bucket, d.window_start
 ON CONFLICT (bucket, window_start) DO UPDATE
-   SET count = greatest(least(r.count + (SELECT amount FROM debit), 2147483647), -2147483647)::int
+   SET count = greatest(least(r.count + CASE
+         WHEN abs(excluded.count) < 2147483647 THEN excluded.count::bigint
+         ELSE (SELECT d.amount FROM debit AS d WHERE d.bucket = r.bucket AND d.window_start = r.window_start)
+       END, 2147483647), -2147483647)::int

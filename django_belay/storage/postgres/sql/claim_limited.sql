@@ -6,8 +6,4 @@ WITH {marks},
 {pick},
 {lease},
 {debit_picked},
-summary AS MATERIALIZED (
-  SELECT {entries_read} - origin.entries AS entries, w.take
-    FROM origin, wanted AS w, (SELECT count(*) FROM picked) AS after_picking
-)
-SELECT j.*, s.* FROM summary AS s FULL JOIN claimed AS j ON false
+{limited_result}

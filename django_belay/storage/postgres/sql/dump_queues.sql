@@ -1,6 +1,6 @@
 -- dump_queues · contract §3 · sequential scan of a few rows
 -- Like list_queues, but opts is NULL if it was never set.
-SELECT n.name, q.opts, COALESCE(x.paused, false), COALESCE(p.nodes, '{}'),
+SELECT n.name, {queue_opts}, COALESCE(x.paused, false), COALESCE(p.nodes, '{}'),
        greatest(q.updated_at, x.updated_at, p.updated_at)
   FROM (SELECT q.name FROM belay_queues AS q
          UNION SELECT x.name FROM belay_x_queues AS x WHERE x.paused

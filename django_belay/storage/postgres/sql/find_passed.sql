@@ -3,21 +3,5 @@
 -- Find the first due jobs of the keys that the marks have passed, and leave them in a setting of the
 -- transaction for claim_partitioned. It cannot use the index of the keys itself, because its plan is generic.
 -- Keys with the same hash share these candidates. That can delay a job but never exceeds a limit.
--- If the statistics show few jobs, reading and sorting them all looks cheapest. The planner expects 1,000 rows
--- from each one-row series, which makes it scan an index in order instead.
-SELECT FROM set_config('belay.passed', ARRAY (
-  SELECT r.ctid
-    FROM unnest(%(passed)s::text[]) AS k (key)
-   CROSS JOIN LATERAL (
-     SELECT j.ctid FROM belay_jobs AS j, generate_series(1, (SELECT 1))
-      WHERE j.state = 'ready' AND j.queue = %(queue)s::text
-        AND hashtextextended({key}, 0) = hashtextextended(k.key, 0)
-        AND (j.ready_at IS NULL OR j.ready_at <= %(now)s::timestamptz)
-      ORDER BY j.priority, j.ready_at NULLS FIRST, j.id
-      LIMIT least(%(per_key)s::bigint, %(take)s::bigint) + 1) AS r
-  UNION ALL
-  (SELECT j.ctid FROM belay_jobs AS j, generate_series(1, (SELECT 1))
-    WHERE j.state = 'awaiting' AND j.queue = %(queue)s::text AND j.ready_at <= %(now)s::timestamptz
-      AND {key} = ANY (%(passed)s::text[])
-    ORDER BY j.ready_at LIMIT (SELECT NULL::int))
-)::text, true)
+WITH sought AS (SELECT unnest(%(passed)s::text[]) AS key)
+SELECT FROM {set_passed}

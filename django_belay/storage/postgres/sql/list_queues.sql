@@ -1,6 +1,6 @@
 -- list_queues · contract §3 · sequential scan of a few rows
 -- Include every queue that has runtime options or is paused on any node.
-SELECT n.name, COALESCE(q.opts, '{}'), COALESCE(x.paused, false),
+SELECT n.name, COALESCE({queue_opts}, '{}'), COALESCE(x.paused, false),
        greatest(q.updated_at, x.updated_at, p.updated_at), COALESCE(p.nodes, '{}')
   FROM (SELECT q.name FROM belay_queues AS q
          UNION SELECT x.name FROM belay_x_queues AS x WHERE x.paused

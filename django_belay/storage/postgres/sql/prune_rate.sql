@@ -1,5 +1,6 @@
 -- prune_rate · contract §6, §8.7 · sequential scan (one day of windows per bucket), belay_rate primary key
 -- Keep each bucket's two newest windows. With a long period they still count, however old they are.
+-- Slices and mirrors have a far higher window_start, and none is needed after it has expired.
 WITH old AS (
   SELECT r.bucket, r.window_start FROM belay_rate AS r
    WHERE r.window_start < %(older_than)s::bigint
@@ -9,6 +10,13 @@ WITH old AS (
    ORDER BY r.bucket, r.window_start
    LIMIT 10000
      FOR UPDATE SKIP LOCKED
+),
+expired AS (
+  SELECT r.bucket, r.window_start FROM belay_rate AS r
+   WHERE starts_with(r.bucket, %(prefix)s::text) AND r.window_start < %(expired_before)s::bigint
+   LIMIT 200000
+     FOR UPDATE SKIP LOCKED
 )
-DELETE FROM belay_rate AS r USING old WHERE r.bucket = old.bucket AND r.window_start = old.window_start
+DELETE FROM belay_rate AS r USING (TABLE old UNION ALL TABLE expired) AS d
+ WHERE r.bucket = d.bucket AND r.window_start = d.window_start
 RETURNING r.bucket

@@ -1,0 +1,10 @@
+-- Charge the jobs in "charged" to the contract's window, its mirror, and the slices of their keys.
+debit AS (
+  SELECT d.bucket, d.window_start, sum(k.jobs)::bigint * %(estimate)s::bigint AS amount
+    FROM (SELECT c.key, count(*) AS jobs FROM charged AS c GROUP BY c.key) AS k,
+         LATERAL (VALUES (%(bucket)s::text, %(window)s::bigint),
+                         (%(mirror)s::text, %(window)s::bigint * 1000 + %(mirror_offset)s::bigint),
+                         ({slice_bucket}, %(slice)s::bigint)) AS d (bucket, window_start)
+   GROUP BY d.bucket, d.window_start
+),
+debited AS ({debit})

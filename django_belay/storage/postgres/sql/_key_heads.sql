@@ -1,0 +1,14 @@
+-- The first ready job of each key and priority, if the index of the keys exists. This is a loose index scan.
+head AS (
+  (SELECT hashtextextended({key}, 0) AS hash, j.priority, j.ready_at, j.id, {key} AS key FROM belay_jobs AS j
+    WHERE j.state = 'ready' AND j.queue = %(queue)s::text
+      AND EXISTS (SELECT FROM pg_catalog.pg_index AS i
+                   WHERE i.indexrelid = to_regclass(%(index)s::text) AND i.indisvalid)
+    ORDER BY 1, j.priority, j.ready_at NULLS FIRST, j.id LIMIT 1)
+  UNION ALL
+  SELECT f.* FROM head CROSS JOIN LATERAL (
+    SELECT hashtextextended({key}, 0), j.priority, j.ready_at, j.id, {key} FROM belay_jobs AS j
+     WHERE j.state = 'ready' AND j.queue = %(queue)s::text
+       AND (hashtextextended({key}, 0), j.priority) > (head.hash, head.priority)
+     ORDER BY 1, j.priority, j.ready_at NULLS FIRST, j.id LIMIT 1) AS f
+)
