@@ -34,6 +34,8 @@ def list_jobs(connection):
 @pytest.mark.parametrize("is_analyzed", [False, True])
 def test_merge_and_sweep_read_neither_earlier_runs_nor_other_jobs(worker, connection, is_analyzed):
     key = current_key(worker.store.get_job(call(worker, "a")).unique_key)
+    for _ in range(200):  # The plans are made for an empty table, and each merge leaves a dead index entry.
+        call(worker, "a")
     worker.add("a" * 3_000, state="held", workflow_id="w")
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, unique_key, unique_mode, inserted_at) "

@@ -1,18 +1,19 @@
 -- find_waiting_jobs · belay_x_jobs_key_idx, belay_jobs_unique_incomplete_idx
 -- For each debounce key, return the job that takes its calls: the next job, the current job if it has not
--- started, or the first call. Without any of these, return the last job that started.
+-- started, or the first call. Without any of these, return the current job or the last one that finished.
+-- The last part steers the planner as _held_calls.sql does.
 SELECT k.next_key, w.id, w.state
   FROM unnest((SELECT %(current_keys)s::text[]), (SELECT %(next_keys)s::text[])) AS k (current_key, next_key)
  CROSS JOIN LATERAL (
    SELECT c.id, c.state FROM (
-     (SELECT j.id, j.state, CASE WHEN j.unique_mode IS NULL THEN 3 ELSE 1 END AS rank FROM belay_jobs AS j
-       WHERE j.unique_key = k.next_key AND j.state || '' = 'held' ORDER BY 3, 1 LIMIT 1)
-     UNION ALL
-     (SELECT j.id, j.state, CASE WHEN j.started_at IS NULL AND NOT j.meta ? '$first_job' THEN 2 ELSE 4 END
+     (SELECT j.id, j.state,
+             CASE WHEN j.unique_key = k.next_key THEN 1 WHEN {takes_calls} THEN 2 ELSE 4 END AS rank
         FROM belay_jobs AS j
-       WHERE j.unique_key = k.current_key AND j.unique_mode = 'incomplete'
-         AND j.state IN ('ready', 'running', 'awaiting', 'held', 'paused') LIMIT 1)
+       WHERE j.unique_key IN (k.current_key, k.next_key) AND j.unique_mode = 'incomplete'
+         AND j.state IN ('ready', 'running', 'awaiting', 'held', 'paused'))
      UNION ALL
-     (SELECT j.id, j.state, 5 FROM belay_jobs AS j WHERE j.unique_key = ANY (ARRAY[k.current_key])
-       ORDER BY j.unique_key DESC, j.id DESC LIMIT 1)) AS c
+     (SELECT c.id, c.state, 3 FROM ({held_calls} LIMIT 1) AS c)
+     UNION ALL
+     (SELECT j.id, j.state, 5 FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+       WHERE j.unique_key = ANY (ARRAY[k.current_key]) ORDER BY j.unique_key DESC, j.id DESC LIMIT 1)) AS c
     ORDER BY c.rank LIMIT 1) AS w

@@ -1,48 +1,46 @@
--- merge_calls · belay_x_jobs_key_idx, belay_jobs_unique_incomplete_idx, belay_jobs primary key
+-- merge_calls · belay_x_jobs_key_idx, belay_jobs_unique_incomplete_idx
 -- Merge the calls of each debounce key into its waiting job, and release that job if the key has no current
 -- one. See contract.debounce. The caller holds the keys' advisory locks.
--- No row lock is waited for. A key with a locked call is left to the sweeper, so that calls keep their order.
--- A locked current job counts as started, because it is probably being claimed.
+-- No row lock is waited for, and a row that changes during the statement counts as locked. A key with a locked
+-- call is left to the sweeper, so that calls keep their order. A locked current job is probably being claimed,
+-- so it counts as started.
+-- The LIMITs and the cast to int lower the estimated number of rows, so that the writes never scan the table.
 WITH held AS MATERIALIZED (
-  SELECT k.current_key, k.next_key, l.*
+  SELECT k.current_key, k.next_key, l.*, l.tid IS DISTINCT FROM seen.tid AS is_locked
     FROM unnest((SELECT %(current_keys)s::text[]), (SELECT %(next_keys)s::text[])) AS k (current_key, next_key)
-   CROSS JOIN LATERAL (
-     SELECT j.id FROM belay_jobs AS j WHERE j.unique_key = k.next_key AND j.state || '' = 'held' OFFSET 0) AS seen
+   CROSS JOIN LATERAL ({held_calls} LIMIT (SELECT NULL::int)) AS seen
     LEFT JOIN LATERAL (
-     SELECT j.id, j.unique_mode IS NULL AS is_call, j.queue, j.input, j.meta, j.priority, j.max_attempts,
-            j.partition_key, j.budget_usd_micros, j.budget_tokens, j.ready_at
-       FROM belay_jobs AS j WHERE j.id = seen.id AND j.state || '' = 'held'
-        FOR NO KEY UPDATE SKIP LOCKED) AS l ON true
+     SELECT j.ctid AS tid, j.id, j.unique_mode IS NULL AS is_call, j.queue, j.input, j.meta, j.priority,
+            j.max_attempts, j.partition_key, j.budget_usd_micros, j.budget_tokens, j.ready_at
+       FROM belay_jobs AS j WHERE j.ctid = seen.tid FOR NO KEY UPDATE SKIP LOCKED) AS l ON true
 ),
 newest AS (
-  SELECT DISTINCT ON (h.next_key) h.*,
-         min(h.id) FILTER (WHERE NOT h.is_call) OVER same_key AS next_id,
-         min(h.id) OVER same_key AS first_id,
-         bool_or(h.id IS NULL) OVER same_key AS is_locked
-    FROM held AS h
-  WINDOW same_key AS (PARTITION BY h.next_key)
-   ORDER BY h.next_key, h.is_call DESC, h.id DESC
+  SELECT h.*, k.tids, k.has_next
+    FROM (SELECT array_agg(h.tid ORDER BY h.is_call, h.id) AS tids, bool_or(NOT h.is_call) AS has_next
+            FROM held AS h GROUP BY h.next_key HAVING NOT bool_or(h.is_locked)) AS k
+    JOIN held AS h ON h.tid = k.tids[cardinality(k.tids)]
 ),
 merged AS MATERIALIZED (
-  SELECT n.*, COALESCE(n.next_id, waiting.id, n.first_id) AS job_id,
-         waiting.id IS NOT NULL AS was_current, waiting.id IS NOT NULL OR holder.id IS NULL AS is_current,
+  SELECT n.*, COALESCE(waiting.tid, n.tids[1]) AS job_tid,
+         waiting.tid IS NOT NULL AS was_current, waiting.tid IS NOT NULL OR holder.tid IS NULL AS is_current,
          make_interval(secs => (n.meta #>> '{$debounce,delay}')::float8) AS delay,
          make_interval(secs => (n.meta #>> '{$debounce,max_delay}')::float8) AS max_delay
     FROM newest AS n
     LEFT JOIN LATERAL (
-     SELECT j.id FROM belay_jobs AS j
+     SELECT j.ctid AS tid FROM belay_jobs AS j
       WHERE j.unique_key = n.current_key AND j.unique_mode = 'incomplete'
         AND j.state IN ('ready', 'running', 'awaiting', 'held', 'paused') LIMIT 1) AS holder ON true
     LEFT JOIN LATERAL (
-     SELECT j.id FROM belay_jobs AS j
-      WHERE j.id = holder.id AND n.next_id IS NULL
-        AND j.state || '' IN ('ready', 'paused') AND j.started_at IS NULL AND NOT j.meta ? '$first_job'
+     SELECT CASE WHEN j.ctid = holder.tid THEN j.ctid END AS tid FROM belay_jobs AS j
+      WHERE j.ctid = holder.tid AND NOT n.has_next AND j.state || '' IN ('ready', 'paused') AND {takes_calls}
         FOR NO KEY UPDATE SKIP LOCKED) AS waiting ON true
-   WHERE NOT n.is_locked AND (n.is_call OR holder.id IS NULL)
+   WHERE (n.is_call OR holder.tid IS NULL)::int = 1
+   LIMIT (SELECT NULL::int)
 ),
 deleted AS (
   DELETE FROM belay_jobs AS j
-   WHERE j.id = ANY (ARRAY (SELECT h.id FROM held AS h JOIN merged AS m USING (next_key) WHERE h.id <> m.job_id))
+   USING (SELECT unnest(array_remove(m.tids, m.job_tid)) FROM merged AS m LIMIT (SELECT NULL::int)) AS d (tid)
+   WHERE j.ctid = d.tid
 )
 UPDATE belay_jobs AS j
    SET queue = m.queue, input = m.input, meta = m.meta - '$debounce', priority = m.priority,
@@ -57,5 +55,5 @@ UPDATE belay_jobs AS j
                      FROM (SELECT GREATEST(m.ready_at, LEAST(now + m.delay, j.inserted_at + m.max_delay)), now
                              FROM (SELECT %(now)s::timestamptz) AS t (now)) AS due (at, now))
   FROM merged AS m
- WHERE j.id = m.job_id AND j.id = ANY (ARRAY (SELECT job_id FROM merged))
+ WHERE j.ctid = m.job_tid
 RETURNING j.queue, j.state = 'ready' AND j.ready_at <= %(now)s::timestamptz
