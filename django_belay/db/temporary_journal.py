@@ -31,7 +31,7 @@ from django_belay.storage.base import Inserted
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
-from django_belay.storage.journal.index.indexer import DirectIndex
+from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.store.store import JournalStore
 

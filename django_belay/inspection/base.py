@@ -18,7 +18,7 @@ from django.db.utils import NotSupportedError
 
 from django_belay import db
 from django_belay._compat.django import NoTransactionsMixin, StoredInUtcMixin
-from django_belay.contract.json_value import JsonError, loads
+from django_belay.inspection.containment import json_contained, json_contains
 from django_belay.storage.journal.index import statements
 
 # How long a query waits for the journal owner before it fails with "database is locked".
@@ -147,68 +147,3 @@ def _get_inode(path: Path) -> int | None:
 def _has_tables(connection: sqlite3.Connection) -> bool:
     query = "SELECT 1 FROM sqlite_master WHERE name = 'belay_index'"
     return connection.execute(query).fetchone() is not None
-
-
-def json_contains(document: str | None, path: str, other: str | None) -> bool | None:
-    """Return whether the value at ``path`` contains ``other``, or ``None`` if the path does not exist.
-
-    This is PostgreSQL's ``jsonb @>`` operator, for the ``contains`` and ``contained_by`` lookups.
-    ``path`` is a JSON array of keys. A numeric string is used as an index into an array.
-    """
-    return _compare(document, path, other, reverse=False)
-
-
-def json_contained(document: str | None, path: str, other: str | None) -> bool | None:
-    """Return whether ``other`` contains the value at ``path``."""
-    return _compare(document, path, other, reverse=True)
-
-
-def _compare(document: str | None, path: str, other: str | None, *, reverse: bool) -> bool | None:
-    if document is None or other is None:
-        return None
-    try:
-        exists, value = _find(loads(document.encode()), loads(path.encode()))
-        operand = loads(other.encode())
-    except JsonError:
-        return None
-    if not exists:
-        return None
-    return _top_contains(operand, value) if reverse else _top_contains(value, operand)
-
-
-def _find(value: Any, path: list[str]) -> tuple[bool, Any]:
-    for key in path:
-        if isinstance(value, dict) and key in value:
-            value = value[key]
-        elif isinstance(value, list) and _is_array_index(key) and -len(value) <= int(key) < len(value):
-            value = value[int(key)]
-        else:
-            return False, None
-    return True, value
-
-
-def _is_array_index(key: str) -> bool:
-    digits = key.removeprefix("-")
-    return digits.isascii() and digits.isdigit() and len(digits) < 10
-
-
-def _top_contains(value: Any, other: Any) -> bool:
-    """Test containment at the top level, the only level at which an array can contain a bare scalar."""
-    if isinstance(value, list) and not isinstance(other, list | dict):
-        return any(_equal(item, other) for item in value)
-    return _contains(value, other)
-
-
-def _contains(value: Any, other: Any) -> bool:
-    if isinstance(value, dict) and isinstance(other, dict):
-        return all(key in value and _contains(value[key], item) for key, item in other.items())
-    if isinstance(value, list) and isinstance(other, list):
-        return all(any(_contains(item, wanted) for item in value) for wanted in other)
-    return _equal(value, other)
-
-
-def _equal(value: Any, other: Any) -> bool:
-    """Return whether two values are equal JSON scalars. Unlike in Python, true does not equal 1."""
-    if isinstance(value, list | dict) or isinstance(other, list | dict):
-        return False
-    return bool(isinstance(value, bool) == isinstance(other, bool) and value == other)

@@ -6,9 +6,7 @@ import base64
 import dataclasses
 import json
 import os
-import shutil
 import sys
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -31,8 +29,6 @@ ResultT = TypeVar("ResultT")
 
 #: The exit status that a shell reports for a process killed by SIGPIPE.
 EXIT_BROKEN_PIPE: Final = 141
-_BAR_WIDTH: Final = 30
-_REDRAW_INTERVAL_S: Final = 0.1
 
 
 class PrintingCommand(ParsingCommand):
@@ -200,36 +196,3 @@ def write_table(out: OutputWrapper, columns: Sequence[str], rows: Iterable[Seque
     for row in table:
         line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
         out.write(line.rstrip())
-
-
-class ProgressBar:
-    """A progress bar that redraws at most ten times per second, and whenever a step starts or finishes."""
-
-    def __init__(self, out: OutputWrapper) -> None:
-        self._out = out
-        self._drawn_at = 0.0
-        self._length = 0  # The length of the current line, or 0 if none is drawn.
-        self._step = ""
-
-    def show(self, done: int, total: int, text: str, *, step: str = "") -> None:
-        """Update the bar to show that ``done`` of ``total`` units are complete."""
-        now = time.monotonic()
-        if now - self._drawn_at < _REDRAW_INTERVAL_S and done < total and step == self._step:
-            return
-        self._drawn_at, self._step = now, step
-        fraction = min(1.0, done / total) if total > 0 else 1.0
-        filled = "#" * int(fraction * _BAR_WIDTH)
-        self._draw(f"[{filled:<{_BAR_WIDTH}}] {int(fraction * 100):>3}% {text}")
-
-    def finish(self) -> None:
-        """Finish the bar's line, so that further output starts on a new line."""
-        if self._length:
-            self._out.write("", str, ending="\n")
-            self._length = 0
-
-    def _draw(self, line: str) -> None:
-        # Truncate the line, because a carriage return cannot overwrite a wrapped line.
-        line = line[: max(1, shutil.get_terminal_size().columns - 1)]
-        self._out.write(f"\r{line:<{self._length}}", str, ending="")
-        self._out.flush()
-        self._length = len(line)

@@ -14,7 +14,7 @@ celery = pytest.importorskip("celery")
 
 from celery.schedules import crontab  # noqa: E402
 
-from django_belay.contrib.celery.beat import convert_timing  # noqa: E402
+from django_belay.contrib.celery.beat_timing import convert_timing  # noqa: E402
 
 APP = """\
 from datetime import date, timedelta

@@ -20,8 +20,9 @@ import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.creation import create_store
+from django_belay.storage.journal.files.inspection import Summary, inspect
 from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.recovery import Summary, inspect, recover
+from django_belay.storage.journal.files.recovery import recover
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES

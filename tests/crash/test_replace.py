@@ -24,8 +24,8 @@ from django_belay.exceptions import CorruptRecord, JournalLocked
 from django_belay.management import journal_access
 from django_belay.management.journal_access import recover_journal
 from django_belay.storage.journal.files import failpoints
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.recovery import inspect
 from django_belay.storage.journal.files.replacement import replace_store
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore

@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from django_belay.storage.postgres import schema
+from django_belay.storage.postgres import schema, timeouts
 from tests.integration.workers import eventually
 from tests.platforms.bouncer import SERVER_CONNECTIONS
 from tests.platforms.scenario import Scenario
@@ -113,7 +113,9 @@ def test_failed_build_leaves_no_index(admin: Connection, blocker: Connection, cl
 def test_failed_statement_leaves_no_settings_in_the_pool(client: Connection) -> None:
     source = client.info.get_parameters()
     with pytest.raises(psycopg.errors.UndefinedObject):
-        schema.execute_through_pooler(source, "DROP INDEX CONCURRENTLY missing", schema.find_timeouts(client))
+        timeouts.execute_through_pooler(
+            source, "DROP INDEX CONCURRENTLY missing", timeouts.find_timeouts(client)
+        )
     assert read_timeouts(client) == {"2s"}
 
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from django_belay.inspection.base import json_contained, json_contains
+from django_belay.inspection.containment import json_contained, json_contains
 
 PAIRS = [
     ({"a": 1, "b": 2}, {"a": 1}, True),

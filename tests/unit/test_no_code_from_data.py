@@ -76,9 +76,9 @@ SQL = {
     "storage/postgres/schema.py:_fetch_one": "constant strings",
     "storage/postgres/schema.py:_wait_for_lock": "function and lock names defined in the module",
     "storage/postgres/schema.py:execute": "the statements of _build_concurrently()",
-    "storage/postgres/schema.py:_set_timeouts": "a constant string",
-    "storage/postgres/schema.py:execute_through_pooler": "the statements of _build_concurrently()",
-    "storage/postgres/schema.py:find_timeouts": "a constant string",
+    "storage/postgres/timeouts.py:_set": "a constant string",
+    "storage/postgres/timeouts.py:execute_through_pooler": "the statements of _build_concurrently()",
+    "storage/postgres/timeouts.py:find_timeouts": "a constant string",
 }
 
 SQL_CALLS = {"execute", "executemany", "executescript", "mogrify", "raw", "RawSQL", "extra", "SQL"}

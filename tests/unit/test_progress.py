@@ -10,7 +10,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.core.management.base import OutputWrapper
 
-from django_belay.management.output import ProgressBar
+from django_belay.management.progress import ProgressBar
 
 
 class Terminal(io.StringIO):

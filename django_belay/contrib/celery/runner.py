@@ -1,14 +1,8 @@
-"""Run a Celery task in a job, enforce its soft time limit and revocation, and map its outcome to the job's."""
+"""Run a Celery task in a job, and map its outcome to the job's."""
 
 from __future__ import annotations
 
-import os
-import signal
-import threading
-import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from contextvars import copy_context
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
 from typing import Any, NoReturn
 
@@ -16,7 +10,7 @@ from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
-from celery.exceptions import Reject, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
 from django_belay import conf
 from django_belay._api.run_signals import task_listeners
@@ -25,12 +19,12 @@ from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.control import clear_revocation, find_revocation
 from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
 from django_belay.contrib.celery.message import Message, read_input
+from django_belay.contrib.celery.monitor import Terminated, monitor
 from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.db import storage_for_client
 from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution.outcomes import mark_expected, set_retry_time
-from django_belay.engine.run import Run
-from django_belay.exceptions import BudgetStop, Cancel, Fail, Interrupt, Park, Snooze
+from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
 
 CHORD_UNLOCK = "celery.chord_unlock"
 # The types of stored errors.
@@ -40,9 +34,6 @@ REQUEUE_DELAY = timedelta(seconds=1)
 
 #: The queue and priority to give each job once its retry has been stored.
 _moves: dict[tuple[int, datetime], dict[str, Any]] = {}
-#: The time between checks for ``revoke(terminate=True)``.
-REVOKE_POLL_S = 1.0
-RESEND_S = 0.05
 
 
 def get_time_limits(task: Task, job: Job) -> tuple[float | None, float | None]:
@@ -289,50 +280,3 @@ def _is_crash(entry: JSON) -> bool:
 def _move_job(job: Job, *_: object) -> None:
     if (move := _moves.pop((job.id, job.inserted_at), None)) is not None:
         storage_for_client().storage.pinned_to([job]).move(job.id, now=conf.clock().now(), **move)
-
-
-class Terminated(Interrupt):
-    """Stops a task that was revoked with ``terminate=True``."""
-
-
-@contextmanager
-def monitor(run: Run, *, soft_limit_s: float | None, find_signal: Callable[[], int | None]) -> Iterator[None]:
-    """Interrupt the main thread at the soft time limit, or when ``find_signal()`` returns a signal number.
-
-    Like Celery, this uses ``SIGUSR1``, which also interrupts blocking calls.
-    """
-    finished = threading.Event()
-    pending: list[BaseException] = []
-
-    def raise_pending(*_: object) -> None:
-        if pending and run._in_user_code and not finished.is_set():
-            raise pending.pop()
-
-    def interrupt(error: BaseException) -> None:
-        pending.append(error)
-        while pending and not finished.is_set():
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
-            finished.wait(RESEND_S)
-
-    def watch() -> None:
-        deadline = time.monotonic() + (soft_limit_s or float("inf"))
-        while not finished.wait(min(REVOKE_POLL_S, deadline - time.monotonic())):
-            if time.monotonic() >= deadline:
-                deadline = float("inf")
-                interrupt(SoftTimeLimitExceeded())
-            elif (number := find_signal()) == signal.SIGUSR1:
-                interrupt(SoftTimeLimitExceeded())
-            elif number in handlers and signal.getsignal(number) is handlers[number]:
-                interrupt(Terminated())  # The process ignores these signals unless the task handles them.
-            elif number is not None:
-                os.kill(os.getpid(), number)
-
-    handlers = {int(number): signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
-    signal.signal(signal.SIGUSR1, raise_pending)
-    thread = threading.Thread(target=copy_context().run, args=(watch,), name="belay-celery", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        finished.set()
-        thread.join()  # It must not signal the next task.

@@ -16,7 +16,8 @@ from pydantic_ai.tools import AgentDepsT
 from django_belay.contrib.pydantic_ai._costs import Price
 from django_belay.contrib.pydantic_ai._models import ModelSteps
 from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blocking
-from django_belay.contrib.pydantic_ai._tools import ToolRound, ToolSteps
+from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound
+from django_belay.contrib.pydantic_ai._tools import ToolSteps
 from django_belay.engine.context.attempt import current_attempt
 from django_belay.engine.context.frames import Frame
 from django_belay.exceptions import ConfigurationError

@@ -1,8 +1,7 @@
-"""Record model requests as steps, emit their text, and wait when the provider is busy or still working."""
+"""Record model requests as steps, and wait when the provider is busy or still working."""
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
@@ -25,11 +24,11 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai import _costs
+from django_belay.contrib.pydantic_ai._text import TextEvents
 from django_belay.engine.context.frames import Frame
 from django_belay.engine.context.timers import Timer
-from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Cancel
-from django_belay.steps import current_async_context, require_attempt, step
+from django_belay.steps import require_attempt, step
 
 MAX_RETRY_DELAY_S = 24 * 3600
 MAX_POLL_DELAY_S = 60
@@ -37,8 +36,6 @@ MAX_POLL_DELAY_S = 60
 # The key, in a suspended response or the attributes of an exception, for the time of the next request.
 # It is recorded with them, so a replay waits only if the first run did.
 _NEXT_AT = "_belay_next_at"
-TEXT_INTERVAL_S = 0.1
-MAX_CHUNK_LENGTH = 4000
 
 
 @dataclass
@@ -223,43 +220,3 @@ def _timestamp_after(seconds: float | None) -> str | None:
 
 def _load(data: JSON) -> ModelResponse:
     return cast(ModelResponse, ModelMessagesTypeAdapter.validate_python([data])[0])
-
-
-@dataclass
-class TextEvents:
-    """Emits one message in numbered chunks. Chunk 0 replaces the text of any earlier attempt."""
-
-    message: str
-    sent: str | None = None
-    index: int = 0
-
-    async def update(self, text: str) -> None:
-        """Emit the part of ``text`` that readers don't have yet."""
-        try:
-            while text != self.sent:
-                if self.sent is None or not text.startswith(self.sent):
-                    self.sent, self.index = "", 0
-                chunk = text[len(self.sent) :][:MAX_CHUNK_LENGTH]
-                event = {"message": self.message, "index": self.index, "text": chunk.replace("\0", "")}
-                await current_async_context().emit(event)
-                self.sent += chunk
-                self.index += 1
-        except Exception as error:  # The request is paid for, so it must still be recorded.
-            worker_log.warning("Could not emit the text of %r: %s", self.message, type(error).__name__)
-
-    @asynccontextmanager
-    async def following(self, get_text: Callable[[], str]) -> AsyncIterator[None]:
-        """Emit new text at intervals, in a task of its own so that storage does not slow the request."""
-        finished = asyncio.get_running_loop().create_future()
-
-        async def follow() -> None:
-            while not finished.done():
-                await self.update(get_text())
-                await asyncio.wait([finished], timeout=TEXT_INTERVAL_S)
-
-        task = asyncio.create_task(follow())
-        try:
-            yield
-        finally:
-            finished.set_result(None)
-            await task

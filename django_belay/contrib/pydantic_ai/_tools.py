@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import json
-import math
 import sys
 from copy import copy
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from itertools import count
 from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
@@ -37,11 +34,9 @@ from pydantic_ai.toolsets import (
 
 from django_belay import approvals
 from django_belay.contract.job import JSON
-from django_belay.contract.step_history import FAILED, STARTED, join_path
-from django_belay.engine.context.fingerprints import context_types, fingerprint_argument
-from django_belay.engine.context.frames import Frame
-from django_belay.engine.context.history import History
-from django_belay.exceptions import ConfigurationError, Interrupt
+from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound, get_prompt
+from django_belay.engine.context.fingerprints import context_types
+from django_belay.exceptions import Interrupt
 from django_belay.steps import current_step, require_attempt, step
 
 # Pydantic accepts a configuration for a list of dataclasses, but not for a single one.
@@ -51,77 +46,6 @@ _USAGE = TypeAdapter(RunUsage)
 _DELEGATED = "_belay_usage"
 
 context_types.add(RunContext)  # Its run ID and timestamps differ when a @step tool resumes.
-
-
-def get_prompt(call: ToolCallPart) -> str:
-    arguments = call.args_as_dict()  # Validated arguments can have defaults that change between runs.
-    return f"Call {call.tool_name} with {json.dumps(arguments, ensure_ascii=False)}?"
-
-
-class ToolRound:
-    """The records between the latest model response of an agent run and its next request.
-
-    Attributes:
-        frame: The frame of the agent run.
-        calls: The response's tool calls by ID.
-        missing: The names of the tools that an earlier run called and that the agent no longer has.
-        running: The names of the steps that this run has started for the calls.
-        is_over: Whether an earlier run made the next request, so that no further tool call may start.
-    """
-
-    def __init__(self, history: History, frame: Frame) -> None:
-        self._history, self.frame = history, frame
-        self._call_frames: dict[str, Frame] = {}
-        self.start([])
-
-    def start(self, calls: list[ToolCallPart]) -> None:
-        self.calls = {call.tool_call_id: call for call in calls}
-        self.missing: set[str] = set()
-        self.running: list[str] = []
-        self.is_over, self._end = False, math.inf
-        self._approvals: dict[str, float] = {}
-        for number in count(self.frame.steps + 1):
-            if not calls or (header := self._history.calls.get(f"{self.frame.path}#{number}")) is None:
-                break
-            if (prompt := (header.arguments or {}).get("prompt")) is None:
-                self.is_over, self._end = True, self._get_order(header.call)
-                break
-            self._approvals.setdefault(prompt, self._get_order(header.call))
-
-    def get_frame(self, call_id: str) -> Frame:
-        """Return a call's frame. Parallel calls start in any order, but their IDs are recorded."""
-        outer, path = self.frame, join_path(self.frame.path, call_id)
-        frame = replace(outer, outer=outer, path=path, steps=0, counts={}, tasks=set())
-        return self._call_frames.setdefault(path, frame)
-
-    def was_accepted(self, call: ToolCallPart) -> bool:
-        return self.has_started(call) or self.needed_approval(call)
-
-    def has_started(self, call: ToolCallPart) -> bool:
-        """Return whether the call's next step has a record, other than one of a later call with its ID."""
-        return self._get_order(self._get_name(call)) < self._end
-
-    def needed_approval(self, call: ToolCallPart) -> bool:
-        """Return whether an approval was requested before the call's next step."""
-        order = self._approvals.get(fingerprint_argument("prompt", get_prompt(call)), math.inf)
-        return order < self._get_order(self._get_name(call))
-
-    def check_finished(self, call: ToolCallPart) -> None:
-        """Raise if a call that can no longer run has done part of its work, which the model would not learn."""
-        name, steps = self._get_name(call), self._history.steps
-        if self.has_started(call) and name not in steps and FAILED + name not in steps:
-            raise ConfigurationError(
-                f"Step {name!r} has started, but its tool is no longer available or rejects its arguments. "
-                "Restore the tool and retry the job."
-            )
-
-    def _get_name(self, call: ToolCallPart) -> str:
-        frame = self.get_frame(call.tool_call_id)
-        return join_path(frame.path, f"{call.tool_name}#{frame.steps + 1}")
-
-    def _get_order(self, step: str) -> float:
-        names = [name for name in (step, FAILED + step, STARTED + step) if name in self._history.steps]
-        return min(map(self._history.get_position, names), default=math.inf)
 
 
 @dataclass

@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 
 from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
-from django_belay.contract.job import Job, RunStatus, Step
-from django_belay.contract.money import format_amount, to_dollars
+from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.shared_budget import get_ancestors
 from django_belay.contract.step_history import Header, read_header
+from django_belay.engine.context import budgets
 from django_belay.engine.context.history import History
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
@@ -175,7 +175,7 @@ class StepRecords:
         self._checked = None
         if not status.is_held_by(self._run.lease):
             raise LeaseLost
-        if stop := find_budget_stop(self._run, self._services, status):
+        if stop := budgets.find_stop(self._run, self._services, status):
             self._budget_stop = stop
             raise stop
         if status.cancel_requested:
@@ -233,31 +233,3 @@ def find_foreign_step(steps: Iterable[Step]) -> Step | None:
     return next(
         (step for step in steps if is_reserved(step.name) and envelope.is_etf(step.value or b"")), None
     )
-
-
-def has_budget(job: Job) -> bool:
-    return job.budget_usd_micros is not None or job.budget_tokens is not None or bool(get_ancestors(job))
-
-
-def find_budget_stop(run: Run, services: Services, status: RunStatus) -> BudgetStop | None:
-    """Return the interrupt to raise if any budget that includes the job is exceeded."""
-    if status.over_budget:
-        return BudgetStop(_describe_spend(status))
-    if ancestors := get_ancestors(run.job):
-        statuses = retry_during_outage(
-            run, lambda: services.storage.get_run_statuses(ancestors), timeout_s=services.options.ack_retry_s
-        )
-        for job_id, shared in statuses.items():
-            if shared.over_budget:
-                return BudgetStop(f"job {job_id} and its descendants {_describe_spend(shared)}")
-    return None
-
-
-def _describe_spend(status: RunStatus) -> str:
-    parts = []
-    if status.budget_usd_micros is not None:
-        spent, budget = map(to_dollars, (status.spent_usd_micros, status.budget_usd_micros))
-        parts.append(f"spent ${format_amount(spent)} of ${format_amount(budget)}")
-    if status.budget_tokens is not None:
-        parts.append(f"spent {status.spent_tokens} of {status.budget_tokens} tokens")
-    return "; ".join(parts)

@@ -16,6 +16,7 @@ from django_belay.contract.job import Step
 from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
 from django_belay.contract.step_history import COST, Header, unwrap
+from django_belay.engine.context import budgets
 from django_belay.engine.context.step_costs import (
     CHARGED,
     FREE,
@@ -24,7 +25,6 @@ from django_belay.engine.context.step_costs import (
     StepSpec,
     resolve_cost,
 )
-from django_belay.engine.context.step_records import has_budget
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -103,7 +103,7 @@ class Steps(StepCosts):
         return (
             monotonic() - continued < STATUS_GAP_S
             and abs(self._services.clock.now() - requested_at) < STATUS_MAX_AGE
-            and not has_budget(self._run.job)
+            and not budgets.has_budget(self._run.job)
         )
 
     def check_status(self) -> None:
@@ -129,7 +129,7 @@ class Steps(StepCosts):
         is_open = any(
             self._uncommitted[name] and not self._is_rolled_back(name) for name in list(self._rollbacks)
         )
-        if not is_open or (len(self._cost_errors) > 1 and has_budget(self._run.job)):
+        if not is_open or (len(self._cost_errors) > 1 and budgets.has_budget(self._run.job)):
             raise self._cost_errors[0]
 
     def record_result(self, spec: StepSpec, value: Any, transactions: Sequence[WatchedTransaction]) -> Any:

@@ -20,20 +20,16 @@ from django_belay.contract.parsing import ParseError, clean, parse_duration, par
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
 from django_belay.management import arguments
 from django_belay.management.journal_access import recover_journal, release_idle_owner
-from django_belay.management.output import (
-    PrintingCommand,
-    ProgressBar,
-    add_format,
-    printable,
-    to_command_error,
-)
+from django_belay.management.output import PrintingCommand, add_format, printable, to_command_error
+from django_belay.management.progress import ProgressBar
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.diagnosis import diagnose
 from django_belay.storage.journal.files.disk import io_error
+from django_belay.storage.journal.files.inspection import error_as_json, inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.recovery import Progress, ReadBudgets, error_as_json, inspect
+from django_belay.storage.journal.files.recovery import Progress, ReadBudgets
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.describe import KINDS, describe, is_known_kind
 from django_belay.storage.journal.format.errors import with_location

@@ -22,6 +22,7 @@ from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.partition import index_name, index_script
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.session import Session
+from django_belay.storage.postgres.timeouts import execute_through_pooler, find_timeouts, without_timeouts
 
 CONTRACT_MAJOR: Final = 1
 MINIMUM_VERSION: Final = 3
@@ -348,52 +349,3 @@ def _load_scripts(folder: str) -> dict[str, str]:
 
 def _stem(entry: Traversable) -> str:
     return entry.name.removesuffix(".sql")
-
-
-@contextmanager
-def without_timeouts(connection: Connection) -> Iterator[None]:
-    """Turn the timeouts off in a block. Behind a pooler, the block must be inside a transaction."""
-    is_local = _in_transaction(connection)
-    timeouts = find_timeouts(connection)
-    _set_timeouts(connection, dict.fromkeys(timeouts, "0"), is_local=is_local)
-    try:
-        yield
-    finally:
-        if connection.info.transaction_status in (TransactionStatus.IDLE, TransactionStatus.INTRANS):
-            _set_timeouts(connection, timeouts, is_local=is_local)
-
-
-def execute_through_pooler(
-    source: ConnectionSource, statement: str, timeouts: Mapping[str, str | None]
-) -> None:
-    """Run a statement that cannot be in a transaction, with ``timeouts`` turned off.
-
-    A pooler keeps one server connection for a pipeline until the client ends it. If the client disconnects
-    instead, the pooler must discard that connection, so no other client can inherit the settings.
-    """
-    with connect(source, application_name="belay-migrate") as connection, connection.pipeline():
-        try:
-            connection.execute(b"BEGIN", prepare=False)
-            _set_timeouts(connection, dict.fromkeys(timeouts, "0"), is_local=False)
-            connection.execute(b"COMMIT", prepare=False)
-            connection.execute(statement.encode(), prepare=False)
-            # Fetching waits without ending the pipeline.
-            _set_timeouts(connection, timeouts, is_local=False).fetchall()
-        except BaseException:
-            connection.close()
-            raise
-
-
-def find_timeouts(connection: Connection) -> dict[str, str | None]:
-    """Return the timeouts that are on. The value is ``None`` unless the session has changed it."""
-    query = b"""SELECT name, NULLIF(setting, reset_val) FROM pg_catalog.pg_settings WHERE setting <> '0' AND name IN
-        ('statement_timeout', 'lock_timeout', 'transaction_timeout', 'idle_in_transaction_session_timeout',
-         'idle_session_timeout')"""
-    return dict(connection.execute(query, prepare=False).fetchall())
-
-
-def _set_timeouts(
-    connection: Connection, values: Mapping[str, str | None], *, is_local: bool
-) -> psycopg.Cursor[Any]:
-    query = b"SELECT set_config(name, value, %s) FROM unnest(%s::text[], %s::text[]) AS s (name, value)"
-    return connection.execute(query, [is_local, list(values), list(values.values())], prepare=False)

@@ -21,8 +21,9 @@ from django_belay.storage.base import CronRow, NewStep
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index import indexer as module
+from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.index.file import Changes, IndexFile
-from django_belay.storage.journal.index.indexer import DirectIndex, Indexer, IndexOptions, start_index
+from django_belay.storage.journal.index.indexer import Indexer, IndexOptions, start_index
 from django_belay.storage.journal.index.pending import REREAD, PendingChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock

@@ -21,7 +21,7 @@ import pytest
 from django_belay.contract.job import NewJob
 from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.files import filesystem
-from django_belay.storage.journal.rpc import server
+from django_belay.storage.journal.rpc import peer, server
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, FrameReader, encode_frame
 from django_belay.storage.journal.rpc.handshake import DEFAULT_WRITE_SETTINGS, PROTOCOL, build_hello
@@ -186,7 +186,7 @@ def test_stalled_sender_is_disconnected(
 ) -> None:
     timeout = "STALL_TIMEOUT_S" if sent.startswith(framed(HELLO)) else "HANDSHAKE_TIMEOUT_S"
     add(good_client, clock)  # Connect before the timeout is shortened.
-    monkeypatch.setattr(server, timeout, 0.1)
+    monkeypatch.setattr(peer, timeout, 0.1)
     with serving.connect(30.0) as connection:
         with contextlib.suppress(BrokenPipeError):  # The timeout may already have expired.
             connection.sendall(sent)
@@ -200,7 +200,7 @@ def test_stalled_receiver_does_not_block_other_clients(
     [job] = add_running(good_client, clock)
     for _ in range(40):
         good_client.append_event(job.id, "x" * 200_000, now=clock.now())
-    monkeypatch.setattr(server, "STALL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(peer, "STALL_TIMEOUT_S", 0.2)
     listing = OPERATIONS["list_events"].encode_call([job.id], {})
     with serving.connect(30.0) as connection:
         connection.sendall(framed(HELLO) + request(1, "list_events", listing))

@@ -12,9 +12,10 @@ import pytest
 
 from django_belay.storage.journal.files import layout
 from django_belay.storage.journal.files.backup import CopyOptions, backup
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, activate, open_journal
 from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.recovery import ReadBudgets, inspect, recover
+from django_belay.storage.journal.files.recovery import ReadBudgets, recover
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import add

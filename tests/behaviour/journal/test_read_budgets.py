@@ -17,7 +17,7 @@ from django_belay.exceptions import JournalError
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.files import journal
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.recovery import inspect
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.format.event_v1 import COMPLETED, SUCCESS, Finished, Inserted, Started
 from django_belay.storage.journal.format.event_v2 import ResultRecorded, ScheduleState, encode_event_v2
 from django_belay.storage.journal.format.limits import STORED_LIMITS

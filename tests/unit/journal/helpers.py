@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.files.recovery import Progress, error_as_json, inspect
+from django_belay.storage.journal.files.inspection import error_as_json, inspect
+from django_belay.storage.journal.files.recovery import Progress
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v1 import JobEvent, check_event, get_body_fields
 from django_belay.storage.journal.format.record import Record, pack_record

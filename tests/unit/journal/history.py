@@ -25,9 +25,9 @@ from django_belay.storage.journal.format.event_v2 import (
 from django_belay.storage.journal.format.limits import MAX_TIME
 from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job
+from django_belay.storage.journal.state.retry import delay_ms, jitter_ms
 from django_belay.storage.journal.state.schedule import checkpoint
 from django_belay.storage.journal.state.store_state import StoreState
-from django_belay.storage.journal.state.transition import delay_ms, jitter_ms
 
 
 def draw_due(attempt: int, at: int, randbelow: Callable[[int], int]) -> int:

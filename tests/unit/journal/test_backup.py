@@ -17,9 +17,10 @@ from django_belay.storage.journal.files import disk
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.recovery import inspect, recover
+from django_belay.storage.journal.files.recovery import recover
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention, decode_manifest

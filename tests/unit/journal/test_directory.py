@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from django_belay.exceptions import ConfigurationError, JournalError, Unavailable
-from django_belay.storage.journal.files.recovery import inspect
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.rpc import directory
 from django_belay.storage.journal.rpc.client import RemoteStore

@@ -11,8 +11,8 @@ import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.compaction import compact
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
-from django_belay.storage.journal.files.recovery import inspect
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.extension import decode_body, decode_extension, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from django_belay.storage.journal.files import layout
 from django_belay.storage.journal.files.compaction import compact
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
-from django_belay.storage.journal.files.recovery import inspect
 from django_belay.storage.journal.format.manifest import INFINITY
 
 from .helpers import catch_error

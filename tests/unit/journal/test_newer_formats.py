@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from django_belay.exceptions import CorruptRecord, UnsupportedFormat
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
-from django_belay.storage.journal.files.recovery import inspect
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.snapshot import decode_snapshot
 

@@ -27,8 +27,8 @@ from django_belay.storage.journal.files.base import BaseWriter
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.filesystem import DiskSpace
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.recovery import inspect
 from django_belay.storage.journal.files.tail import Position, next_position
 from django_belay.storage.journal.format import scan as scan_module
 from django_belay.storage.journal.format.describe import describe

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from django_belay.storage.journal.files import failpoints
+from django_belay.storage.journal.files.cleanup import remove_previous_generation
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.disk import open_path
-from django_belay.storage.journal.files.generations import open_generation, remove_previous_generation
+from django_belay.storage.journal.files.generations import open_generation
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import INFINITY
 from tests.crash.power_cut import Recorder

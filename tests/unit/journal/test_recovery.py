@@ -20,9 +20,10 @@ from django_belay.exceptions import CorruptRecord, JournalError, JournalLocked, 
 from django_belay.storage.journal.files import layout
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
+from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, activate, open_journal
 from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.recovery import ReadBudgets, inspect, recover
+from django_belay.storage.journal.files.recovery import ReadBudgets, recover
 from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.manifest import INFINITY, decode_manifest, encode_manifest
 from django_belay.storage.journal.format.metadata import decode_current, encode_current

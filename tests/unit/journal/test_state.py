@@ -22,8 +22,9 @@ from django_belay.storage.journal.format.event_v2 import (
 )
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, TableRows, encode_body
 from django_belay.storage.journal.format.snapshot import Job, check_job
+from django_belay.storage.journal.state.retry import due_window
 from django_belay.storage.journal.state.store_state import StoreState
-from django_belay.storage.journal.state.transition import due_window, insert, transition
+from django_belay.storage.journal.state.transition import insert, transition
 
 from .helpers import catch_code
 from .history import History, definition, draw_due, dump_state

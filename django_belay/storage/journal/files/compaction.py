@@ -33,17 +33,12 @@ from django_belay.storage.journal.state.store_state import UndoLog
 
 from . import disk, layout
 from .base import BaseWriter, get_fingerprint
+from .cleanup import remove_abandoned_candidates, remove_candidate, remove_previous_generation
 from .creation import publish_current
 from .delta import DeltaWriter
 from .disk import Directory, File, compute_sha256
 from .filesystem import DiskSpace
-from .generations import (
-    open_generation,
-    read_metadata,
-    remove_abandoned_candidates,
-    remove_candidate,
-    remove_previous_generation,
-)
+from .generations import open_generation, read_metadata
 from .journal import Journal
 from .retained import Pruner, Selection, renumber_orders
 

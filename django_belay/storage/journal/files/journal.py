@@ -24,9 +24,10 @@ from django_belay.storage.journal.format.segment import FOOTER_BYTES, HEADER_BYT
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, forked, layout
+from .cleanup import remove_previous_generation
 from .commit import CommitCallback, GroupCommit
 from .filesystem import RESERVE_BYTES, DiskSpace, Durability, check_durable
-from .generations import Generation, recheck_generation, remove_previous_generation
+from .generations import Generation, recheck_generation
 from .ownership import Ownership, acquire
 from .recovery import Progress, ReadBudgets, RecoveredStore, check_unchanged, recover, revalidate
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail, create_segment

@@ -34,8 +34,9 @@ from django_belay.storage.journal.format.segment import FOOTER_BYTES, FOOTER_MAG
 from . import disk, layout
 from .disk import Directory
 from .generations import Generation
+from .inspection import inspect
 from .ownership import Ownership
-from .recovery import Progress, ReadBudgets, inspect, recover
+from .recovery import Progress, ReadBudgets, recover
 from .salvage import read_prefix, write_store
 
 SECTOR_BYTES: Final = 512

@@ -36,8 +36,9 @@ from .creation import add_first_generation, make_root, publish_current, write_ma
 from .disk import Directory
 from .filesystem import DiskSpace, Durability, check_store_path
 from .generations import Generation, open_generation
+from .inspection import Summary, inspect
 from .ownership import Ownership, acquire, create_lock
-from .recovery import PROGRESS_RECORDS, Progress, ReadBudgets, Summary, create_state, inspect
+from .recovery import PROGRESS_RECORDS, Progress, ReadBudgets, create_state
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail
 from .writer import SegmentWriter
 

@@ -1,4 +1,4 @@
-"""Build the inspection index and keep it up to date, normally in a background thread of the journal owner.
+"""The background thread in the journal owner that keeps the inspection index up to date.
 
 The journal never reads the index, so a failure here does not stop jobs. Changes are buffered until they can
 be written. An index that is corrupt, belongs to another journal or is out of sync is rebuilt.
@@ -10,8 +10,7 @@ import os
 import sqlite3
 import threading
 import time
-from array import array
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -21,9 +20,9 @@ from django_belay.storage.journal.store.row import Row
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
 
+from .build import CHUNK, TABLE_CHUNK, populate_index
 from .file import CHECKPOINT_BYTES, Changes, IndexFile, Watermark, is_connection_usable, is_transient, remove
 from .pending import MAX_VALUES, REREAD, PendingChanges
-from .rows import TABLES
 from .statements import FORMAT
 
 logger = get_logger("django_belay.journal")
@@ -34,10 +33,6 @@ _IDLE_S: Final = 1.0
 _WRITE_DELAY_S: Final = 0.02
 #: The time allowed for the final write, which delays the next owner. On timeout, that owner rebuilds.
 _CLOSE_TIMEOUT_S: Final = 1.0
-#: The number of jobs read per acquisition of the journal lock. It is small because rows may come from disk.
-CHUNK: Final = 64
-#: The same for other tables. It is smaller, because a step's value can take megabytes.
-TABLE_CHUNK: Final = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -344,76 +339,3 @@ def start_index(store: JournalStore, path: Path, options: IndexOptions | None = 
     indexer = Indexer(store, path, options)
     indexer.start()
     return indexer
-
-
-class DirectIndex:
-    """Builds the inspection index on creation, then updates it before each journal operation returns."""
-
-    def __init__(self, store: JournalStore, path: Path) -> None:
-        self._store = store
-        self._file = IndexFile(path)
-        with store.journal.lock, self._file.transaction():
-            self._file.recreate_tables()
-            populate_index(self._file, store, between_chunks=lambda: None)
-            self._file.create_indexes()
-            self._write_watermark()
-            self._unsubscribe = store.watch(self._on_change)
-        store.index_lag = lambda: 0.0
-
-    def close(self) -> None:
-        """Stop updating the index and close its file."""
-        self._unsubscribe()
-        self._file.close()
-
-    def _on_change(
-        self,
-        sequence: int,
-        rows: Mapping[int, Row | None],
-        tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
-    ) -> None:
-        indexed_tables = {table: dict(changed) for table, changed in tables.items() if table in TABLES}
-        with self._file.transaction():
-            self._file.write(Changes(dict(rows), indexed_tables))
-            self._write_watermark()
-
-    def _write_watermark(self) -> None:
-        generation, through = self._store.durable_sequence()
-        self._file.write_watermark(
-            store=self._store.journal.store_id.hex(), generation=generation, through=through
-        )
-
-
-def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:
-    """Copy all rows from the journal into the empty index, within the caller's transaction.
-
-    Rows that change during the copy may be stale, so the caller must track changes from before the call and
-    write them afterward. ``between_chunks`` is called after each chunk and may raise to abort the copy.
-    """
-    memory = store.memory
-    with store.journal.lock:
-        newest_first = memory.list_ids()
-    # Insert in ascending ID order to fill SQLite's pages.
-    job_ids = array("Q", newest_first)
-    for start in range(len(job_ids) - 1, -1, -CHUNK):
-        with store.journal.lock:
-            chunk_ids = job_ids[max(start - CHUNK + 1, 0) : start + 1]
-            jobs = {job_id: memory.find(job_id) for job_id in reversed(chunk_ids)}
-        file.write(Changes({job_id: row for job_id, row in jobs.items() if row is not None}, {}))
-        between_chunks()
-    for table in TABLES:
-        keys = memory.state.keys_at({}, table)
-        while chunk := list(islice(keys, TABLE_CHUNK)):
-            with store.journal.lock:
-                stored_rows = memory.table(table)
-                rows: dict[str, Any] = {
-                    key: row for key in chunk if _should_index(store, table, row := stored_rows.get(key))
-                }
-            file.write(Changes({}, {table: rows}))
-            between_chunks()
-
-
-def _should_index(store: JournalStore, table: str, row: dict[str, Any] | None) -> bool:
-    """Return whether a row belongs in the index. The steps and events of pruned jobs do not."""
-    if row is None:
-        return False
-    return table not in ("steps", "events") or store.memory.has(row["job_id"])

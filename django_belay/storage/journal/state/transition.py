@@ -19,8 +19,10 @@ from django_belay.storage.journal.format.event_v1 import (
     Retried,
     Started,
 )
-from django_belay.storage.journal.format.limits import MAX_TIME, MAX_U64
+from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.snapshot import Job, JobState
+
+from .retry import due_window
 
 
 def insert(event: Inserted) -> Job:
@@ -135,20 +137,3 @@ def _retry(job: Job, event: Retried) -> Job:
 def _reject_transition(job: Job, event: JobEvent) -> NoReturn:
     name = type(event).__name__.lower()
     raise journal_error("consumer_rejected", "invalid_transition", job.job_id.hex(), job.state, name)
-
-
-def delay_ms(attempt: int) -> int:
-    """Return the delay of Store-v2's retry policy v1 without jitter: 1 second, doubling up to 60 seconds."""
-    return 60_000 if attempt >= 7 else 1000 << (attempt - 1)
-
-
-def jitter_ms(attempt: int) -> int:
-    """Return the maximum jitter: a quarter of the delay, limited so that the total is at most 60 seconds."""
-    delay = delay_ms(attempt)
-    return min(delay // 4, 60_000 - delay)
-
-
-def due_window(attempt: int, at: int) -> tuple[int, int]:
-    """Return the earliest and latest valid retry times for an attempt that finished at time ``at``."""
-    earliest = at + delay_ms(attempt)
-    return min(MAX_TIME, earliest), min(MAX_TIME, earliest + jitter_ms(attempt))

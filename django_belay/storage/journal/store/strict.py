@@ -25,8 +25,8 @@ from django_belay.storage.journal.format.event_v1 import (
 )
 from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job as CoreJob
+from django_belay.storage.journal.state.retry import due_window
 from django_belay.storage.journal.state.store_state import StoreState
-from django_belay.storage.journal.state.transition import due_window
 
 from . import core
 from .row import Row
