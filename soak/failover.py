@@ -28,7 +28,6 @@ from soak.driver.values import read_value
 from soak.plan import Events, Plan
 from soak.workers import WorkerPool
 from tests.platforms.bouncer import Bouncer, find_program
-from tests.platforms.clusters import Standby, start_standby
 
 POOL_SIZE: Final = 4
 #: The number of jobs that each failover loses. They could hold more connections than the pool has.
@@ -75,12 +74,11 @@ class FailoverBackend:
         if program is None:
             raise SystemExit("The failover soak test needs PgBouncer. Install it and try again.")
         self._stack = ExitStack()
-        self._primary = self._first = start_cluster()
-        self._stack.callback(self._primary.stop)
+        self._primary = self._first = self._start()
         migrate(self._primary.dsn)
         self.driver = FailoverDriver(self._primary.dsn, directory / "effects")
         self.driver.prepare()
-        self._standby = self._start_standby(self._primary)
+        self._standby = self._start(copy_of=self._primary.dsn)
         self._bouncer = Bouncer(program, self._primary, pool_size=POOL_SIZE)
         self._stack.callback(self._bouncer.close)
         self._interrupted = 0
@@ -90,8 +88,8 @@ class FailoverBackend:
         }
         self.name = f"PostgreSQL {self.driver.version()}, asynchronous standby, PgBouncer pool of {POOL_SIZE}"
 
-    def _start_standby(self, primary: Cluster) -> Standby:
-        cluster = start_standby(primary)
+    def _start(self, copy_of: str | None = None) -> Cluster:
+        cluster = start_cluster(copy_of=copy_of)
         self._stack.callback(cluster.stop)
         return cluster
 
@@ -125,7 +123,7 @@ class FailoverBackend:
         self._bouncer.command("RELOAD")
         if old is not self._first:  # PgBouncer's files are in the first server's directory.
             old.stop()
-        self._primary, self._standby = new, self._start_standby(new)
+        self._primary, self._standby = new, self._start(copy_of=new.dsn)
         return len(running)
 
     def run_final_checks(self) -> list[CheckResult]:

@@ -14,15 +14,14 @@ from psycopg.conninfo import make_conninfo
 from django_belay.testing.embedded import Cluster, start_cluster
 from tests.integration.workers import eventually
 from tests.platforms.bouncer import Bouncer
-from tests.platforms.clusters import Standby, start_standby
 from tests.platforms.scenario import Scenario, create_scenario
 
 
 @pytest.fixture
-def pair() -> Iterator[tuple[Cluster, Standby]]:
+def pair() -> Iterator[tuple[Cluster, Cluster]]:
     """Start a primary and a synchronous standby."""
     primary = start_cluster()
-    standby = start_standby(primary)
+    standby = start_cluster(copy_of=primary.dsn)
     with psycopg.connect(primary.dsn, autocommit=True) as connection:
         connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
         connection.execute("SELECT pg_reload_conf()")
@@ -34,7 +33,7 @@ def pair() -> Iterator[tuple[Cluster, Standby]]:
 
 
 def test_workers_switch_to_promoted_standby(
-    pgbouncer_path: str, pair: tuple[Cluster, Standby], tmp_path: Path
+    pgbouncer_path: str, pair: tuple[Cluster, Cluster], tmp_path: Path
 ) -> None:
     """One worker has both hosts in its connection string. The other uses a pooler that is reconfigured."""
     primary, standby = pair

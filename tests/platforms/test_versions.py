@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.testing.embedded import Cluster, ClusterError, start_cluster
-from tests.platforms.clusters import find_version
+from django_belay.testing.embedded import Cluster, ClusterError, find_installation, start_cluster
 from tests.platforms.scenario import create_scenario
 from tests.prerequisites import ROOT, missing_tool
 
@@ -27,10 +26,10 @@ VERSION_SENSITIVE_TESTS = (
 @pytest.fixture(params=[15, 16])
 def older(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     try:
-        installation = find_version(request.param)
+        find_installation(request.param)
     except ClusterError as error:
         missing_tool(request.config, str(error))
-    cluster = start_cluster(installation=installation)
+    cluster = start_cluster(major=request.param)
     yield cluster
     cluster.stop()
 

@@ -12,7 +12,6 @@ from pathlib import Path
 import psutil
 
 from django_belay.testing.embedded import start_cluster
-from tests.platforms.clusters import find_version
 
 HOST = "127.0.0.1"
 MAX_CONNECTIONS = 210  # Sixteen worker processes and their supervisor may open 199.
@@ -68,7 +67,7 @@ def _free_port() -> int:
 @contextmanager
 def postgres(major: int | None) -> Iterator[int]:
     """Run PostgreSQL and yield its TCP port."""
-    cluster = start_cluster(installation=None if major is None else find_version(major))
+    cluster = start_cluster(major=major)
     try:
         port = _free_port()
         with (cluster.data / "postgresql.conf").open("a") as file:
