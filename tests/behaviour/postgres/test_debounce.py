@@ -11,10 +11,11 @@ from tests.behaviour.postgres.test_bookmarks import Worker
 
 
 @pytest.fixture
-def worker(behaviour_params, clock, empty_tables):
+def worker(behaviour_params, clock, make_postgres_store):
     worker = Worker(behaviour_params, clock)
-    yield worker
     worker.store.close()
+    worker.store = make_postgres_store(size=1, prepare=True)
+    return worker
 
 
 def call(worker, value, *, merge=True):
