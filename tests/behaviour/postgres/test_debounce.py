@@ -11,11 +11,12 @@ from tests.behaviour.postgres.test_bookmarks import Worker
 
 
 @pytest.fixture
-def worker(behaviour_params, clock, make_postgres_store):
+def worker(behaviour_params, clock, empty_tables):
     worker = Worker(behaviour_params, clock)
+    with worker.store.session.transaction() as transaction:
+        transaction.connection.execute("SET enable_seqscan = on")  # As on the application's connection.
+    yield worker
     worker.store.close()
-    worker.store = make_postgres_store(size=1, prepare=True)
-    return worker
 
 
 def call(worker, value, *, merge=True):
