@@ -215,6 +215,7 @@ class Producer:
             if limited is None:
                 raise
             self._back_off(limited, error)
+            self._unconfirmed.append(round_)  # On the journal, the other queues' jobs are already claimed.
             claimed = None
         finally:
             self._acks.complete(acks, results)

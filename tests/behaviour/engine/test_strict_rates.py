@@ -5,9 +5,12 @@ from __future__ import annotations
 import heapq
 import itertools
 import random
+import socket
 from collections import Counter, defaultdict
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,13 +19,16 @@ from django_belay.contract import slices
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.job import NewJob
 from django_belay.engine.chunk_run import ChunkRun
+from django_belay.engine.ipc import Channel
 from django_belay.engine.options import QueueOptions
-from django_belay.engine.worker.producer import THROTTLE_PAUSE_S, THROTTLE_SHARE
-from django_belay.exceptions import Unavailable
+from django_belay.engine.worker import producer
+from django_belay.engine.worker.process import WorkerProcess
+from django_belay.exceptions import Contended, Unavailable
 from django_belay.registry import Chunk
 from django_belay.storage.base import ClaimRound, Demand
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench
+from tests.integration.workers import eventually
 
 TENANT = Partition(column="input", key="tenant")
 STRICT = Rate(allowed=10, period_s=10, strict=True)
@@ -72,6 +78,29 @@ class Worker(Workbench):
 
     def prune(self):
         return self.storage.prune_rate(older_than=self.clock.now() - slices.RATE_TTL)
+
+
+@contextmanager
+def claim_loop(worker, monkeypatch):
+    """Yield a worker process's claim loop. Its waits let the jobs finish, and then pass in simulated time."""
+    ours, supervisors = socket.socketpair()
+    process = WorkerProcess(worker.services, Channel(ours), incarnation="w:1")
+
+    def wait(timeout_s, *, completions):
+        eventually(lambda: not process.executor.active())
+        process.acks.wake()
+        process.acks.run_once()
+        worker.clock.advance(timeout_s + 0.002)
+        return False
+
+    monkeypatch.setattr(process.slots, "wait", wait)
+    monkeypatch.setattr(producer, "time", SimpleNamespace(monotonic=lambda: worker.clock.now().timestamp()))
+    with ours, supervisors:
+        try:
+            yield process.producer
+        finally:
+            process.executor.stop_threads()
+            assert process.executor.join(10)
 
 
 def get_peak(usage, period_s):
@@ -133,19 +162,30 @@ def test_no_interval_exceeds_a_strict_limit(backend, clock, seed):
 @pytest.mark.parametrize(
     ("allowed", "period_s", "per_key"), [(1, 1, False), (20, 1, False), (3, 10, True), (2, 30, False)]
 )
-def test_steady_backlog_gets_nine_tenths_of_the_allowance(backend, clock, allowed, period_s, per_key):
+def test_steady_backlog_gets_nine_tenths_of_the_allowance(
+    backend, clock, monkeypatch, allowed, period_s, per_key
+):
     rate = Rate(allowed=allowed, period_s=period_s, strict=True, per_key=per_key)
     worker = Worker(backend, clock, q=Limits(rate=rate, partition=TENANT if per_key else None))
     for tenant in "ab":
         worker.fill(allowed * 4, tenant=tenant)
     align(clock, period_s, 0.9 * period_s)
-    began, claimed = clock.now(), 0
-    while claimed < allowed * 4 * (
-        2 if per_key else 1
-    ):  # The first allowance is free, so three periods pass.
-        clock.advance(min(THROTTLE_PAUSE_S, period_s * THROTTLE_SHARE) + 0.005)
-        claimed += len(worker.take(10))
-        assert (clock.now() - began).total_seconds() < 3 * period_s / 0.9
+    began, total = clock.now(), allowed * 4 * (2 if per_key else 1)
+    with claim_loop(worker, monkeypatch) as loop:
+        while len(worker.started) < total:  # The first allowance is free, so three periods pass.
+            assert (clock.now() - began).total_seconds() < 3 * period_s / 0.9
+            loop.run_once()
+    assert (clock.now() - began).total_seconds() > 3 * period_s
+
+
+def test_chunk_starts_before_its_units_expire(backend, clock, monkeypatch):
+    worker = Worker(backend, clock, q=Limits(rate=replace(STRICT, period_s=2)))
+    worker.define(lambda items: None, "chunk", chunk=Chunk(size=3, gather=10))
+    worker.add("chunk", queue="q")
+    with claim_loop(worker, monkeypatch) as loop:
+        loop.run_once()
+        assert loop.claimed == 1
+        assert loop.chunks.seconds_until_due() <= 1
 
 
 @pytest.mark.parametrize(("strict", "peak"), [(False, 20), (True, 10)])
@@ -315,3 +355,18 @@ def test_slices_are_pruned_once_they_stop_counting(store, clock, period_s):
     clock.advance(period_s + 70)
     assert worker.prune() == 21  # The slices and the mirror. The contract's window remains.
     assert len(worker.take()) == 20
+
+
+def test_other_queues_lose_no_job_when_the_journal_rejects_a_strict_claim(journal_store, clock, monkeypatch):
+    def reject(*args, **kwargs):
+        raise Contended("The journal owner runs an older version.")
+
+    worker = Worker(journal_store, clock, q=Limits(rate=STRICT), plain=Limits())
+    worker.fill(1)
+    with claim_loop(worker, monkeypatch) as loop:
+        loop.run_once()
+        monkeypatch.setattr(journal_store, "claim_limited", reject)
+        job_id = worker.add(queue="plain")
+        for _ in range(3):
+            loop.run_once()
+    assert journal_store.get_job(job_id).state == "succeeded"

@@ -307,12 +307,10 @@ def test_key_longer_than_index_entry_limit(worker, key_index):
 def test_claim_behind_tenants_at_their_rate_limit_does_not_read_their_backlog(
     worker, key_index, stale_statistics, clock, monkeypatch, tenants
 ):
-    limits = Limits(rate=Rate(allowed=1, period_s=60, per_key=True), partition=PARTITION)
+    limits = Limits(rate=Rate(allowed=1, period_s=86_400, per_key=True), partition=PARTITION)
     worker.add([f"noisy {number % tenants}" for number in range(6_000)])
-    first = worker.claim(tenants, limits)
-    assert len(first) == tenants
-    worker.call(first)
-    clock.advance(timedelta(seconds=5))
+    assert len(worker.claim(tenants, limits)) == tenants
+    clock.advance(timedelta(hours=2))  # Their leases expire.
     others = worker.add("abcdef")
     clock.advance(timedelta(seconds=5))
     claimed, round_trips, flush = [], [], PipelinedTransaction._flush
@@ -323,8 +321,7 @@ def test_claim_behind_tenants_at_their_rate_limit_does_not_read_their_backlog(
             claimed.extend(worker.claim(2, limits))
 
     assert worker.count_reads(claim) < 3_000  # A scan from the start visits each key.
-    claim()  # It marks the index entries of the finished jobs as dead.
     round_trips.clear()
     assert worker.count_reads(claim) < 50
     assert len(round_trips) == 1
-    assert ids(claimed) == others
+    assert ids(claimed) == others[:4]
