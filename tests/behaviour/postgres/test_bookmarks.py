@@ -31,8 +31,8 @@ PER_TENANT = Limits(global_limit=2, partition=PARTITION)
 class Worker:
     """Claims and acks as a worker's claim loop does, on a single connection."""
 
-    def __init__(self, params, clock):
-        self.store = PostgresStore(PoolSession(params, PoolOptions(size=1)))
+    def __init__(self, params, clock, prepare=True):
+        self.store = PostgresStore(PoolSession(params, PoolOptions(size=1, prepare=prepare)))
         self.clock = clock
 
     def add(self, keys, **columns):

@@ -11,10 +11,9 @@ from tests.behaviour.postgres.test_bookmarks import Worker
 
 
 @pytest.fixture
-def worker(behaviour_params, clock, empty_tables):
-    worker = Worker(behaviour_params, clock)
-    with worker.store.session.transaction() as transaction:
-        transaction.connection.execute("SET enable_seqscan = on")  # As on the application's connection.
+def worker(request, behaviour_params, clock, empty_tables):
+    """An application's connection prepares no statements, and PostgreSQL may scan the table for it."""
+    worker = Worker(behaviour_params, clock, prepare=getattr(request, "param", "worker") == "worker")
     yield worker
     worker.store.close()
 
@@ -33,6 +32,7 @@ def list_jobs(connection):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("worker", ["worker", "application"], indirect=True)
 @pytest.mark.parametrize("is_analyzed", [False, True])
 def test_merge_and_sweep_read_neither_earlier_runs_nor_other_jobs(worker, connection, is_analyzed):
     key = current_key(worker.store.get_job(call(worker, "a")).unique_key)
@@ -51,6 +51,15 @@ def test_merge_and_sweep_read_neither_earlier_runs_nor_other_jobs(worker, connec
     call(worker, "c", merge=False)
     assert worker.count_reads(lambda: worker.store.resettle_debounced(now=worker.clock.now())) < 100
     assert list_jobs(connection)[0] == ("ready", "c")
+
+
+@pytest.mark.parametrize("worker", ["application"], indirect=True)
+def test_insert_does_not_read_the_members_of_a_large_workflow(worker, connection):
+    worker.add("a" * 3_000, state="held", workflow_id="w")
+    connection.execute("ANALYZE belay_jobs")
+    jobs, now = [NewJob(kind="k", workflow_id="new", wf_name="first")], worker.clock.now()
+    assert worker.count_reads(lambda: worker.store.insert_workflow(jobs, "new", now=now)) < 10
+    assert worker.count_reads(lambda: worker.add("a", unique_key="u", unique_mode="incomplete")) < 10
 
 
 def test_calls_keep_their_order_if_one_is_locked(worker, connection, behaviour_params, clock):

@@ -4,7 +4,8 @@
 -- known duplicates consume no ID. Rows are inserted in key order, so that concurrent batches with the same
 -- keys cannot deadlock. If several input rows share a key, the first is inserted.
 -- Returns no rows if the jobs are the children of a pinned job that no longer exists, or if new_workflow
--- already has a member (belay_jobs_workflow_idx).
+-- already has a member (belay_jobs_workflow_idx). That lookup steers the planner as _held_calls.sql does, because
+-- one large workflow would make it scan the table.
 WITH given AS MATERIALIZED (
   SELECT g.*
     FROM ROWS FROM (
@@ -21,7 +22,8 @@ WITH given AS MATERIALIZED (
       cron_slot, unique_key, unique_mode, parent_id,
       budget_usd_micros, budget_tokens, n)
    WHERE {same_job}
-     AND NOT EXISTS (SELECT FROM belay_jobs AS j WHERE j.workflow_id = (SELECT %(new_workflow)s::text))
+     AND (SELECT j.id FROM belay_jobs AS j, generate_series(1, (SELECT 1))
+           WHERE j.workflow_id = ANY (ARRAY[(SELECT %(new_workflow)s::text)]) ORDER BY j.workflow_id LIMIT 1) IS NULL
 ),
 drawn AS MATERIALIZED (
   SELECT g.*, h.id AS holder_id, h.state AS holder_state,
