@@ -13,6 +13,7 @@ from functools import partial
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Retried
+from django_belay.contract.slices import RATE_TTL
 from django_belay.engine.execution.on_failure import build_follow_ups, defer_failure, enqueue_deferred
 from django_belay.engine.execution.outcomes import default_delay
 from django_belay.engine.services import Services
@@ -28,7 +29,6 @@ PRUNE_BATCH = 500
 MAX_PRUNE_S = 2.5
 PRUNE_INTERVAL_S = 60.0
 SKEW_WARNING_INTERVAL_S = 60.0
-RATE_TTL = timedelta(days=1)
 NODE_TTL = timedelta(hours=1)
 #: Warn about transactions that have been open for longer than this.
 OLD_TRANSACTION_S = 600.0
