@@ -208,6 +208,8 @@ def main(argv: list[str] | None = None) -> int:
     if options.report is not None:
         options.report.write_text(text)
     failed = sum(not result.passed for result in results)
+    for violation in checks.describe_violations(results):
+        print(f"FAILED soak/{options.storage} {violation}")
     print(f"{len(results) - failed} passed, {failed} failed")
     return 1 if failed else 0
 
