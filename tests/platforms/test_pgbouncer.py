@@ -88,7 +88,7 @@ def test_statements_ignore_the_defaults_of_the_database(
 
 
 def test_pooler_replaces_a_read_only_server_connection(scenario: Scenario, bouncer: Bouncer) -> None:
-    params = {"bucket": "b", "window": 0, "amount": 1}
+    params = {"buckets": ["b"], "windows": [0], "amounts": [1]}
     source = {"conninfo": bouncer.dsn(scenario.dsn)}
     with scenario.connect() as connection:
         alter = f'ALTER DATABASE "{connection.info.dbname}"'
@@ -97,5 +97,5 @@ def test_pooler_replaces_a_read_only_server_connection(scenario: Scenario, bounc
             session.run("read_clock")
             connection.execute(f"{alter} RESET ALL".encode())
             with pytest.raises(Unavailable, match="read-only"):
-                session.run("debit_rate", params)
-            session.run("debit_rate", params)
+                session.run("debit_counters", params)
+            session.run("debit_counters", params)
