@@ -49,11 +49,16 @@ def merge_options(
         cleaned[name] = _CHECKS[name](f"{where}: {name}", value)
     if base.debounce and cleaned.get("debounce") and not isinstance(overrides["debounce"], Debounce):
         # With another key, the run could overlap those of the other calls.
-        cleaned["debounce"] = replace(base.debounce, delay=overrides["debounce"])
+        debounce = replace(base.debounce, delay=overrides["debounce"])
+        cleaned["debounce"] = _check_debounce(f"{where}: debounce", debounce)
     merged = replace(base, **cleaned)
     if merged.unique is not None and merged.debounce is not None:
         raise ConfigurationError(
             f"{where}: unique cannot be combined with debounce. Set one of them to None."
+        )
+    if merged.expires is not None and merged.debounce is not None:
+        raise ConfigurationError(
+            f"{where}: expires cannot be combined with debounce, because the last call must be followed by a run."
         )
     return merged
 

@@ -25,6 +25,7 @@ from django_belay.contract.step_history import HIDDEN, plain_value
 from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import Deferred
 from django_belay.engine.replay import Replay
+from django_belay.exceptions import StillDeferred
 from django_belay.storage.base import Controlled, Inserted
 
 T = TypeVar("T")
@@ -74,8 +75,10 @@ class JobHandle(Generic[R_co]):
 
     On the journal backend, a job enqueued inside ``atomic()`` is inserted after the commit. Until then,
     ``id`` is a reserved ID and ``duplicate`` is ``None``. If the job turns out to be a duplicate, ``id``
-    changes to the ID of the existing job. On PostgreSQL too, the handle of a debounced job is final only
-    after the commit.
+    changes to the ID of the existing job.
+
+    On both backends, a debounced job that is enqueued inside ``atomic()`` has no ID until the commit. Reading
+    ``id`` or calling a method before then raises ``StillDeferred``.
     """
 
     __slots__ = ("_duplicate", "_id", "_index", "_insertion", "_job", "_state")
@@ -112,6 +115,8 @@ class JobHandle(Generic[R_co]):
     def id(self) -> int:
         """The job's ID."""
         self._resolve_insert()
+        if self._insertion is not None:
+            _require_ids(self._insertion)
         return self._id
 
     @property
@@ -316,7 +321,7 @@ class JobHandle(Generic[R_co]):
 
     def __repr__(self) -> str:
         duplicate = ", duplicate" if self.duplicate else ""
-        return f"<JobHandle {self.id}: {self.state}{duplicate}>"
+        return f"<JobHandle {self._id}: {self.state}{duplicate}>"
 
     def __eq__(self, other: object) -> bool:
         return self.id == other.id if isinstance(other, JobHandle) else NotImplemented
@@ -338,7 +343,8 @@ class Duplicate:
 class EnqueueReport:
     """The result of ``enqueue_many()``. All lists are in input order.
 
-    On the journal backend, duplicates enqueued inside ``atomic()`` are detected only after the commit.
+    On the journal backend, duplicates enqueued inside ``atomic()`` are detected only after the commit. For a
+    debounced job, reading the lists before the commit raises ``StillDeferred`` on both backends.
     """
 
     insertion: Insertion
@@ -346,10 +352,11 @@ class EnqueueReport:
     @property
     def inserted(self) -> list[Inserted]:
         """The ``job_id``, ``state`` and ``duplicate`` flag for each input."""
+        _require_ids(self.insertion)
         return _insert_results(self.insertion)
 
     def __len__(self) -> int:
-        return len(self.inserted)
+        return len(_insert_results(self.insertion))
 
     @property
     def ids(self) -> list[int]:
@@ -375,8 +382,16 @@ class EnqueueReport:
         return [JobHandle.of_insertion(self.insertion, index) for index in range(len(self))]
 
     def __repr__(self) -> str:
-        duplicates = len(self.duplicates)
+        duplicates = sum(bool(result.duplicate) for result in _insert_results(self.insertion))
         return f"<EnqueueReport: {len(self) - duplicates} inserted, {duplicates} duplicates>"
+
+
+def _require_ids(insertion: Insertion) -> None:
+    if insertion.is_debounced and _insert_results(insertion)[0].duplicate is None:
+        raise StillDeferred(
+            "A debounced job has no ID until its transaction commits, because the call may be merged into "
+            "another job. Use the result after the atomic() block, or in transaction.on_commit()."
+        )
 
 
 def _insert_results(insertion: Insertion) -> list[Inserted]:

@@ -93,7 +93,8 @@ def put(name: str, **opts: Any) -> QueueInfo:
     - ``global_limit``: The concurrency across all workers.
     - ``rate``: A rate limit, such as ``{"allowed": 100, "period": 60}`` with the period in seconds. Add
       ``"estimate"`` for the units that each job uses, or ``"resource"`` to share the limit between queues. With
-      ``"strict": True``, no interval exceeds the limit. ``"per_key": True`` applies it to each partition key.
+      ``"strict": True``, no interval exceeds the limit. ``"per_key": True`` gives each partition key a strict
+      limit of its own. If the settings set either flag, it stays set.
     - ``partition``: ``("input", key)`` or ``("meta", key)``, to limit concurrency per value of that key.
 
     Elixir nodes serve every queue that has runtime options, so this logs a warning if there are Elixir jobs.

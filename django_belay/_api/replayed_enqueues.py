@@ -13,6 +13,7 @@ from django.utils.crypto import salted_hmac
 
 from django_belay import conf
 from django_belay._compat.django import is_test_block
+from django_belay.contract.debounce import is_next
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted, keyed_digest
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import json_text
@@ -41,6 +42,9 @@ def insert_once(insert: Insert, jobs: Sequence[NewJob], *, is_random_id: bool) -
     workflow_id = jobs[0].workflow_id
     call, found = effects.find(_digest(jobs, workflow_id if is_random_id else None))
     if len(found) == len(jobs):
+        # The job may have changed its data again, so calls of a debounced job are repeated.
+        if not attempt.steps.is_read_only and (calls := [job for job in jobs if is_next(job.unique_key)]):
+            insert(calls)
         results = [Inserted(job_id=pk, state=state, duplicate=duplicate) for pk, state, duplicate, _ in found]
         return Insertion(results, workflow_id=found[0][3])
 
@@ -123,7 +127,9 @@ def _insert_with_keys(insert: Insert, jobs: Sequence[NewJob], point: str) -> Ins
         job if job.unique_key else replace(job, unique_key=f"{ENQUEUED}{point}:{index}", unique_mode="always")
         for index, job in enumerate(jobs)
     ]
-    results = zip(jobs, insert(rows).results, strict=True)
+    if (insertion := insert(rows)).deferred:  # The results of debounced calls change at the commit.
+        return insertion
+    results = zip(jobs, insertion.results, strict=True)
     return Insertion([one if job.unique_key else replace(one, duplicate=False) for job, one in results])
 
 

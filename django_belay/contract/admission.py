@@ -24,7 +24,7 @@ class Rate:
     """A sliding-window rate limit of ``allowed`` units per ``period_s`` seconds.
 
     Claiming a job uses ``estimate`` units. Queues with the same ``resource`` share one counter. ``strict`` and
-    ``per_key`` are outside the contract. See ``slices``.
+    ``per_key`` are outside the contract, and a limit per key is always strict. See ``slices``.
     """
 
     allowed: int
@@ -33,11 +33,6 @@ class Rate:
     resource: str | None = None
     strict: bool = False
     per_key: bool = False
-
-    @property
-    def is_sliced(self) -> bool:
-        """Whether usage is counted in slices of the period, in addition to the contract's windows."""
-        return self.strict or self.per_key
 
     def bucket(self, queue: str) -> str:
         """Return the name of the counter that tracks usage of this rate limit."""

@@ -50,13 +50,16 @@ class QueueOpts:
     limits: Limits = field(default_factory=Limits)
 
     def over(self, base: QueueOpts) -> QueueOpts:
-        """Return these options with unset values taken from ``base``."""
+        """Return these options with unset values taken from ``base``. A rate limit keeps the base's flags."""
         own, defaults = self.limits, base.limits
+        rate = own.rate or defaults.rate
+        if rate and defaults.rate and defaults.rate.strict:
+            rate = replace(rate, strict=True, per_key=rate.per_key or defaults.rate.per_key)
         return QueueOpts(
             limit=base.limit if self.limit is None else self.limit,
             limits=Limits(
                 global_limit=defaults.global_limit if own.global_limit is None else own.global_limit,
-                rate=own.rate or defaults.rate,
+                rate=rate,
                 partition=own.partition or defaults.partition,
             ),
         )
@@ -125,7 +128,7 @@ def from_stored(stored: JSON) -> JSON:
 def reconcile(queues: Mapping[str, Limits]) -> tuple[dict[str, Limits], dict[str, OptionProblem]]:
     """Return the limits to apply to each queue, and the problems that no single option reveals.
 
-    A resource is strict if any of its queues says so. If its queues cannot share slices, they admit no jobs.
+    One strict queue makes its resource strict. If the resource's queues cannot share slices, they admit no jobs.
     """
     applied, problems = dict(queues), {}
     by_bucket: defaultdict[str, dict[str, Rate]] = defaultdict(dict)
@@ -135,12 +138,11 @@ def reconcile(queues: Mapping[str, Limits]) -> tuple[dict[str, Limits], dict[str
             if rate.per_key and limits.partition is None:
                 hint = "Set the queue's 'partition', or remove 'per_key'."
                 problems[name] = OptionProblem(
-                    path=("rate",), message="is per key without a partition", hint=hint
+                    path=("rate",), message="sets 'per_key', but the queue has no 'partition'", hint=hint
                 )
     for rates in by_bucket.values():
         is_strict = any(rate.strict for rate in rates.values())
-        is_sliced = any(rate.is_sliced for rate in rates.values())
-        has_conflict = is_sliced and len({(rate.period_s, rate.per_key) for rate in rates.values()}) > 1
+        has_conflict = is_strict and len({(rate.period_s, rate.per_key) for rate in rates.values()}) > 1
         for name, rate in rates.items():
             allowed = 0 if has_conflict else rate.allowed
             applied[name] = replace(queues[name], rate=replace(rate, strict=is_strict, allowed=allowed))
@@ -149,7 +151,7 @@ def reconcile(queues: Mapping[str, Limits]) -> tuple[dict[str, Limits], dict[str
                     path=("rate",),
                     message=f"admits no jobs, because the queues {', '.join(map(repr, sorted(rates)))} share "
                     f"the resource {rate.resource!r} but differ in 'period' or 'per_key'",
-                    hint="Use the same values for these queues, or another resource name.",
+                    hint="Use the same values for these queues. To change them, move each to a new resource name.",
                 )
     return applied, problems
 
@@ -221,7 +223,10 @@ class _Reader:
         )
         estimate = self.integer(("rate", "estimate"), values.get("estimate", 1), minimum=0, maximum=MAX_COUNT)
         resource = self._resource(values.get("resource"))
-        flags = {flag: values.get(flag, False) for flag in RATE_FLAGS}
+        per_key = values.get("per_key", False)
+        flags = {"strict": values.get("strict", per_key is True), "per_key": per_key}
+        if per_key is True and flags["strict"] is False:
+            self.report(("rate", "strict"), "cannot be False", "A limit per key is always strict.")
         for flag, is_set in flags.items():
             if not isinstance(is_set, bool):
                 self.report(("rate", flag), f"cannot be {_short_repr(is_set)}", "Use True or False.")

@@ -1,4 +1,4 @@
-"""Count the usage of strict and per-key rate limits, which the contract's two windows are too coarse for.
+"""Count the usage of strict rate limits, which the contract's two windows are too coarse for.
 
 Usage is added to three rows of ``belay_rate``:
 
@@ -6,7 +6,7 @@ Usage is added to three rows of ``belay_rate``:
 - A *slice*, which covers a hundredth of the period for one partition key. It counts in full until a period and
   a margin have passed.
 - A *mirror* of the contract's window. Whatever the window has beyond its mirror was used without slices, for
-  example before the limit became strict. A strict limit counts that in full, against every key.
+  example before the limit became strict. The limit counts that in full, against every key.
 
 The ``window_start`` of a slice or mirror is the Unix time in milliseconds at which it stops counting. Pruning
 therefore needs no period, and other SDKs never consider such a row old.
@@ -42,7 +42,7 @@ class Slices:
     Attributes:
         slice: The ``window_start`` of the current slice.
         slice_range: The first and last ``window_start`` of the slices that count.
-        window_range: The same for the contract's windows. It is empty unless the limit is strict.
+        window_range: The same for the contract's windows.
         mirror_offset: The milliseconds from the start of a window until it stops counting.
     """
 
@@ -56,11 +56,11 @@ class Slices:
         self.slice = (now_ms // width_ms + 1) * width_ms + lifetime_ms
         self.slice_range = (now_ms + 1, self.slice + period_ms + _MAX_SKEW_MS)
         first = (now_ms - self.mirror_offset) // 1000 + 1
-        self.window_range = (first, (now_ms + period_ms + _MAX_SKEW_MS) // 1000 if rate.strict else first - 1)
+        self.window_range = (first, (now_ms + period_ms + _MAX_SKEW_MS) // 1000)
 
     def list_counters(self, key: str) -> list[tuple[str, int]]:
         """Return the ``bucket`` and ``window_start`` of each row that usage by a partition key is added to."""
-        if not self.rate.is_sliced:
+        if not self.rate.strict:
             return [(self.bucket, self.window)]
         mirror = (self.mirror, self.window * 1000 + self.mirror_offset)
         return [(self.bucket, self.window), mirror, (self._get_slice_bucket(key), self.slice)]

@@ -36,11 +36,14 @@ class Insertion:
     ids and ``duplicate=None``. The list is updated in place after the commit.
 
     ``workflow_id`` is set if an earlier run of the calling job inserted the jobs as that workflow.
+
+    ``is_debounced`` means that the IDs must not be used until the commit, which may merge the jobs into others.
     """
 
     results: list[Inserted]
     deferred: Deferred[list[Inserted]] | None = None
     workflow_id: str | None = None
+    is_debounced: bool = False
 
 
 class ClientStorage(Protocol):

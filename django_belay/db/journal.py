@@ -94,6 +94,7 @@ class JournalClient:
             return Insertion(results)
 
         ids = self.storage.reserve_ids(len(jobs), now=now)
+        is_debounced = any(is_next(job.unique_key) for job in jobs)
         results = [
             Inserted(job_id=job_id, state=job.state, duplicate=None)
             for job_id, job in zip(ids, jobs, strict=True)
@@ -106,7 +107,7 @@ class JournalClient:
                 results[:] = self.storage.insert_members(jobs, ids, workflow_id=workflow_id, now=now)
             else:
                 # The delay of a debounced job starts at the commit.
-                at = conf.clock().now() if any(is_next(job.unique_key) for job in jobs) else now
+                at = conf.clock().now() if is_debounced else now
                 results[:] = self.storage.insert_reserved(jobs, ids, now=at)
             then(results)
             return results
@@ -116,7 +117,7 @@ class JournalClient:
         description = f"forking {jobs[0].kind}" if history is not None else _describe(jobs, workflow_id)
         deferred = _DeferredInsert.until_commit(work, using=self.session.alias, description=description)
         deferred.job_ids = frozenset(ids)
-        return Insertion(results, deferred)
+        return Insertion(results, deferred, is_debounced=is_debounced)
 
     def is_uncommitted(self, job_id: int) -> bool:
         """Return whether the job's insert is waiting for the caller's commit."""

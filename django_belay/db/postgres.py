@@ -337,7 +337,7 @@ class PostgresClient:
 
     def _merge_calls(self, jobs: Sequence[NewJob], calls: list[Inserted], then: InsertCallback) -> Insertion:
         """Merge the calls of a debounced job after the commit, so that an open transaction locks no job."""
-        connection, results = self.session.connection, list[Inserted]()
+        connection, results = self.session.connection, [replace(call, duplicate=None) for call in calls]
 
         def merge() -> list[Inserted]:
             results[:] = self.storage.merge_calls(jobs, calls, now=conf.clock().now())
@@ -347,15 +347,13 @@ class PostgresClient:
         # A TestCase never commits, and run_inline() does not wait for the commit.
         if not self.session.is_joined() or is_test_block(connection, 0) or db.after_insert_hooks:
             return Insertion(merge())
-        expected = self.storage.find_waiting_jobs(jobs, calls)
-        if not connection.in_atomic_block or not connection.commit_on_exit:
-            then(expected)  # Without autocommit there is no commit hook, so the sweeper merges the calls.
-            return Insertion(expected)
-        results += (replace(result, duplicate=None) for result in expected)
         description = f"debouncing {jobs[0].kind}"
-        return Insertion(
-            results, JoiningDeferred.until_commit(merge, using=connection.alias, description=description)
-        )
+        if connection.in_atomic_block and connection.commit_on_exit:
+            deferred = JoiningDeferred.until_commit(merge, using=connection.alias, description=description)
+        else:  # Without autocommit there is no commit hook, so the sweeper merges the calls.
+            then(calls)
+            deferred = JoiningDeferred(merge, description)
+        return Insertion(results, deferred, is_debounced=True)
 
     def _insert_chunks(self, jobs: Sequence[NewJob], now: datetime) -> list[Inserted]:
         """Sort the rows by unique key, so that concurrent callers with the same keys do not deadlock."""

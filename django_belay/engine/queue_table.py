@@ -104,7 +104,7 @@ class QueueTable:
         self._reported[name] = problems
         if problems:
             worker_log.warning(
-                "Ignoring invalid options for queue %r in belay_queues: %s",
+                "Queue %r has invalid options in belay_queues: %s",
                 name,
                 "; ".join(problems),
                 extra={"belay_queue": name},

@@ -201,7 +201,7 @@ def _rates_spent(infos: Mapping[str, QueueInfo], now: datetime) -> dict[str, int
     }
     return {
         name: _spent_in_slices(Slices(rate, name, now))
-        if rate.is_sliced
+        if rate.strict
         else _spent(rate, rate.bucket(name), counts, now)
         for name, rate in rates.items()
     }

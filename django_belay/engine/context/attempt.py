@@ -22,6 +22,7 @@ from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import Calls, called_from_task
 from django_belay.engine.context.cleanup import CancelWait, TaskCancel
 from django_belay.engine.context.coordinator import Coordinator
+from django_belay.engine.context.debits import Debits
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
 from django_belay.engine.context.side_effects import SideEffects
 from django_belay.engine.context.steps import Steps, StepSpec
@@ -60,8 +61,8 @@ class Attempt:
 
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
-        "caller", "contexts", "has_returned", "parked_on", "root", "run", "spawned_at", "started",
-        "succeeded", "variables",
+        "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "spawned_at",
+        "started", "succeeded", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -74,6 +75,7 @@ class Attempt:
         self.started: float | None = None
         self.has_returned = False
         self.contexts: dict[type, Any] = {}
+        self.debits: Debits | None = None
         self.parked_on: Sequence[Wait[object]] = ()
         self.spawned_at: datetime | None = None
         self.succeeded: dict[int, ChildOutcome] | None = None

@@ -117,6 +117,10 @@ class ChunkContext:
         wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
         return Snooze(self._services.clock.now() + max(wait, timedelta(0)))
 
+    def refund(self) -> None:
+        """Return the unused estimates of a strict rate limit, once the function has finished. Internal."""
+        self._debits.refund()
+
     def endings(self, returned: object) -> list[ItemOutcome]:
         """Return each job's outcome, given the function's return value. Internal."""
         outcomes = self._parse_return_value(returned)

@@ -70,6 +70,7 @@ class Debits:
     """The rate limit debits of one run. The ``members`` of a chunk share each debit equally.
 
     The first debit against the queue's own rate limit refunds the estimate to the time at which it was counted.
+    Under a strict limit, debits use up the estimate instead, and ``refund()`` returns the rest when the run ends.
     During an outage, a debit may count twice and a refund may be lost, so usage is never undercounted.
     """
 
@@ -77,7 +78,8 @@ class Debits:
         self._run = run
         self._services = services
         self._members = members or (run,)
-        self._is_refunded = False
+        # The part of each member's estimate that is neither used nor refunded, from the first debit on.
+        self._unused: dict[Run, int] = {}
 
     def debit(self, amount: int, *, resource: str | None) -> bool:
         """Debit ``amount`` and return whether a matching rate limit exists."""
@@ -86,23 +88,45 @@ class Debits:
         if changes is None:
             self._warn(resource)
             return False
-        rate, now = changes.rate, self._services.clock.now()
+        rate, now, is_own = changes.rate, self._services.clock.now(), changes.queue == self._run.job.queue
         with self._run.engine():
-            refunds = not self._is_refunded and changes.queue == self._run.job.queue
-            self._is_refunded |= refunds
             for index, member in enumerate(self._members):
                 units = (amount + index) // len(self._members)
-                # Slices keep the usage that the estimate covered at the job's start.
-                kept = min(units, rate.estimate) if refunds and rate.is_sliced else 0
-                changes.add(member, kept - rate.estimate if refunds else 0, at=member.charged_at)
-                changes.add(member, units - kept, at=now)
-            if refunded := [change for change in changes.to_list() if change[2] < 0]:
-                with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
-                    self._write(rate, refunded, now)
-            if used := [change for change in changes.to_list() if change[2] > 0]:
-                write = partial(self._write, rate, used, now)
-                retry_during_outage(self._run, write, timeout_s=self._services.options.ack_retry_s)
+                if is_own:
+                    unused = self._unused.get(member, rate.estimate)
+                    covered = min(units, unused) if rate.strict else 0
+                    self._unused[member], units = unused - covered, units - covered
+                changes.add(member, units, at=now)
+            if is_own and not rate.strict:
+                self._add_refunds(changes)
+            self._apply(changes, now)
         return True
+
+    @property
+    def has_refund(self) -> bool:
+        """Whether to call ``refund()``. An interrupted run may have used units that it has not reported."""
+        return any(self._unused.values()) and not self._run.is_interrupted
+
+    def refund(self) -> None:
+        """Return the part of the estimate that the run's debits did not use."""
+        if self.has_refund and (changes := self._find(None)):
+            # The job has done its work, so a lost refund must not fail it.
+            with suppress(StorageError):
+                self._add_refunds(changes)
+                self._apply(changes, self._services.clock.now())
+
+    def _add_refunds(self, changes: _Changes) -> None:
+        for member, unused in self._unused.items():
+            changes.add(member, -unused, at=member.charged_at)
+            self._unused[member] = 0
+
+    def _apply(self, changes: _Changes, now: datetime) -> None:
+        if refunded := [change for change in changes.to_list() if change[2] < 0]:
+            with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
+                self._write(changes.rate, refunded, now)
+        if used := [change for change in changes.to_list() if change[2] > 0]:
+            write = partial(self._write, changes.rate, used, now)
+            retry_during_outage(self._run, write, timeout_s=self._services.options.ack_retry_s)
 
     def _find(self, resource: str | None) -> _Changes | None:
         """Find the rate limit of ``resource``, or of the job's queue if it is ``None``."""
@@ -113,7 +137,7 @@ class Debits:
         return None
 
     def _write(self, rate: Rate, debits: Sequence[tuple[str, int, int]], now: datetime) -> None:
-        if rate.is_sliced:
+        if rate.strict:
             self._services.storage.debit_counters(debits, now=now)
             return
         for bucket, window, amount in debits:  # Older journal owners have only this operation.

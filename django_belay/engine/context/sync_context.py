@@ -40,7 +40,7 @@ class JobContext:
         attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
     """
 
-    __slots__ = ("_attempt", "_debits", "_log", "attempt", "id", "job", "kind")
+    __slots__ = ("_attempt", "_log", "attempt", "id", "job", "kind")
 
     def __init__(self, attempt: Attempt) -> None:
         self.job: Job = attempt.run.job
@@ -48,7 +48,6 @@ class JobContext:
         self.kind = self.job.kind
         self.attempt = self.job.attempt
         self._attempt = attempt
-        self._debits: Debits | None = None
         self._log: logging.LoggerAdapter[logging.Logger] | None = None
 
     @property
@@ -331,7 +330,8 @@ class JobContext:
         """Count actual usage, such as tokens or API calls, against a rate limit.
 
         Claiming a job debits the ``estimate`` of its queue's rate limit. The run's first debit against that
-        limit replaces the estimate, and later debits add to it.
+        limit replaces the estimate, and later debits add to it. A strict limit keeps the unused part of the
+        estimate until the run ends.
 
         Args:
             amount: The units used since the last debit. ``0`` only refunds the estimate.
@@ -343,9 +343,9 @@ class JobContext:
         Raises:
             ValueError: ``amount`` is not a non-negative integer, or ``resource`` is empty.
         """
-        if self._debits is None:
-            self._debits = Debits(self._attempt.run, self._attempt.services)
-        return self._debits.debit(amount, resource=resource)
+        attempt = self._attempt
+        attempt.debits = attempt.debits or Debits(attempt.run, attempt.services)
+        return attempt.debits.debit(amount, resource=resource)
 
     def continue_as_new(self, /, **arguments: Any) -> NoReturn:
         """Finish the job and enqueue it again with these arguments and an empty step history.

@@ -187,6 +187,8 @@ class Runner:
         finally:
             run.end()
             run.exit_if_forked()
+            if attempt.debits:
+                attempt.debits.refund()
 
     def _call_function(self, context: JobContext) -> Any:
         attempt = get_attempt(context)
@@ -205,7 +207,11 @@ class Runner:
             function = partial(run.definition.function, *arguments, **self._decode_input(run))
             return attempt.call_async(partial(cancellation.call_async, attempt, function))
 
-        return await call_async_job(call, self._services.options.middleware, get_context(attempt))
+        try:
+            return await call_async_job(call, self._services.options.middleware, get_context(attempt))
+        finally:
+            if attempt.debits and attempt.debits.has_refund:
+                await attempt.caller(attempt.debits.refund)
 
     def _run_chunk(self, run: ChunkRun) -> list[Ack]:
         """Call a chunk's function once, and return the acks of the jobs that still hold their leases (§6)."""
@@ -257,6 +263,7 @@ class Runner:
         finally:
             run.end()
             run.exit_if_forked()
+            context.refund()
 
     def _decode_input(self, run: Run) -> dict[str, Any]:
         """Decrypt a job's input and convert it to keyword arguments."""

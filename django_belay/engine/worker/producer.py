@@ -40,7 +40,7 @@ from django_belay.storage.base import (
 # The pause for a queue whose shared limits admitted no jobs. It is skipped while this process has
 # pending acks, because writing them may free capacity.
 THROTTLE_PAUSE_S = 0.25
-# Under a sliced rate limit, a pause is allowance lost, so it lasts for at most this share of the period.
+# Pausing wastes part of a strict limit's allowance, so pause for at most this share of the period.
 THROTTLE_SHARE = 0.02
 # The maximum backoff for a queue whose claim lock is contended. Each try delays the other queues, but
 # the backoff starts small because concurrent claims also hold the lock briefly.
@@ -285,7 +285,7 @@ class Producer:
         pause_s = self._lock_backoffs[queue].next_s()
         worker_log.log(
             logging.WARNING if pause_s > MAX_LOCK_BACKOFF_S / 2 else logging.INFO,
-            "Queue %r is locked; retrying the claim in %.1f s: %s", queue, pause_s, error,
+            "Cannot claim from queue %r; retrying in %.1f s: %s", queue, pause_s, error,
         )  # fmt: skip
         self._paused_until[queue] = time.monotonic() + pause_s
         self._busy_limited.discard(queue)
@@ -297,13 +297,13 @@ class Producer:
         elif queue in self._busy_limited:
             self._busy_limited.remove(queue)  # It may be empty. The next round's check tells.
         elif not self._awaits_acks:
-            pause_s = min(THROTTLE_PAUSE_S, self._get_sliced_period_s(queue) * THROTTLE_SHARE)
+            pause_s = min(THROTTLE_PAUSE_S, self._get_strict_period_s(queue) * THROTTLE_SHARE)
             self._throttled_until[queue] = time.monotonic() + pause_s
 
-    def _get_sliced_period_s(self, queue: str) -> float:
-        """Return the period of a queue's strict or per-key rate limit, or infinity if it has none."""
+    def _get_strict_period_s(self, queue: str) -> float:
+        """Return the period of a queue's strict rate limit, or infinity if it has none."""
         rate = self._services.queues.get_limits(queue).rate
-        return rate.period_s if rate is not None and rate.is_sliced else math.inf
+        return rate.period_s if rate is not None and rate.strict else math.inf
 
     def _record_round(
         self, shares: dict[str, int], counts: Counter[str], *, claimable: Sequence[str]
@@ -368,7 +368,7 @@ class Producer:
                 return
             self._slots.take(run.job.queue)
             self._executor.add(run)
-        elif self.chunks.add(run, max_wait_s=self._get_sliced_period_s(run.job.queue) / 2):
+        elif self.chunks.add(run, max_wait_s=self._get_strict_period_s(run.job.queue) / 2):
             self._slots.take(run.job.queue)
 
     def _has_slot(self, queue: str) -> bool:
@@ -427,7 +427,7 @@ class Producer:
             retries_s = [
                 max(until - time.monotonic(), 0.0)
                 for queue, until in self._throttled_until.items()
-                if self._get_sliced_period_s(queue) < math.inf
+                if self._get_strict_period_s(queue) < math.inf
             ]
             self._pause(min([self._idle_backoff.next_s(), *retries_s]), completions=1 if is_full else 0)
             return

@@ -175,13 +175,13 @@ class _LimitedClaim:
     def send(self, transaction: Transaction) -> Reply:
         params = {**self._params, **mark_params({self._queue: self._bookmark})}
         params |= {"take": self._take, "width": self._width, "passed": list(self._bookmark.passed)}
-        is_sliced = self._limits.rate is not None and self._limits.rate.is_sliced
+        is_strict = self._limits.rate is not None and self._limits.rate.strict
         if self._limits.partition is None:
-            return transaction.send("claim_limited_sliced" if is_sliced else "claim_limited", params)
+            return transaction.send("claim_limited_sliced" if is_strict else "claim_limited", params)
         if self._bookmark.passed:
             name = "find_passed_per_key" if self._limits.has_key_rates else "find_passed"
             self._throttled = transaction.send(name, params)
-        return transaction.send("claim_partitioned_sliced" if is_sliced else "claim_partitioned", params)
+        return transaction.send("claim_partitioned_sliced" if is_strict else "claim_partitioned", params)
 
     def finish(self, rows: Rows) -> list[Job]:
         """Return the claimed jobs. While keys at their limit fill the scanned rows, claim again after them."""
@@ -253,7 +253,7 @@ def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
             "allowed": rate.allowed,
             "estimate": rate.estimate,
         }
-    if rate and rate.is_sliced:
+    if rate and rate.strict:
         slices = Slices(rate, queue, now)
         params |= {"slice_prefix": slices.slice_prefix, "slice": slices.slice}
         params |= {"mirror": slices.mirror, "mirror_offset": slices.mirror_offset}

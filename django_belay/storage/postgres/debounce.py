@@ -6,11 +6,11 @@ commits, the merge after the later one sees both. The sweeper makes the merges t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any
 
-from django_belay.contract.debounce import current_key, is_debounced, is_next, next_key
+from django_belay.contract.debounce import current_key, is_debounced, next_key
 from django_belay.contract.job import NewJob
 from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import StorageError
@@ -35,12 +35,15 @@ class DebounceMixin(StoreMixin):
     ) -> list[Inserted]:
         """Merge the calls among committed rows, and replace their results with the jobs that took them."""
         waiting = merge_keys(self.session, (job.unique_key for job in jobs), poke=self.poke, now=now)
-        return _replace_results(jobs, inserted, waiting)
-
-    def find_waiting_jobs(self, jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> list[Inserted]:
-        """Return the results that ``merge_calls()`` would give now, without locking anything."""
-        params = _key_params({job.unique_key for job in jobs if is_next(job.unique_key)})
-        return _replace_results(jobs, inserted, self.session.run("find_waiting_jobs", params))
+        found = {key: (job_id, state) for key, job_id, state in waiting}
+        results = list(inserted)
+        for index, job in enumerate(jobs):
+            if job.unique_key in found:
+                job_id, state = found[job.unique_key]
+                results[index] = Inserted(
+                    job_id=job_id, state=state, duplicate=job_id != inserted[index].job_id
+                )
+        return results
 
     def resettle_debounced(self, *, now: datetime) -> int:
         keys = (key for (key,) in self.session.run("find_unmerged_keys"))
@@ -59,7 +62,8 @@ def merge_keys(
         for keys in chunks(list({next_key(key) for key in unique_keys if is_debounced(key)}), CHUNK_SIZE):
             # Keys share 256 locks, because the server's lock table is small.
             locks = list({f"belay_x_debounce:{key[-2:]}" for key in keys})
-            params = {**_key_params(keys), "classes": [0] * len(locks), "names": locks, "now": now}
+            params: dict[str, Any] = {"classes": [0] * len(locks), "names": locks, "now": now}
+            params |= {"next_keys": list(keys), "current_keys": list(map(current_key, keys))}
             params |= timeout_params(None if session.is_joined() else MAX_WAIT_MS)
             _, merged, found = session.run_together(
                 ["lock_advisory", "merge_calls", "find_waiting_jobs"], params
@@ -70,17 +74,3 @@ def merge_keys(
     except StorageError as error:
         logger.warning("Could not update debounced jobs; leaving them to the sweeper: %s", error)
     return waiting
-
-
-def _key_params(next_keys: Collection[str]) -> dict[str, Any]:
-    return {"next_keys": list(next_keys), "current_keys": list(map(current_key, next_keys))}
-
-
-def _replace_results(jobs: Sequence[NewJob], inserted: Sequence[Inserted], waiting: Rows) -> list[Inserted]:
-    found = {key: (job_id, state) for key, job_id, state in waiting}
-    results = list(inserted)
-    for index, job in enumerate(jobs):
-        if job.unique_key in found:
-            job_id, state = found[job.unique_key]
-            results[index] = Inserted(job_id=job_id, state=state, duplicate=job_id != inserted[index].job_id)
-    return results

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import itertools
 import random
@@ -231,10 +232,9 @@ def test_usage_from_a_clock_that_is_ahead_counts_within_reason(store, clock, ahe
     assert len(worker.take()) == admitted
 
 
-@pytest.mark.parametrize("strict", [True, False])
-def test_each_key_has_its_own_allowance_across_queues(store, clock, strict):
+def test_each_key_has_its_own_allowance_across_queues(store, clock):
     limits = Limits(
-        rate=Rate(allowed=3, period_s=10, resource="r", strict=strict, per_key=True), partition=TENANT
+        rate=Rate(allowed=3, period_s=10, resource="r", strict=True, per_key=True), partition=TENANT
     )
     worker = Worker(store, clock, q=limits, other=replace(limits, global_limit=2))
     for tenant, count in (("noisy", 200), (7, 1), ("7", 1), (None, 1), ("", 1)):
@@ -264,6 +264,39 @@ def test_refund_goes_to_the_slice_and_key_of_the_claim(store, clock, tenant):
     assert len(worker.take(3, estimate=6)) == 2  # 4 + 12 of 20
     clock.advance(8)  # The first job's units have expired, although it reported them later.
     assert len(worker.take(9, estimate=2)) == 4
+
+
+@pytest.mark.parametrize("style", ["sync", "async", "chunk"])
+@pytest.mark.parametrize("fails", [False, True])
+def test_estimate_is_refunded_only_when_the_run_can_report_no_more(store, clock, style, fails):
+    worker = Worker(store, clock, q=Limits(rate=replace(STRICT, estimate=6)))
+    admitted = []
+
+    def between_debits():
+        admitted.extend(worker.take(estimate=1))
+        clock.advance(1)
+
+    def call(ctx):
+        ctx.debit(1)
+        between_debits()
+        ctx.debit(3)
+        assert not fails
+
+    async def acall(ctx):
+        await ctx.debit(1)
+        await asyncio.to_thread(between_debits)
+        await ctx.debit(3)
+        assert not fails
+
+    def chunk(ctx, items: list[dict[str, Any]]):
+        call(ctx)
+
+    function = {"sync": call, "async": acall, "chunk": chunk}[style]
+    worker.define(function, "parts", **({"chunk": Chunk(size=1)} if style == "chunk" else {}))
+    worker.add("parts", queue="q")
+    worker.fill(20)
+    assert worker.start(*worker.take(1)) == ["ready" if fails else "succeeded"]
+    assert (len(admitted), len(worker.take(estimate=1))) == (4, 2)
 
 
 def test_usage_above_the_estimate_counts_from_when_it_is_reported(store, clock):

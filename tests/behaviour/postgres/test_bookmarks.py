@@ -168,7 +168,7 @@ def test_claims_follow_the_rules_of_the_contract(request, worker, connection, cl
     rate = rng.choice([None, Rate(allowed=rng.randint(10, 40), period_s=3, estimate=rng.randint(0, 3))])
     partition = rng.choice([None, PARTITION, PARTITION])
     if seed >= 30:
-        flags = {"strict": seed % 3 > 0, "per_key": seed % 3 < 2}
+        flags = {"strict": True, "per_key": seed % 3 < 2}
         rate = Rate(allowed=rng.randint(4, 12), period_s=3, estimate=rng.randint(1, 3), **flags)
     limits = Limits(global_limit=rng.choice([None, 1, 2, 7]), rate=rate, partition=partition)
     limits = limits if limits.is_limited else None
@@ -307,7 +307,7 @@ def test_key_longer_than_index_entry_limit(worker, key_index):
 def test_claim_behind_tenants_at_their_rate_limit_does_not_read_their_backlog(
     worker, key_index, stale_statistics, clock, monkeypatch, tenants
 ):
-    limits = Limits(rate=Rate(allowed=1, period_s=86_400, per_key=True), partition=PARTITION)
+    limits = Limits(rate=Rate(allowed=1, period_s=86_400, strict=True, per_key=True), partition=PARTITION)
     worker.add([f"noisy {number % tenants}" for number in range(6_000)])
     assert len(worker.claim(tenants, limits)) == tenants
     clock.advance(timedelta(hours=2))  # Their leases expire.

@@ -11,9 +11,16 @@ from django.db import connection, transaction
 
 from django_belay import Batch, Debounce, Workflow, client, job, schedules
 from django_belay.db import storage_for_client
-from django_belay.exceptions import ConfigurationError, InvalidWorkflow, Unavailable
+from django_belay.exceptions import ConfigurationError, InvalidWorkflow, StillDeferred, Unavailable
 from django_belay.signals import job_enqueued
-from django_belay.testing import Crons, assert_enqueued, drain, override_belay, run_inline, simulated_time
+from django_belay.testing import (
+    Crons,
+    assert_enqueued,
+    drain,
+    override_belay,
+    run_inline,
+    simulated_time,
+)
 from tests.integration.lookups import count, rows
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
@@ -238,19 +245,73 @@ def test_rollback_changes_nothing_and_the_delay_starts_at_the_commit(reindex, cl
 
 
 @committed
-@pytest.mark.postgres
-def test_id_can_be_stored_in_the_transaction(reindex):
+def test_id_is_refused_until_the_commit(reindex):
     first = reindex.enqueue(1)
     with transaction.atomic():
-        ids = [reindex.enqueue(pk).id for pk in (1, 2, 2)]
-    assert ids == [first.id, *[rows()[1].id] * 2]
+        handle, report = reindex.enqueue(1), reindex.enqueue_many([{"pk": 1}, {"pk": 2}])
+        for use in (lambda: handle.id, handle.cancel, handle.result, lambda: report.ids):
+            with pytest.raises(StillDeferred, match="no ID until its transaction commits"):
+                use()
+        assert (handle.duplicate, len(report), "held" in repr(handle)) == (None, 2, True)
+        assert "2 inserted" in repr(report)
+    assert (handle.id, report.ids) == (first.id, [first.id, rows()[1].id])
+
+
+@committed
+def test_job_gets_the_final_id_of_a_call_in_a_transaction(reindex):
+    @job(kind="debounce.caller")
+    def caller(ctx):
+        ctx.step("first", lambda: 1)
+        with transaction.atomic():
+            handle = reindex.enqueue(1)
+        return handle.id
+
+    first, handle = reindex.enqueue(1), caller.enqueue()
+    drain()
+    assert handle.result(timeout=0) == first.id
+
+
+def test_retried_job_repeats_its_call(clock, seen):
+    versions = []
+    index = job(kind="debounce.index", debounce=0)(lambda: seen.append(versions[-1]))
+
+    @job(kind="debounce.load", backoff=[60])
+    def load(ctx):
+        versions.append(ctx.attempt)
+        index.enqueue()
+        ctx.step("fetch", lambda: 1)
+        assert ctx.attempt == 2
+
+    handle = load.enqueue()
+    drain()
+    wait(clock, 100)
+    assert (seen, states()) == ([1, 2], ["succeeded"] * 3)
+    handle.replay()
+    assert count() == 3
+
+
+@override_belay(
+    QUEUES={
+        "default": {"partition": ("input", "shop"), "rate": {"allowed": 1, "period": 10, "per_key": True}}
+    }
+)
+def test_job_counts_for_the_partition_key_of_its_newest_call(seen):
+    sync = job(kind="debounce.sync", debounce=Debounce(0, key=lambda shop, pk: pk))(
+        lambda shop, pk: seen.append(shop)
+    )
+    for shop, pk in ("a1", "b2"):
+        sync.enqueue(shop, pk)
+    drain(limit=1)
+    sync.enqueue("a", "2")
+    drain()
+    assert seen == ["a"]
 
 
 @committed
 @pytest.mark.postgres
 @pytest.mark.parametrize("cause", ["outage", "manual commit"])
 def test_sweeper_merges_calls_that_were_not_merged_after_their_commit(reindex, clock, seen, caplog, cause):
-    first = reindex.enqueue(1, "a")
+    reindex.enqueue(1, "a")
     if cause == "outage":
         with mock.patch.object(storage_for_client().session, "run_together", side_effect=Unavailable("down")):
             reindex.enqueue_many([{"pk": 1, "text": text} for text in "bc"])
@@ -258,7 +319,7 @@ def test_sweeper_merges_calls_that_were_not_merged_after_their_commit(reindex, c
     else:
         transaction.set_autocommit(False)
         with transaction.atomic():
-            assert reindex.enqueue(1, "b") == first
+            reindex.enqueue(1, "b")
         reindex.enqueue(1, "c")
         transaction.commit()
         transaction.set_autocommit(True)
@@ -281,7 +342,7 @@ def test_sweeper_merges_calls_that_an_older_journal_owner_stored(reindex, seen):
 @pytest.mark.postgres
 def test_round_trips(reindex, django_assert_num_queries):
     reindex.enqueue(1)
-    with transaction.atomic(), django_assert_num_queries(2):
+    with transaction.atomic(), django_assert_num_queries(1):
         reindex.enqueue_many([{"pk": pk} for pk in range(50)])
 
 
@@ -324,6 +385,10 @@ def test_invalid_option(debounce):
 def test_unsupported_combinations_are_refused(reindex):
     with pytest.raises(ConfigurationError, match="unique cannot be combined with debounce"):
         reindex.using(unique=True)
+    with pytest.raises(ConfigurationError, match="expires cannot be combined with debounce"):
+        job(kind="debounce.expiring", expires=60)(lambda: None).using(debounce=5)
+    with pytest.raises(ConfigurationError, match="max_delay must be a delay of 300 seconds"):
+        reindex.using(debounce=Debounce(5, max_delay=60)).using(debounce=300)
     (flow := Workflow()).add("a", reindex, pk=1)
     with pytest.raises(InvalidWorkflow, match="cannot be debounced"):
         flow.enqueue()

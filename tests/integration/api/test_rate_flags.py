@@ -65,14 +65,12 @@ def test_override_by_another_program_replaces_the_flags() -> None:
 
 
 def test_command_sets_flags() -> None:
-    assert '"strict"' in command(
-        "put", "ai", "--rate=2/m", "--strict", "--per-key", "--partition=meta:tenant"
-    )
+    assert '"strict"' in command("put", "ai", "--rate=2/m", "--per-key", "--partition=meta:tenant")
     assert effective("ai")["rate"] == FLAGGED
     assert "per_key" in command("list")
     with pytest.raises(CommandError, match="require --rate"):
         command("put", "ai", "--strict")
-    with pytest.raises(CommandError, match="without a partition"):
+    with pytest.raises(CommandError, match="has no 'partition'"):
         command("put", "ai", "--rate=2/m", "--per-key", "--dry-run")
 
 
@@ -80,7 +78,8 @@ def test_command_sets_flags() -> None:
     ("options", "message"),
     [
         ({"rate": {**RATE, "strict": 1}}, "cannot be 1"),
-        ({"rate": FLAGGED}, "per key without a partition"),
+        ({"rate": FLAGGED}, "has no 'partition'"),
+        ({"rate": {**FLAGGED, "strict": False}, "partition": TENANT}, "cannot be False"),
         ({"rate": {**SHARED, "period": 5}}, "'a', 'b' share the resource 'api'"),
         ({"rate": {**SHARED, "per_key": True}, "partition": TENANT}, "differ in 'period' or 'per_key'"),
     ],
@@ -103,8 +102,15 @@ def test_override_can_use_the_partition_in_the_settings() -> None:
 def test_resource_is_strict_if_any_of_its_queues_is() -> None:
     assert get_worker_rate("b").strict
     assert effective("b")["rate"]["strict"]
-    queues.put("a", rate=SHARED)
+    queues.put("a", rate=RATE)
     assert not get_worker_rate("b").strict
+
+
+@override_belay(QUEUES={"ai": {"rate": {**RATE, "per_key": True}, "partition": TENANT}})
+def test_override_keeps_the_flags_in_the_settings() -> None:
+    lowered = Rate(allowed=1, period_s=20, strict=True, per_key=True)
+    assert queues.put("ai", rate={"allowed": 1, "period": 20}).effective.limits.rate == lowered
+    assert get_worker_rate("ai") == lowered
 
 
 @override_belay(QUEUES={"a": {"rate": {**SHARED, "strict": True}}})

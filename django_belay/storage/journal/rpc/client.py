@@ -231,10 +231,10 @@ class RemoteStore(_Forwarder):
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:
-        if (rate := limits.rate) is not None and rate.is_sliced:
+        if (rate := limits.rate) is not None and rate.strict:
             wanted = LimitedDemand(demand=demand, limits=limits, local_limit=local_limit)
             try:
-                jobs = self.claim_sliced(round_, wanted, strict=rate.strict, per_key=rate.per_key, now=now)
+                jobs = self.claim_sliced(round_, wanted, per_key=rate.per_key, now=now)
             except UnknownOperation as error:  # Only this queue waits for an owner that runs a newer version.
                 raise Contended(str(error)) from error
         else:

@@ -208,11 +208,11 @@ class ClaimOperations(Operations):
 
     @write(repeatable=True)
     def claim_sliced(
-        self, round_: ClaimRound, wanted: LimitedDemand, *, strict: bool, per_key: bool, now: datetime
+        self, round_: ClaimRound, wanted: LimitedDemand, *, per_key: bool, now: datetime
     ) -> list[Job]:
-        """Claim under a rate limit with flags, which the RPC form of ``Rate`` and older owners lack."""
+        """Claim under a strict rate limit, which older owners and the RPC form of ``Rate`` do not know."""
         assert wanted.limits.rate is not None
-        limits = replace(wanted.limits, rate=replace(wanted.limits.rate, strict=strict, per_key=per_key))
+        limits = replace(wanted.limits, rate=replace(wanted.limits.rate, strict=True, per_key=per_key))
         return self.claim_limited(
             round_, demand=wanted.demand, limits=limits, local_limit=wanted.local_limit, now=now
         )
@@ -418,7 +418,7 @@ def _build_rate_admission(txn: Transaction, demand: Demand, rate: Rate | None) -
         return lambda key: demand.take
     counters, read = slices.Slices(rate, demand.queue, txn.now), txn.memory.read_counts
     admit = partial(admit_under_rate, rate, demand=demand.take, now=txn.now)
-    if rate.is_sliced:
+    if rate.strict:
         unsliced = counters.count_unsliced(read)
         return lambda key: admit(WindowUsage(current=unsliced + counters.count_sliced(read, key)))
     window, bucket = counters.window, counters.bucket

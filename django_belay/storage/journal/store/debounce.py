@@ -58,7 +58,7 @@ def release_next_jobs(txn: Transaction, job_ids: Iterable[int]) -> None:
 
 def resettle(txn: Transaction) -> int:
     """Merge the calls and release the next jobs that an import or an older journal owner has left behind."""
-    held = [row for row in txn.indexes.open.values() if row["state"] == "held" and is_next(row["unique_key"])]
+    held = [row for row in txn.indexes.held.values() if is_next(row["unique_key"])]
     for row in sorted(held, key=lambda row: row["id"]):
         if row["unique_mode"] is None:
             if (job := merge_call(txn, txn.edit(row)))["id"] != row["id"]:

@@ -62,6 +62,7 @@ class Indexes:
         self.open: dict[int, Row] = {}
         self.ready_queues: dict[str, ReadyQueue] = {}
         self.running: defaultdict[str, set[int]] = defaultdict(set)
+        self.held: dict[int, Row] = {}
         self.leases: list[tuple[int, int]] = []
         self.no_expiry_before = 0
         self.waiting: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
@@ -112,6 +113,8 @@ class Indexes:
         elif state == "awaiting":
             for signal in list_awaited_signals(row):
                 self.waiting[signal].add(job_id)
+        elif state == "held":
+            self.held[job_id] = row
         if row["unique_key"] is not None:
             self._get_key_index(row)[row["unique_key"]] = job_id
         if row["cron_name"] is not None and row["cron_slot"] is not None:
@@ -131,6 +134,8 @@ class Indexes:
         elif state == "awaiting":
             for signal in list_awaited_signals(row):
                 _discard(self.waiting, signal, job_id)
+        elif state == "held":
+            self.held.pop(job_id, None)
         key = row["unique_key"]
         if key is not None and (holders := self._get_key_index(row)).get(key) == job_id:
             del holders[key]

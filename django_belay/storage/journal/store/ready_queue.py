@@ -103,6 +103,7 @@ class ReadyQueue:
                 and row["queue"] == self._queue
                 and is_claimable(row)
                 and make_entry(row) == entry
+                and self._key(row) == key
             ):
                 if entry[1] <= now_ms:
                     return row

@@ -99,7 +99,7 @@ class JournalOperations(
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
         """Settle workflows that have held jobs. This is a safeguard, since acks settle them atomically."""
         with self.journal.lock:
-            held = {row["workflow_id"] for row in self.memory.indexes.open.values() if row["state"] == "held"}
+            held = {row["workflow_id"] for row in self.memory.indexes.held.values()}
         return sum(
             self._write("resettle", now, partial(transitions.resettle, workflow_id=workflow_id))
             for workflow_id in sorted(value for value in held if value is not None)[:limit]
