@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -187,7 +188,7 @@ def create_alive_file(path: Path) -> None:
 def parse_queues(texts: Sequence[str], known: Collection[str] = ()) -> dict[str, int | None]:
     """Parse ``--queue`` values, which are lists of ``NAME`` or ``NAME=LIMIT``."""
     limits: dict[str, int | None] = {}
-    for item in arguments.get_names("--queue", texts, lambda text: text.rsplit("=", 1)[0] in known):
+    for item in arguments.get_names("--queue", texts, lambda text: re.sub("=[^=,]*$", "", text) in known):
         text, has_limit, number = item.partition("=")
         name = text if text in known else arguments.parse(f"name in --queue {item!r}", parse_name, text)
         previous = limits.setdefault(name, None)

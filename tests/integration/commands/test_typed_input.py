@@ -195,6 +195,11 @@ def test_name_with_a_comma_is_kept_whole() -> None:
     assert [signal.name for signal in client.signals("1,2")] == ["go"]
 
 
+def test_worker_accepts_a_list_that_starts_with_a_limit(started: list[Any]) -> None:
+    command("belay_worker --queue default=20,mail")
+    assert started[0].queues == {"default": 20, "mail": None}
+
+
 def test_worker_uses_the_last_limit_of_a_queue(started: list[Any]) -> None:
     assert "two limits" in command("belay_worker --queue mail=2 --queue mail=3")[1]
     assert started[0].queues == {"mail": 3}
