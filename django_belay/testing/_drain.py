@@ -208,7 +208,8 @@ class _Drain:
     def run(self, *, with_scheduled: bool) -> DrainReport:
         while self._is_below_limit():
             self._sweeper.reconcile()
-            if not self._run_due() and not (with_scheduled and self._advance_to_next_job()):
+            checked_at = self._clock.now()
+            if not self._run_due() and not (with_scheduled and self._advance_to_next_job(checked_at)):
                 break
         return DrainReport(runs=tuple(self._runs))
 
@@ -320,9 +321,8 @@ class _Drain:
         if self._raise_failures and run.outcome in ("failed", "retry") and run.error is not None:
             raise run.error
 
-    def _advance_to_next_job(self) -> bool:
-        """Advance the clock to when the next job is due, and return whether there is such a job."""
-        now = self._clock.now()
+    def _advance_to_next_job(self, after: datetime) -> bool:
+        """Advance the clock until the first job that is due ``after`` a time, and return whether there is one."""
         scheduled = JobFilter(states=_READY, queue=self._queue)
         ready = self._storage.list_jobs(scheduled, limit=_MAX_LISTED)
         paused = {info.name for info in queues.list() if _is_paused_here(info)}
@@ -331,14 +331,14 @@ class _Drain:
             for job in ready
             # Skip unregistered kinds, which would be snoozed forever.
             if job.ready_at is not None
-            and job.ready_at > now
+            and job.ready_at > after
             and job.kind in registry
             and job.queue not in paused
         ]
         for ready_at, job_id in sorted(due_times):
             # A job that only another SDK can resume would also be snoozed forever.
             if find_foreign_step(self._storage.get_steps(job_id)) is None:
-                self._clock.advance_to(ready_at)
+                self._clock.advance_to(max(ready_at, self._clock.now()))
                 return True
         return False
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -385,6 +386,20 @@ def test_with_scheduled_moves_a_simulated_clock(belay_clock: SimClock) -> None:
     drain(with_scheduled=True)
     assert ran == ["first", "second"]
     assert belay_clock.now() == started + timedelta(hours=2)
+
+
+def test_with_scheduled_runs_a_job_that_becomes_due_just_after_a_claim(belay_clock: SimClock) -> None:
+    note.using(run_after=timedelta(seconds=1)).enqueue("late")
+    storage = type(storage_for_client().storage)
+    claim = storage.claim
+
+    def slow_claim(*args: Any, **kwargs: Any) -> Any:
+        belay_clock.advance(2)
+        return claim(*args, **kwargs)
+
+    with mock.patch.object(storage, "claim", slow_claim):
+        drain(with_scheduled=True)
+    assert ran == ["late"]
 
 
 def test_with_scheduled_runs_retries_on_real_clock() -> None:
