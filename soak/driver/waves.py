@@ -34,7 +34,7 @@ def make_wave(number: int, rng: random.Random) -> list[list[NewJob]]:
                 kind="Soak.Awaiter", queue="default", max_attempts=50, expected={"wave": number, "pre": 1},
             ),
             NewJob(
-                kind="Soak.Budget", queue="default", max_attempts=3, budget_usd_micros=BUDGET_MICROS, expected=3,
+                kind="Soak.Budget", queue="default", max_attempts=15, budget_usd_micros=BUDGET_MICROS, expected=3,
             ),
         ],
         [

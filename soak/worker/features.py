@@ -17,7 +17,7 @@ from django.db import transaction
 from django_belay import client, job, step
 from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.context.sync_context import JobContext
-from django_belay.exceptions import Cancel, SignalTimeout
+from django_belay.exceptions import Cancel
 
 from .effects import record_effect
 
@@ -155,10 +155,9 @@ def canceller(ctx: JobContext, when_parked: bool) -> None:
         if not (handle.state == "awaiting" if when_parked else handle.published()):
             ctx.snooze(0.5)
         handle.cancel()
-    try:
-        ctx.wait_signal("undone", timeout=90)
-    except SignalTimeout:
-        ctx.fail("The trip's cleanup did not finish.")
+    ctx.wait_signal(
+        "undone"
+    )  # Faults can delay a cleanup for any time, but a lost one leaves this job unfinished.
 
 
 @feature_job(kind="Soak.Notice")

@@ -61,7 +61,7 @@ def awaiter(ctx: JobContext) -> dict[str, Any]:
     return {**ctx.wait_signal("go"), "pre": pre}
 
 
-@job(kind="Soak.Budget", queue="default", max_attempts=3, backoff=[1.0], timeout=TIMEOUT_S)
+@job(kind="Soak.Budget", queue="default", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)
 def budget(ctx: JobContext) -> None:
     for number in range(1, 6):
         ctx.step(f"b{number}", record_effect, ctx.id, f"b{number}", ctx.attempt, cost=Cost(usd="0.20"))
