@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -15,7 +15,7 @@ from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import StorageError, Unavailable
+from django_belay.exceptions import Snooze, StorageError, Unavailable
 
 
 def is_late(run: Run, services: Services) -> bool:
@@ -24,12 +24,24 @@ def is_late(run: Run, services: Services) -> bool:
     return rate is not None and rate.strict and services.clock.now() - run.charged_at > get_margin(rate) / 2
 
 
-def confirm_start(runs: Sequence[Run], services: Services) -> bool:
-    """Move the estimates of one queue's late runs to the present, and return whether the runs may start.
+def confirm_start(runs: Sequence[Run], services: Services) -> Iterator[Callable[[], None]]:
+    """Yield blocking writes that move the estimates of one queue's late runs to the present, until none is late.
 
-    They may not if the estimates have stopped counting, because other jobs may have used the units since.
+    Raises:
+        Snooze: The runs cannot be counted, so they keep their place in the queue. If their estimates have
+            stopped counting, other jobs may have used the units since.
     """
-    lead = timedelta(0)
+    lead, snooze = timedelta(0), Snooze(min(run.job.ready_at or run.claimed_at for run in runs))
+
+    def write(changes: _Changes, expires_at: datetime) -> None:
+        try:
+            if (now := services.clock.now()) < expires_at and (debits := changes.to_list()):
+                services.storage.debit_counters(debits, now=now)
+        except StorageError as error:
+            raise snooze from error
+        if services.clock.now() >= expires_at:
+            raise snooze
+
     while late := [run for run in runs if is_late(run, services)]:
         queue, now = late[0].job.queue, services.clock.now()
         if (rate := (limits := services.queues.get_limits(queue)).rate) is None:
@@ -40,15 +52,8 @@ def confirm_start(runs: Sequence[Run], services: Services) -> bool:
             changes.add(run, -rate.estimate, at=run.charged_at)
             run.charged_at = now + lead
             changes.add(run, rate.estimate, at=run.charged_at)
-        try:
-            if now < expires_at and (debits := changes.to_list()):
-                services.storage.debit_counters(debits, now=now)
-        except StorageError:
-            return False
-        if services.clock.now() >= expires_at:
-            return False
+        yield partial(write, changes, expires_at)
         lead = 2 * (services.clock.now() - now)  # If the write made them late again, allow for the next one.
-    return True
 
 
 class _Changes:

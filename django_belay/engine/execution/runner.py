@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -25,7 +25,7 @@ from django_belay.engine.context.async_context import get_async_context
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.child_waits import park_again
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
-from django_belay.engine.context.debits import confirm_start
+from django_belay.engine.context.debits import confirm_start, is_late
 from django_belay.engine.context.pools import track_pools
 from django_belay.engine.context.sync_context import JobContext, get_attempt, get_context
 from django_belay.engine.execution import cancellation
@@ -133,22 +133,11 @@ class Runner:
 
     def start_or_park(self, attempt: Attempt) -> list[Ack]:
         """Announce the job's start, or submit and return an ack if it cannot resume here yet."""
-        run = attempt.run
-        outcome = None if run.is_first else self._get_wait_outcome(attempt)
-        if outcome is None and confirm_start([run], self._services):
+        if attempt.run.is_first or (outcome := self._get_wait_outcome(attempt)) is None:
             call_hook(self._services.hooks.job_started, get_context(attempt))
             return []
-        return self._park(run, [run], outcome)
-
-    def _park(self, run: Run, members: Sequence[Run], outcome: Awaiting | Snoozed | None = None) -> list[Ack]:
-        """Submit and return the acks of jobs that do not start. By default, they keep their place in the queue."""
-        run.end()
-        acks = [
-            Ack(
-                lease=member.lease, outcome=outcome or Snoozed(until=member.job.ready_at or member.claimed_at)
-            )
-            for member in members
-        ]
+        attempt.run.end()
+        acks = [Ack(lease=attempt.run.lease, outcome=outcome)]
         self.finisher.submit(acks, False)
         return acks
 
@@ -195,7 +184,17 @@ class Runner:
         definition = attempt.run.definition
         arguments = (context,) if definition.takes_context else ()
         function = partial(definition.function, *arguments, **self._decode_input(attempt.run))
+        if self._is_late(attempt):
+            self._confirm_start(attempt.run, [attempt.run])
         return attempt.call(partial(cancellation.call, attempt, function))
+
+    def _is_late(self, attempt: Attempt) -> bool:
+        return is_late(attempt.run, self._services) and not attempt.steps.is_read_only
+
+    def _confirm_start(self, run: Run, members: Sequence[Run]) -> None:
+        for write in confirm_start(members, self._services):
+            with run.engine():
+                write()
 
     async def call_async(self, attempt: Attempt) -> Any:
         """Call an async job inside its middleware."""
@@ -205,7 +204,13 @@ class Runner:
             run.check()  # The attempt may have been stopped while middleware ran in a thread.
             arguments = (get_async_context(attempt),) if run.definition.takes_context else ()
             function = partial(run.definition.function, *arguments, **self._decode_input(run))
-            return attempt.call_async(partial(cancellation.call_async, attempt, function))
+            start = partial(attempt.call_async, partial(cancellation.call_async, attempt, function))
+            return start_late(start) if self._is_late(attempt) else start()
+
+        async def start_late(start: Callable[[], Awaitable[Any]]) -> Any:
+            for write in confirm_start([run], self._services):  # Waiting for the loop can make it late again.
+                await attempt.caller(write)
+            return await start()
 
         try:
             return await call_async_job(call, self._services.options.middleware, get_context(attempt))
@@ -216,8 +221,6 @@ class Runner:
     def _run_chunk(self, run: ChunkRun) -> list[Ack]:
         """Call a chunk's function once, and return the acks of the jobs that still hold their leases (§6)."""
         members = [member for member in run.members if not member.is_interrupted]
-        if not confirm_start(members, self._services):
-            return self._park(run, members)
         for member in members:
             call_hook(self._services.hooks.job_started, JobContext(Attempt(member, self._services)))
         started = time.perf_counter()
@@ -253,9 +256,12 @@ class Runner:
 
     def _call_chunk_function(self, run: ChunkRun, context: ChunkContext, items: list[Any]) -> Any:
         arguments = (context, items) if run.definition.takes_context else (items,)
-        call = with_middleware(
-            lambda _context: run.definition.function(*arguments), self._services.options.middleware
-        )
+
+        def call_function(_context: JobContext) -> Any:
+            self._confirm_start(run, run.members)
+            return run.definition.function(*arguments)
+
+        call = with_middleware(call_function, self._services.options.middleware)
         try:
             run.begin()
             # Middleware receives the ChunkContext in place of a JobContext.

@@ -18,7 +18,6 @@ from typing import Any, cast
 from django_belay._compat.cpython import allow_another_thread
 from django_belay.engine.context.attempt import Attempt
 from django_belay.engine.context.blocking import BlockingCalls
-from django_belay.engine.context.debits import is_late
 from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import AsyncRun, Resource, Run, active_run, current_run
@@ -139,7 +138,7 @@ class AsyncExecutor:
 
     async def _execute(self, run: AsyncRun) -> list[Ack]:
         attempt = Attempt(run, self._services, caller=self._blocking.call)
-        if not run.is_first or self._services.hooks.wants_start() or is_late(run, self._services):
+        if not run.is_first or self._services.hooks.wants_start():
             park_acks = await self._blocking.call(lambda: self._runner.start_or_park(attempt))
             if park_acks:
                 return park_acks

@@ -46,8 +46,9 @@ def backend(request):
 class Worker(Workbench):
     """Claims from limited queues. Its jobs record their start and report their ``units``, if they have any."""
 
-    def __init__(self, store, clock, **limits):
-        super().__init__(store, clock, queues={name: QueueOptions(limits=it) for name, it in limits.items()})
+    def __init__(self, store, clock, middleware=(), **limits):
+        queues = {name: QueueOptions(limits=it) for name, it in limits.items()}
+        super().__init__(store, clock, queues=queues, middleware=middleware)
         self.started = []
 
         def call(ctx, tenant: Any = None, units: Any = None, duration_s: float = 0):
@@ -323,6 +324,24 @@ def test_late_start_counts_from_the_start(store, clock):
     clock.advance(6)
     assert worker.start(run) == ["succeeded"]
     assert len(worker.take()) == 1
+    clock.advance(10)
+    assert worker.take() == []
+
+
+@pytest.mark.parametrize("kind", ["k", "async"])
+def test_start_counts_from_the_call_of_the_function(store, clock, kind):
+    def delay(context, call_next):
+        clock.advance(6)  # As if another job had blocked the event loop.
+        return call_next(context)
+
+    async def call():
+        pass
+
+    worker = Worker(store, clock, (delay,), q=Limits(rate=replace(STRICT, allowed=1)))
+    worker.define(call, "async")
+    worker.add(kind, queue="q")
+    worker.fill(1)
+    assert worker.start(*worker.take()) == ["succeeded"]
     clock.advance(10)
     assert worker.take() == []
 

@@ -9,7 +9,7 @@ from django.core.management import CommandError
 from django.db import connection
 from django.utils import timezone
 
-from django_belay import conf, queues
+from django_belay import client, conf, queues
 from django_belay.contract.admission import Rate
 from django_belay.engine.queue_table import QueueTable, rows_from_json, rows_to_json
 from django_belay.exceptions import InvalidQueue
@@ -129,4 +129,7 @@ def test_drain_applies_a_strict_limit_to_each_key() -> None:
         clock.advance(60)
         assert len(drain()) == 0
         clock.advance(3)
-        assert len(drain()) == 2
+        report = drain()
+        assert len(report) == 2
+        clock.advance(3600)
+        assert client.replay(report.job_ids[0]).agrees
