@@ -286,7 +286,7 @@ def test_retried_job_repeats_its_call(clock, seen):
     drain()
     wait(clock, 100)
     assert (seen, states()) == ([1, 2], ["succeeded"] * 3)
-    handle.replay()
+    assert handle.replay().agrees
     assert count() == 3
 
 
