@@ -43,7 +43,7 @@ def insert_once(insert: Insert, jobs: Sequence[NewJob], *, is_random_id: bool) -
     call, found = effects.find(_digest(jobs, workflow_id if is_random_id else None))
     if len(found) == len(jobs):
         # The job may have changed its data again, so calls of a debounced job are repeated.
-        if not attempt.steps.is_read_only and (calls := [job for job in jobs if is_next(job.unique_key)]):
+        if calls := [job for job in jobs if is_next(job.unique_key)]:
             insert(calls)
         results = [Inserted(job_id=pk, state=state, duplicate=duplicate) for pk, state, duplicate, _ in found]
         return Insertion(results, workflow_id=found[0][3])
