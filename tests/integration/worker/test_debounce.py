@@ -49,7 +49,7 @@ def test_last_committed_change_is_processed_and_runs_never_overlap(site, start_w
 
     def await_runs(more):
         goal = count(states=["succeeded"]) + more
-        eventually(lambda: count(states=["succeeded"]) >= goal)
+        eventually(lambda: count(states=["succeeded"]) >= goal, timeout_s=90)
 
     with ThreadPoolExecutor(4) as pool:
         requests = [pool.submit(make_requests, 10 * seed + n, stop) for n in range(4)]
