@@ -122,7 +122,7 @@ def expect(connection, take, limits, finished, now):
         if (state == "ready" and at is None) or (state in ("ready", "awaiting") and at and at <= now)
     ]
     limits = limits or Limits()
-    if (rate := limits.rate) and rate.is_sliced:
+    if (rate := limits.rate) and rate.strict:
         counters = Slices(rate, QUEUE, now)
 
         def read(*bounds):
