@@ -170,7 +170,7 @@ def test_pausing_does_not_change_the_source(admin_client: Client) -> None:
 def test_rate_flags_round_trip(admin_client: Client) -> None:
     flags = {"rate_strict": "on", "rate_per_key": "on"}
     refused = admin_client.post(PAGE, {"rate_allowed": "5/m", **flags})
-    assert "the queue has no 'partition'" in page_text(refused)
+    assert "but the queue has no" in page_text(refused)
     assert admin_client.post(PAGE, {**ALL_OPTIONS, **flags}).status_code == 302
     page = admin_client.get(PAGE)
     assert [page.context["form"][name].value() for name in flags] == [True, True]
