@@ -135,9 +135,9 @@ def _budget(snapshot: Snapshot) -> Findings:
             continue
         count += 1
         errors = [entry.get("error") for entry in job.errors]
-        exceeded_budget = errors[-1:] == ["budget_exceeded"] and steps[job.id] == 3
-        all_leases_expired = errors == [LEASE_EXPIRED] * job.max_attempts and steps[job.id] <= 3  # See §6.
-        if job.state != "failed" or not (exceeded_budget or all_leases_expired):
+        # A step that runs twice is charged twice (§8.2), so fewer than three can exceed the budget.
+        is_spent = steps[job.id] <= 3 and job.spent_usd_micros > (job.budget_usd_micros or 0)
+        if job.state != "failed" or errors[-1:] != ["budget_exceeded"] or not is_spent:
             violations.append(
                 f"job {job.id} is {job.state} ({errors!r:.60}) after {steps[job.id]} paid steps"
             )

@@ -110,6 +110,7 @@ def test_valid_data_passes() -> None:
         ("uni", change("Soak.Uni", unique_key=None)),
         ("budget", change("Soak.Budget", errors=[])),
         ("budget", change("Soak.Budget", state="succeeded", errors=[{"error": LEASE_EXPIRED}] * 3)),
+        ("budget", change("Soak.Budget", spent_usd_micros=400_000)),
         ("attempts", change("Soak.Step", attempt=16)),
         ("spawn-idempotency", duplicate("Soak.Child")),
         ("cron-dedup", duplicate(CRON_KIND)),
@@ -125,6 +126,15 @@ def test_check_detects_violation(check: str, corrupt: Callable[[Snapshot], objec
     snapshot = valid_snapshot()
     corrupt(snapshot)
     assert check in [result.name for result in run_checks(snapshot) if not result.passed]
+
+
+def test_step_that_ran_twice_can_exceed_the_budget() -> None:
+    snapshot = valid_snapshot()
+    last = next(step for step in snapshot.steps if step.name == "b3")
+    snapshot.steps.remove(last)
+    assert [result.name for result in run_checks(snapshot) if not result.passed] == ["spend"]
+    snapshot.effects.extend(Effect(last.job_id, "b2", attempt) for attempt in (1, 2))
+    assert all(result.passed for result in run_checks(snapshot))
 
 
 def test_missing_job_does_not_crash_other_checks() -> None:
