@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any
+from typing import Any, cast
 
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async
@@ -81,7 +81,12 @@ def prepare(name: str, opts: object) -> dict[str, JSON]:
     stored = queue_opts.to_stored(check(name, opts))
     if "rate" in stored:
         rows = [*storage_for_client().storage.list_queues(), QueueRow(name=name, opts=stored)]
-        if problems := _describe_all(rows)[name].problems:
+        info, given = _describe_all(rows)[name], cast(Any, opts)["rate"]
+        problems = [*info.problems]
+        for flag in queue_opts.RATE_FLAGS:
+            if getattr(info.effective.limits.rate, flag) and flag in given and not given[flag]:
+                problems.append(f"rate.{flag} cannot be False, because the settings or another queue set it.")
+        if problems:
             raise InvalidQueue(f"Invalid options for queue {name!r}: {' '.join(problems)}")
     return stored
 

@@ -54,6 +54,7 @@ class Attempt:
         contexts: The job's ``ctx`` objects by class, while it runs.
         caller: Runs the storage calls of async code.
         variables: The context variables of an async job's function, if ``caller`` depends on them.
+        debits: The run's rate limit debits, once it has made any.
         parked_on: The waits for which the run was suspended.
         spawned_at: When a first run last began a spawn whose insert then added every child job.
         succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.

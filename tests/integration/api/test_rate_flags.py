@@ -110,6 +110,9 @@ def test_resource_is_strict_if_any_of_its_queues_is() -> None:
 def test_override_keeps_the_flags_in_the_settings() -> None:
     lowered = Rate(allowed=1, period_s=20, strict=True, per_key=True)
     assert queues.put("ai", rate={"allowed": 1, "period": 20}).effective.limits.rate == lowered
+    for flag in ("strict", "per_key"):
+        with pytest.raises(InvalidQueue, match=f"rate.{flag} cannot be False"):
+            queues.put("ai", rate={**RATE, flag: False})
     assert get_worker_rate("ai") == lowered
 
 
