@@ -12,12 +12,13 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from django_belay.contract.cleanup import CLEANUP
-from django_belay.contract.job import JSON, Job
+from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, UnknownKind
 
 if TYPE_CHECKING:
     from django_belay.contract.inputs import InputCodec
+    from django_belay.extensions import Extension
 
 #: A sequence of retry delays, or a function from the attempt number (starting at 1) to a delay.
 BackoffOption: TypeAlias = Callable[[int], float | timedelta] | Sequence[float]
@@ -114,8 +115,7 @@ class JobDefinition:
 
     Attributes:
         item_type: The dataclass of a chunk job's items, or ``None`` if the codec builds them.
-        on_claim: Set only for Celery tasks. Receives a claimed job and the time, and returns the options of
-            that run or raises ``Snooze``.
+        extension: The extension that runs the job, if it is another framework's task.
     """
 
     kind: str
@@ -126,27 +126,25 @@ class JobDefinition:
     takes_context: bool = True
     is_async: bool = False
     item_type: Callable[..., Any] | None = None
-    on_claim: Callable[[Job, datetime], JobOptions] | None = None
-
-    @property
-    def is_celery_task(self) -> bool:
-        return self.on_claim is not None
+    extension: Extension | None = None
 
 
 class Registry:
     """Job definitions by kind and alias. Populated at import time, then read from any thread.
 
     Attributes:
-        load: Registers the project's Celery tasks. It is called only when they may be needed, because web
-            processes do not otherwise import them all.
-        celery_queues: The queues that those tasks are routed to, with their default concurrency.
+        extensions: The integrations that run other frameworks' tasks.
     """
 
     def __init__(self) -> None:
         self._by_kind: dict[str, JobDefinition] = {}
         self.on_register: Callable[[JobDefinition], None] | None = None
-        self.load: Callable[[], None] = lambda: None
-        self.celery_queues: dict[str, int] = {}
+        self.extensions: list[Extension] = []
+
+    def load(self) -> None:
+        """Register the extensions' tasks. This is delayed because web processes rarely need them all."""
+        for extension in self.extensions:
+            extension.load()
 
     def register(self, definition: JobDefinition) -> None:
         """Add a definition. Raise ``ConfigurationError`` if another function has its kind or an alias."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import datetime
 from typing import Any
@@ -21,13 +21,10 @@ from django_belay.storage.base import CronRow, ForeignCronRow
 #: The options that every SDK accepts in ``belay_crons.opts``. All others come from the job's definition.
 OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "meta", "unique")
 
-#: Functions that return the schedules in an integration's own settings, by the integration's name.
-sources: dict[str, Callable[[], Mapping[str, CronRow]]] = {}
-
 
 def get_settings_schedules() -> dict[str, CronRow]:
-    """Return the schedules from ``sources`` and ``BELAY["CRONS"]``, keyed by name. ``CRONS`` takes precedence."""
-    return {name: entry for source in sources.values() for name, entry in source().items()} | {
+    """Return the schedules from extensions and ``BELAY["CRONS"]``, keyed by name. ``CRONS`` takes precedence."""
+    return {name: entry for item in registry.extensions for name, entry in item.get_schedules().items()} | {
         cron.name: replace(cron, input=dict(cron.input), opts=dict(cron.opts))
         for cron in conf.get().crons.values()
     }

@@ -52,7 +52,7 @@ def import_tasks_modules() -> None:
 
 def find_undiscovered() -> list[str]:
     """Return the modules that define jobs and were not imported by ``django.setup()``."""
-    jobs = [definition for definition in registry if not definition.is_celery_task]
+    jobs = [definition for definition in registry if definition.extension is None]
     undiscovered = {definition.function.__module__ for definition in jobs} - _startup_modules
     for app in apps.get_app_configs():
         path = Path(app.path)

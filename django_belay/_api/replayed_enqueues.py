@@ -77,7 +77,7 @@ def insert_once(insert: Insert, jobs: Sequence[NewJob], *, is_random_id: bool) -
 def _get_effects(attempt: Attempt) -> SideEffects | None:
     """Return the attempt's side effects, or ``None`` if this call must insert its jobs regardless of them."""
     run = attempt.run
-    if run.is_interrupted or run.definition.is_celery_task:
+    if run.is_interrupted or run.definition.extension:
         return None
     if run is not active_run() and not attempt.steps.is_read_only:  # The job has forked a process.
         return None

@@ -184,7 +184,7 @@ def _timeout_error(job_id: int, verb: str, timeout: float | None) -> ResultTimeo
 
 def _warn_if_in_job() -> None:
     run = active_run()
-    if run is None or run.definition.is_celery_task or run.job.kind in _warned_kinds:
+    if run is None or run.definition.extension or run.job.kind in _warned_kinds:
         return
     _warned_kinds.add(run.job.kind)
     worker_log.warning(

@@ -198,7 +198,7 @@ class CronForm(forms.Form):
 def _kind_choices() -> Iterator[tuple[str, str]]:
     """Yield a choice for each registered job kind, labeled with its arguments. Celery's own come last."""
     for definition in sorted(registry, key=lambda item: (item.kind.startswith("celery."), item.kind)):
-        if definition.is_celery_task:  # The other parameters are internal.
+        if definition.extension:  # The other parameters are internal.
             yield definition.kind, f"{definition.kind} (args: list, kwargs: dict)"
             continue
         try:

@@ -124,7 +124,7 @@ def _to_json(value: Any, *, indent: int | None) -> str:
 def is_celery_task(kind: str) -> bool:
     """Return whether jobs of this kind run through the Celery bridge."""
     definition = registry.find(kind)
-    return definition is not None and definition.is_celery_task
+    return definition is not None and definition.extension is not None
 
 
 def get_arguments(kind: str, input: Any) -> dict[str, str] | None:

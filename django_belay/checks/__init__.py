@@ -281,7 +281,7 @@ def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[che
 
 
 def _check_job_queues(config: conf.Settings) -> Iterator[checks.CheckMessage]:
-    jobs = [definition for definition in registry if not definition.is_celery_task]
+    jobs = [definition for definition in registry if definition.extension is None]
     for queue, queue_jobs in sorted(_group_by_queue(jobs).items()):
         kinds = sorted(definition.kind for definition in queue_jobs)
         shown = ", ".join(map(repr, kinds[:MAX_KINDS_SHOWN]))

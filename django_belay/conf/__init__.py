@@ -197,14 +197,14 @@ def worker_options() -> WorkerOptions:
 
 
 def served_queues(config: Settings) -> dict[str, QueueOptions]:
-    """Return the queues that workers serve by default: ``QUEUES`` and the queues of Celery tasks."""
-    if config.celery is None:
-        return dict(config.queues)
-    registry.load()
-    queues = dict(config.queues)
-    for name in registry.celery_queues.keys() - config.named_queues:
-        queues[name] = QueueOptions(limit=registry.celery_queues[name], follows_concurrency=True)
-    return dict(sorted(queues.items()))
+    """Return the queues that workers serve by default: ``QUEUES`` and those of extensions."""
+    added = {
+        name: QueueOptions(limit=limit, follows_concurrency=True)
+        for extension in registry.extensions
+        for name, limit in extension.get_queues().items()
+        if name not in config.named_queues
+    }
+    return dict(sorted({**config.queues, **added}.items()) if added else config.queues)
 
 
 def partitions() -> dict[str, Partition]:

@@ -144,7 +144,7 @@ class QueueOptions:
         limits: The limits that all workers share (§6).
         notify: Overrides ``NOTIFY`` for this queue.
         is_fixed: Whether ``limit`` comes from the command line, so that ``belay_queues`` cannot override it.
-        follows_concurrency: Whether ``--concurrency`` also sets ``limit``, as it does for ``celery worker``.
+        follows_concurrency: Whether ``--concurrency`` also sets ``limit``, as for an extension's queues.
     """
 
     limit: int = 10

@@ -141,8 +141,8 @@ def replay(job: Job, services: Services) -> Replay:
         raise NotReplayable(
             f"Cannot replay job {job.id} ({job.kind}) because chunk jobs have no step history."
         )
-    if definition.is_celery_task:
-        raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a Celery task.")
+    if extension := definition.extension:
+        raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a {extension.name} task.")
     if job.kind.startswith(CLEANUP):
         raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a cleanup job.")
     stopper = _Stopper()

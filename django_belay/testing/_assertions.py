@@ -149,7 +149,7 @@ def _arguments(row: Job) -> dict[str, Any]:
         return {}  # The input does not match the signature, so the job would fail too.
     task = getattr(definition.function, "task", None)
     if task is not None:
-        arguments = task.decode(value) if definition.is_celery_task else arguments
+        arguments = task.decode(value) if definition.extension else arguments
         return _task_arguments(task.func, task.takes_context, arguments)
     defaults = (
         _defaults(definition.function)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from functools import partial
 from typing import Any
 
 from celery import Celery
@@ -29,11 +28,6 @@ _KEYS = {
     "name", "task", "schedule", "args", "kwargs", "options", "relative", "last_run_at", "total_run_count",
     "enabled", "description",
 }  # fmt: skip
-
-
-def install(app: Celery) -> None:
-    """Add the app's schedules to those in the settings. The app is not read until they are needed."""
-    cron_job.sources["celery"] = partial(get_schedules, app)
 
 
 def get_schedules(app: Celery) -> dict[str, CronRow]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from glob import has_magic
 from importlib import import_module
@@ -19,6 +21,7 @@ from django.core import checks
 from django_belay import conf
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.inputs import InputCodec
+from django_belay.contract.job import Job
 from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.checks import check_bridge
 from django_belay.contrib.celery.control import ControlMixin
@@ -34,13 +37,17 @@ from django_belay.contrib.celery.runner import CHORD_UNLOCK
 from django_belay.contrib.celery.sender import SenderMixin
 from django_belay.contrib.celery.worker import Worker
 from django_belay.exceptions import ConfigurationError
+from django_belay.extensions import Extension
 from django_belay.registry import JobDefinition, JobOptions, registry
+from django_belay.storage.base import CronRow
 
 RESULT_BACKEND = "django_belay.contrib.celery.results:ResultBackend"
 
 
-class Bridge:
+class Bridge(Extension):
     """The project's Celery app and its registered tasks."""
+
+    name = "Celery"
 
     def __init__(self, settings: CelerySettings) -> None:
         self.settings = settings
@@ -48,6 +55,7 @@ class Bridge:
         self._has_imported = False
         self._import_error: Exception | None = None
         self._registered: set[str] = set()
+        self._queues: dict[str, int] = {}
         self._worker = Worker(self.app)
 
     def install(self) -> None:
@@ -57,14 +65,21 @@ class Bridge:
         if not self.settings.is_partial:
             for alias in ("disabled", "rpc"):
                 _compat.set_backend_alias(self.app, alias, RESULT_BACKEND)
-        if self.settings.beat:
-            beat.install(self.app)
-        registry.load = self._load
+        registry.extensions.append(self)
         checks.register(partial(self._check), "belay")  # A bound method cannot be tagged.
 
+    def get_queues(self) -> Mapping[str, int]:
+        self.load()
+        return self._queues
+
+    def get_schedules(self) -> Mapping[str, CronRow]:
+        return beat.get_schedules(self.app) if self.settings.beat else {}
+
+    def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:
+        return self._worker.on_claim(self.app.tasks[definition.kind], definition.options, job, now)
+
     def start_worker(self) -> None:
-        """Load the tasks and prepare this process to run them."""
-        self._load()
+        self.load()
         if (error := self._import_error) is not None:
             raise ConfigurationError(
                 f"Cannot load the Celery tasks: {type(error).__name__}: {error}"
@@ -76,10 +91,10 @@ class Bridge:
             conf.get()
         except ConfigurationError:  # Other checks report invalid settings.
             return []
-        self._load()
+        self.load()
         return list(check_bridge(self.app, self._import_error))
 
-    def _load(self) -> None:
+    def load(self) -> None:
         """Import the task modules once, and register every task that is not registered yet."""
         if not apps.ready:
             return
@@ -109,7 +124,7 @@ class Bridge:
 
     def _serve(self, queue: str, task_name: str = "") -> None:
         if is_bridged(task_name, queue):
-            registry.celery_queues[queue] = get_concurrency(self.app)
+            self._queues[queue] = get_concurrency(self.app)
 
     def _register(self, task: Task) -> None:
         def run_task(  # type: ignore[no-untyped-def]  # The signature defines the input format.
@@ -139,7 +154,7 @@ class Bridge:
                 function=run_task,
                 codec=InputCodec.for_function(run_task),
                 options=options,
-                on_claim=partial(self._worker.on_claim, task, options),
+                extension=self,
             )
         )
 

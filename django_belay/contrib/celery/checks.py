@@ -95,10 +95,8 @@ def _find_options(app: Celery) -> Iterator[tuple[str, str]]:
     honored: tuple[str, ...] = HONORED
     if get_settings().isolation == "process":
         honored += HONORED_BY_PROCESSES
-    if (
-        len(registry.celery_queues) == 1
-        and not registry.celery_queues.keys() & conf.get_for_checks().named_queues
-    ):
+    queues = {name for extension in registry.extensions for name in extension.get_queues()}
+    if len(queues) == 1 and not queues & conf.get_for_checks().named_queues:
         honored += ("worker_concurrency",)
     for name in sorted(_compat.changed_options(app)):
         is_still_used = get_settings().is_partial and name.startswith(("broker_", "beat_", "control_"))

@@ -85,9 +85,9 @@ class Runner:
         definition = self._services.registry.find(job.kind)
         if definition is None:
             return self._snooze_unknown_kind(job, now=claimed_at)
-        if definition.on_claim is not None and not job.cancel_requested:
+        if (extension := definition.extension) and not job.cancel_requested:
             try:
-                definition = replace(definition, options=definition.on_claim(job, claimed_at))
+                definition = replace(definition, options=extension.on_claim(definition, job, claimed_at))
             except Snooze as snooze:
                 return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=snooze.until))
         stored_at = _truncate(claimed_at, self._services.storage.capabilities.resolution)

@@ -162,7 +162,7 @@ class IsolatedExecutor:
 
     def _take_idle(self, run: IsolatedRun) -> _JobProcess | None:
         with contextlib.suppress(IndexError):
-            while run.definition.is_celery_task:
+            while run.definition.extension:
                 process = self._idle.pop()  # The most recent one, whose connections are still open.
                 if not process.connection.poll():
                     return process

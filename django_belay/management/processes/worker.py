@@ -21,7 +21,6 @@ from typing import Any
 
 from django_belay._compat.cpython import run_exit_handlers
 from django_belay.contrib._prometheus_files import reuse_metric_files
-from django_belay.contrib.celery import start_celery_worker
 from django_belay.engine.ipc import Channel
 from django_belay.engine.launcher import ignore_signal, open_standard_files
 from django_belay.engine.options import WorkerOptions
@@ -29,6 +28,7 @@ from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_p
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
 from django_belay.management.startup import setup_django
 from django_belay.management.worker_logging import configure_logging, logs_every_job
+from django_belay.registry import registry
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.worker")
@@ -96,7 +96,8 @@ def load_project(overrides: Overrides) -> None:
 
     reuse_metric_files()
     setup_django()
-    start_celery_worker()
+    for extension in registry.extensions:
+        extension.start_worker()
     configure_logging(overrides.verbosity)
     steps.is_worker = True
     if conf.get().patch_stdlib:
@@ -111,7 +112,6 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay.engine.services import Services
     from django_belay.engine.worker.process import WorkerProcess, new_incarnation
     from django_belay.management.processes.hooks import worker_hooks
-    from django_belay.registry import registry
 
     options = overrides.apply(conf.worker_options())
     clock = conf.clock()
