@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from django_belay.contract.job import Job
+from django_belay.contract.job import JSON, Job
 
 if TYPE_CHECKING:
     from django_belay.registry import JobDefinition, JobOptions
@@ -45,3 +45,23 @@ class Extension(ABC):
     @abstractmethod
     def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:
         """Return the options of a claimed job's run, or raise ``Snooze``."""
+
+    @abstractmethod
+    def on_cancel(self, job: Job) -> None:
+        """Tell the framework that a task's job was cancelled on request. Errors are logged."""
+
+    @abstractmethod
+    def get_kind(self, task: object) -> str | None:
+        """Return the kind of a task's jobs, or ``None`` if the object is not one of the framework's tasks."""
+
+    @abstractmethod
+    def get_unique_key(self, task_id: str) -> str:
+        """Return the unique key of the job that has the framework's task ID."""
+
+    @abstractmethod
+    def describe_arguments(self, input: JSON) -> dict[str, str] | None:
+        """Return the ``args`` and ``kwargs`` in a job's input as text, or ``None`` if it has neither."""
+
+    @abstractmethod
+    def describe_event(self, payload: JSON) -> str | None:
+        """Return a description of an event that the extension recorded, or ``None`` for any other."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 from django_belay import signals
 from django_belay._api.enqueue import send_job_enqueued
+from django_belay._api.extension_jobs import find_extension
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
@@ -16,6 +17,7 @@ from django_belay.db import storage_for_client
 from django_belay.db.step_transactions import watch_transactions
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.telemetry import Hooks, StoredOutcome, call_hook, outcome_name
+from django_belay.registry import registry
 from django_belay.storage.base import JobFilter, Storage
 
 #: The tasks backend's callbacks by kind, called with the job, its stored state and its encoded result.
@@ -52,6 +54,10 @@ def _finished(job: Job, stored: StoredOutcome | None, duration_s: float) -> None
     outcome = "cancelled" if state == "cancelled" else outcome_name(stored.outcome)
     doomed: list[Job] = []
     try:  # Read first: a receiver may retry the job.
+        if state == "cancelled" and (extension := find_extension(job.kind)) is not None:
+            row = storage_for_client().storage.pinned_to([job]).get_job(job.id)
+            if row.cancel_requested:  # Otherwise the framework has stopped the task itself.
+                call_hook(extension.on_cancel, row)
         if job.workflow_id is not None and state in ("failed", "cancelled"):
             storage = storage_for_client().storage.pinned_to([job])
             doomed = _find_doomed(storage, [storage.get_job(job.id)])
@@ -64,7 +70,7 @@ def _finished(job: Job, stored: StoredOutcome | None, duration_s: float) -> None
 
 def has_outcome_receivers() -> bool:
     """Return whether the outcome of any kind is reported in this process."""
-    return has_receivers(signals.job_finished) or bool(task_listeners)
+    return has_receivers(signals.job_finished) or bool(task_listeners or registry.extensions)
 
 
 def send_cancellations(job_ids: Sequence[int]) -> None:
@@ -76,6 +82,8 @@ def send_cancellations(job_ids: Sequence[int]) -> None:
 
 def _send_cancelled(jobs: Sequence[Job]) -> None:
     for job in jobs:
+        if (extension := find_extension(job.kind)) is not None:
+            call_hook(extension.on_cancel, job)
         call_hook(task_listeners.get(job.kind), job, "cancelled", None)
         _send_finished(job, "cancelled", "cancelled", 0.0)
 

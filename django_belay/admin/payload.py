@@ -12,11 +12,11 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
+from django_belay._api.extension_jobs import find_extension
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.envelope import Opaque, decode_or_opaque
 from django_belay.contract.erasure import ERASED
 from django_belay.contract.etf import Limits
-from django_belay.registry import registry
 
 from .formatting import format_number
 
@@ -121,21 +121,10 @@ def _to_json(value: Any, *, indent: int | None) -> str:
         return f"({error})"
 
 
-def is_celery_task(kind: str) -> bool:
-    """Return whether jobs of this kind run through the Celery bridge."""
-    definition = registry.find(kind)
-    return definition is not None and definition.extension is not None
-
-
 def get_arguments(kind: str, input: Any) -> dict[str, str] | None:
-    """Return the ``args`` and ``kwargs`` of a Celery task as text, or ``None`` for any other job."""
-    if not (
-        isinstance(input, dict) and input.keys() & {"args", "kwargs", "message"} and is_celery_task(kind)
-    ):
-        return None
-    # A message's arguments are stored as Celery's own repr, and a schedule's as JSON.
-    values = {"args": input.get("args", []), "kwargs": input.get("kwargs", {})}
-    return {name: value if isinstance(value, str) else repr(value) for name, value in values.items()}
+    """Return the ``args`` and ``kwargs`` of another framework's task as text, or ``None`` for any other job."""
+    extension = find_extension(kind)
+    return None if extension is None else extension.describe_arguments(input)
 
 
 def format_arguments(kind: str, input: Any) -> str:

@@ -20,7 +20,13 @@ from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
 from django_belay.conf import _default_journal
-from django_belay.conf._celery import MAX_MESSAGE_BYTES, SHUTDOWN_GRACE_S, CelerySettings, read_celery
+from django_belay.conf._celery import (
+    MAX_JOURNAL_MESSAGE_BYTES,
+    MAX_MESSAGE_BYTES,
+    SHUTDOWN_GRACE_S,
+    CelerySettings,
+    read_celery,
+)
 from django_belay.contract import parsing, queue_opts
 from django_belay.contract.admission import Partition
 from django_belay.contract.cron import CATCH_UP, to_expression
@@ -235,7 +241,8 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     queues, celery = _read_queues(root), read_celery(root)
     defaults: dict[str, Any] = {"node_name": socket.gethostname() or "node"}
     if celery:
-        defaults |= {"shutdown_grace_s": SHUTDOWN_GRACE_S, "max_input_bytes": MAX_MESSAGE_BYTES}
+        max_bytes = MAX_MESSAGE_BYTES if backend == POSTGRES else MAX_JOURNAL_MESSAGE_BYTES
+        defaults |= {"shutdown_grace_s": SHUTDOWN_GRACE_S, "max_input_bytes": max_bytes}
     config = Settings(
         backend=backend,
         postgres=_read_options(storage, PostgresOptions) if backend == POSTGRES else PostgresOptions(),

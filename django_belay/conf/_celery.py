@@ -8,7 +8,9 @@ from typing import Literal
 from django_belay.contract.settings import Section, get_keys, setting
 
 #: The default of ``MAX_INPUT_BYTES`` with the bridge, because brokers accept large messages.
-MAX_MESSAGE_BYTES = 8_000_000  # A journal record holds a job of up to 8 MiB.
+MAX_MESSAGE_BYTES = 32_000_000
+#: The same on the journal, where a record holds a job of up to 8 MiB.
+MAX_JOURNAL_MESSAGE_BYTES = 8_000_000
 #: The default of ``SHUTDOWN_GRACE`` with the bridge, because an interrupted task does not run again.
 SHUTDOWN_GRACE_S = 3600.0
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_belay._compat.django import is_test_block
+from django_belay._compat.django import is_test_block, list_atomic_blocks
+
+# libpq's status of a failed transaction. A project without PostgreSQL may have no driver to import it from.
+_IN_ERROR = 3
 
 
 class CallersTransaction:
@@ -35,3 +38,15 @@ class CallersTransaction:
     def is_in_tests_transaction(self) -> bool:
         """Return whether the only open transaction belongs to a ``TestCase``."""
         return is_test_block(self.connection, -1)
+
+    def count_test_blocks(self) -> int:
+        """Return the number of open blocks that belong to a ``TestCase``."""
+        connection = self.connection
+        return sum(is_test_block(connection, index) for index in range(len(list_atomic_blocks(connection))))
+
+    def has_failed(self) -> bool:
+        """Return whether a transaction is open that can only be rolled back."""
+        connection = self.connection
+        info = getattr(connection.connection, "info", None)
+        is_doomed = connection.in_atomic_block and connection.get_rollback()
+        return is_doomed or getattr(info, "transaction_status", None) == _IN_ERROR

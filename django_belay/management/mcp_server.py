@@ -146,7 +146,7 @@ class Tools:
     def get_job(self, job_id: JobId) -> str:
         """Return a job and its last 50 steps. Payloads and errors are included if the user may view them."""
         handle, with_payloads = client.get(job_id), self._has_perm("view_job_payload")
-        job = output.job_as_json(handle.job)
+        job = output.summarize_task(output.job_as_json(handle.job))
         if isinstance(job["errors"], list):
             job["errors"] = job["errors"][::-1]  # Keeps the latest error if the list is truncated.
         steps = [dataclasses.asdict(step) for step in handle.steps()[-MAX_STEPS:]]

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
+from django_belay._api.extension_jobs import find_extension
 from django_belay._api.waits import list_awaited_names
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
@@ -196,3 +197,11 @@ def write_table(out: OutputWrapper, columns: Sequence[str], rows: Iterable[Seque
     for row in table:
         line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
         out.write(line.rstrip())
+
+
+def summarize_task(job: dict[str, Any]) -> dict[str, Any]:
+    """Show the arguments of another framework's task instead of its message, and omit its attempt limit."""
+    if (extension := find_extension(job["kind"])) is None:
+        return job
+    summary = {name: value for name, value in job.items() if name != "max_attempts"}
+    return {**summary, "input": extension.describe_arguments(job["input"]) or job["input"]}

@@ -114,8 +114,8 @@ def _kinds(job: object) -> tuple[str, ...]:
     if job is None:
         return ()
     kind = job if isinstance(job, str) else getattr(job, "kind", None) or getattr(job, "module_path", None)
-    if hasattr(job, "apply_async"):  # A Celery task.
-        kind = getattr(job, "name", None)
+    for extension in registry.extensions:
+        kind = extension.get_kind(job) or kind
     if not isinstance(kind, str):
         raise TypeError(f"Expected a function decorated with @job, a task or a kind, got {job!r:.80}.")
     definition = registry.find(kind)

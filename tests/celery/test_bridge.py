@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 from datetime import datetime, timedelta
 from textwrap import dedent
@@ -542,12 +543,17 @@ def test_selected_tasks_mix_with_tasks_on_the_broker(project, redis_url):
     code = """
         print(chain(kept.s(), moved.s(), kept.s())().get(timeout=60))
         print(chord([kept.s(), kept.s().set(queue="mail")])(moved.s()).get(timeout=60))
+        for _ in range(60):  # The worker may not have written a heartbeat yet.
+            if len(names := app.control.inspect(limit=2).ping() or ()) == 2:
+                break
+        print(*sorted(name.partition("@")[0] for name in names))
     """
     project.start_worker()
     with start_celery_worker(project):
         assert call(project, code).splitlines() == [
             "[[['celery'], 'belay'], 'celery']",
             "[[['celery'], ['belay']], 'belay']",
+            "belay celery",
         ]
 
 
@@ -614,3 +620,136 @@ def test_django_celery_email_runs_unchanged(project):
     call(project, f"from django.core.mail import send_mass_mail; send_mass_mail({json.dumps(mails)})")
     project.work()
     assert sorted(project.notes()) == ["one", "two"]
+
+
+@both_storages
+def test_locked_task_is_sent_once_when_its_transaction_ends(project, redis_url):
+    tasks = """
+        from celery_once import QueueOnce
+        from celery_singleton import Singleton
+
+        def refresh(key):
+            pass
+
+        once = app.task(refresh, name="once", base=QueueOnce, once={"graceful": True})
+        single = app.task(refresh, name="single", base=Singleton)
+        own = app.task(refresh, name="own", survives_rollback=True)
+    """
+    socket = redis_url.removeprefix("redis+socket://")
+    settings = f"""
+        CELERY_SINGLETON_BACKEND_URL = "unix://{socket}"
+        CELERY_ONCE = {{"backend": "celery_once.backends.Redis", "settings": {{"url": {redis_url!r}}}}}
+    """
+    create(project, tasks, settings)
+    code = """
+        from concurrent.futures import ThreadPoolExecutor
+        from django_belay.db import storage_for_client
+        from django_belay.storage.base import JobFilter
+
+        def count():
+            list_jobs = lambda: storage_for_client().storage.list_jobs(JobFilter(), limit=99)
+            return len(ThreadPoolExecutor().submit(list_jobs).result())
+
+        with transaction.atomic():
+            once.delay(f"commit {os.getpid()}")
+            print(count())
+        with transaction.atomic():
+            with transaction.atomic():
+                single.delay(f"savepoint {os.getpid()}")
+                transaction.set_rollback(True)
+        with transaction.atomic():
+            for task in (once, single, own):
+                task.delay(f"rollback {os.getpid()}")
+            add.delay(1, 1)
+            transaction.set_rollback(True)
+    """
+    assert call(project, code) == "0"
+    assert sorted(kind for kind, *_ in summary(project)) == ["once", "once", "own", "single", "single"]
+
+
+@both_storages
+def test_task_is_sent_from_a_failed_transaction(project):
+    create(project)
+    project.write(
+        "shop/tests.py",
+        """
+        from django.db import DatabaseError, transaction
+        from django.test import TestCase
+        from django_belay.testing import BelayTestMixin
+        from shop.tasks import add, query
+
+        def handle_error():
+            with transaction.atomic():
+                try:
+                    query("SELECT 1 / 0")
+                except DatabaseError:
+                    add.delay(1, 1)
+                transaction.set_rollback(True)
+                add.delay(2, 2)
+
+        class Tests(BelayTestMixin, TestCase):
+            def test_1_sent(self):
+                handle_error()
+                self.assertEnqueued(add, a=1)
+                self.assertEnqueued(add, a=2)
+
+            def test_2_not_leaked(self):
+                self.assertNotEnqueued(add)
+        """,
+    )
+    call(project, "from shop.tests import handle_error; handle_error()")
+    assert summary(project) == [("add", "ready", 0)] * 2
+    assert "Ran 2 tests" in project.manage("test", "shop").stderr
+
+
+@both_storages
+def test_task_carries_seven_megabytes(project):
+    tasks = """
+        @app.task(bind=True)
+        def size(self, data):
+            if not self.request.retries:
+                raise self.retry(countdown=0)
+            return len(data)
+    """
+    create(project, tasks)
+    data = "os.urandom(7_000_000)" if project.storage == "postgres" else "bytes(range(250)) * 28_000"
+    code = f"from django_belay.testing import drain; result = size.delay({data}); drain(with_scheduled=True); print(result.get())"
+    assert call(project, code) == "7000000"
+
+
+def test_check_reports_eager_mode_except_in_tests(project):
+    create(project, settings="CELERY_TASK_ALWAYS_EAGER = True", migrate=False)
+    assert "belay.W029" in project.manage("check").stderr
+    done = project.manage("test", "shop")
+    assert "no issues" in done.stdout + done.stderr
+
+
+def test_health_checks_see_a_worker_only_once_it_runs(project):
+    create(project, NODE_NAME="web1")
+    assert (
+        call(project, "print(app.control.ping(timeout=0), app.control.inspect(timeout=0).ping())")
+        == "[] None"
+    )
+    project.start_worker()
+    project.write("probe.py", "import django\nfrom site_celery import app\ndjango.setup()")
+    project.environment["DJANGO_SETTINGS_MODULE"] = "settings"
+    command = [
+        sys.executable,
+        "-m",
+        "celery",
+        "-A",
+        "probe",
+        "inspect",
+        "ping",
+        "-t",
+        "60",
+        "-d",
+        "celery@web1",
+    ]
+    done = subprocess.run(command, cwd=project.path, env=project.environment, capture_output=True, text=True)
+    assert "celery@web1: OK" in done.stdout, done.stderr
+    code = """
+        print(app.control.ping(["celery@web2"], timeout=0), app.control.inspect(pattern="x*").ping())
+        print(app.control.inspect().ping())
+    """
+    assert call(project, code).splitlines() == ["[] None", "{'belay@web1': {'ok': 'pong'}}"]

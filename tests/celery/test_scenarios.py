@@ -239,6 +239,31 @@ RESULTS = {
     "revoke_group": [REVOKED, REVOKED],
     "group_result_save_and_restore": {"same_id": True, "values": [0, 2, 4], "deleted": None},
     "result_as_tuple": [9, 3],
+    "inspect_workers": {
+        "ping": [{"ok": "pong"}, True],
+        "active": [
+            10,
+            "shop.tasks.occupy_slot",
+            [
+                "acknowledged",
+                "args",
+                "delivery_info",
+                "hostname",
+                "id",
+                "kwargs",
+                "name",
+                "time_start",
+                "type",
+                "worker_pid",
+            ],
+        ],
+        "reserved": [],
+        "scheduled": [["eta", "priority", "request"], [1, 2]],
+        "registered": True,
+        "queues": ["celery", "mail", "reports"],
+        "slots": 10,
+        "revoke": "tasks {'ID'} flagged as revoked",
+    },
 }
 CANVAS = {
     "chain_passes_results": [13, 9, 3],

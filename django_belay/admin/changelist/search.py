@@ -23,10 +23,10 @@ from django.utils.text import smart_split, unescape_string_literal
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.urls import parse_digits
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, check_json, loads
-from django_belay.contrib import celery
 from django_belay.exceptions import InvalidInput
 from django_belay.inspection.last_error import LastError
 from django_belay.models import Job
+from django_belay.registry import registry
 
 #: Each term adds a condition to the query, so a search with more terms than this returns nothing.
 MAX_TERMS: Final = 20
@@ -66,7 +66,8 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
 
 
 def _match_identifier(text: str) -> Q:
-    condition = Q(unique_key__in=[text, celery.unique_key(text)]) | Q(workflow_id=text)
+    keys = [text, *(extension.get_unique_key(text) for extension in registry.extensions)]
+    condition = Q(unique_key__in=keys) | Q(workflow_id=text)
     job_id = parse_digits(text.removeprefix("#"))
     return condition if job_id is None else condition | Q(pk=job_id)
 

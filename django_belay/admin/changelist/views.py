@@ -20,6 +20,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
+from django_belay._api.extension_jobs import format_attempts
 from django_belay.admin.base import BelayModelAdmin, has_perm
 from django_belay.admin.error_display import describe_error, get_error_message
 from django_belay.admin.formatting import (
@@ -34,7 +35,7 @@ from django_belay.admin.formatting import (
     time_tag,
 )
 from django_belay.admin.job_query import IdRange, JobListQuerySet, ScanResult
-from django_belay.admin.payload import MAX_BYTES, format_arguments, is_celery_task, sanitize
+from django_belay.admin.payload import MAX_BYTES, format_arguments, sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.inspection.last_error import LastError
 from django_belay.models import Job, retrying_condition
@@ -239,10 +240,7 @@ class JobListAdmin(BelayModelAdmin):
     def tries(self, job: Job) -> SafeString:
         """Display the job's attempt count and cost."""
         cost = format_cost(job.spent_usd_micros) or format_tokens(job.spent_tokens)
-        # Celery decides whether a task is retried, so the job's own limit would be misleading.
-        return _two_lines(
-            f"{job.attempt}" if is_celery_task(job.kind) else f"{job.attempt}/{job.max_attempts}", cost
-        )
+        return _two_lines(format_attempts(job.kind, job.attempt, job.max_attempts), cost)
 
     @admin.display(description=pgettext_lazy("of a job", "time"))
     def time(self, job: Job) -> SafeString:

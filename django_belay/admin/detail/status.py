@@ -12,6 +12,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_belay._api.extension_jobs import find_extension
 from django_belay.admin.error_display import is_backing_off
 from django_belay.admin.formatting import (
     format_cost,
@@ -25,7 +26,7 @@ from django_belay.admin.formatting import (
     is_infinite,
     state_badge,
 )
-from django_belay.admin.payload import format_name, is_celery_task, sanitize
+from django_belay.admin.payload import format_name, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract import fork
 from django_belay.contract.cleanup import Cancellation
@@ -286,8 +287,8 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
     attempts = _("%(attempt)s of %(max)s") % {"attempt": job.attempt, "max": job.max_attempts}
     rows: list[tuple[str, str]] = [
         (_("Queue"), link(job.queue, "queue_change", job.queue)),
-        # A Celery task decides on its own retries, so its limit has no meaning to an operator.
-        (_("Attempts"), str(job.attempt) if is_celery_task(job.kind) else attempts),
+        # Another framework's task decides on its own retries, so its limit has no meaning to an operator.
+        (_("Attempts"), str(job.attempt) if find_extension(job.kind) else attempts),
     ]
     if job.priority:
         rows.append((_("Priority"), str(job.priority)))

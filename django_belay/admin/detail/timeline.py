@@ -11,8 +11,9 @@ from typing import Any, Final
 from django.template.defaultfilters import filesizeformat
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import ngettext
 
+from django_belay._api.extension_jobs import find_extension
 from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
 from django_belay.admin.formatting import (
     format_cost,
@@ -22,7 +23,7 @@ from django_belay.admin.formatting import (
     format_tokens,
     parse_timestamp,
 )
-from django_belay.admin.payload import Payload, build_payload, decode, format_name, is_celery_task, sanitize
+from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.fork import failed_steps, get_point
 from django_belay.contract.names import (
@@ -43,16 +44,6 @@ from .step_display import NO_VALUE, StepDescription, describe_internal_step, des
 MIN_COLLAPSED: Final = 4
 #: Shorter gaps between entries are not labeled.
 MIN_GAP: Final = timedelta(minutes=1)
-
-#: Descriptions of the events that the Celery bridge records.
-_CELERY_EVENTS: Final = {
-    "scheduled": gettext_lazy("The task was scheduled for later"),
-    "started": gettext_lazy("The task started"),
-    "waiting": gettext_lazy("The task is waiting"),
-    "requeued": gettext_lazy("The task was requeued"),
-    "retrying": gettext_lazy("The task requested a retry"),
-    "finished": gettext_lazy("The task stopped"),
-}
 
 Decode = Callable[[Any], Any]
 
@@ -245,9 +236,9 @@ class Timeline:
         number, at = str(row["seq"]), row["inserted_at"]
         text: str = format_html(_("Event {number}"), number=number)
         payload = self._payload(row, "event", number)
-        match row["content"]:
-            case {"celery": str(name)} if name in _CELERY_EVENTS and is_celery_task(self.job.kind):
-                text, payload = str(_CELERY_EVENTS[name]), None
+        extension = find_extension(self.job.kind)
+        if extension is not None and (description := extension.describe_event(row["content"])):
+            text, payload = description, None
         return TimelineEntry(key=f"event-{number}", at=at, tone="still", text=text, payload=payload)
 
     def _signals(self) -> Iterator[TimelineEntry]:

@@ -197,7 +197,7 @@ def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, 
     if (call := get_arguments(job.kind, job.input)) is not None:
         payloads.append((_("Arguments"), Payload(line=sanitize(call["args"]))))
         payloads.append((_("Keyword arguments"), Payload(line=sanitize(call["kwargs"]))))
-        payloads.append((_("Celery message"), Payload(url=url)))
+        payloads.append((_("Stored message"), Payload(url=url)))
     else:
         payloads.append((_("Input"), build_payload(job.input, url=url)))
     if job.meta != {}:

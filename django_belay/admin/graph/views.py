@@ -11,6 +11,7 @@ from django.urls import URLPattern, path
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
+from django_belay._api.extension_jobs import format_attempts
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import BelayModelAdmin
 from django_belay.admin.detail.queries import get_urgency
@@ -127,7 +128,7 @@ class JobGraphAdmin(BelayModelAdmin):
             "kind": sanitize(job.kind),
             "dependencies": names[:MAX_DEPENDENCIES],
             "more": _format_overflow(len(names), MAX_DEPENDENCIES),
-            "attempts": f"{job.attempt}/{job.max_attempts}",
+            "attempts": format_attempts(job.kind, job.attempt, job.max_attempts),
             "duration": format_elapsed(job, now),
             "cost": format_cost(job.spent_usd_micros),
         }

@@ -17,14 +17,15 @@ from celery.app.utils import find_app
 from django.apps import apps
 from django.conf import settings as django_settings
 from django.core import checks
+from django.utils.translation import gettext_lazy
 
 from django_belay import conf
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.inputs import InputCodec
-from django_belay.contract.job import Job
-from django_belay.contrib.celery import _compat, beat
+from django_belay.contract.job import JSON, Job
+from django_belay.contrib.celery import _compat, beat, unique_key
 from django_belay.contrib.celery.checks import check_bridge
-from django_belay.contrib.celery.control import ControlMixin
+from django_belay.contrib.celery.control import ControlMixin, report_cancellation
 from django_belay.contrib.celery.message import read_arguments
 from django_belay.contrib.celery.routing import (
     MIN_ATTEMPTS,
@@ -42,6 +43,15 @@ from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import CronRow
 
 RESULT_BACKEND = "django_belay.contrib.celery.results:ResultBackend"
+#: Descriptions of the events that the runner records.
+EVENTS = {
+    "scheduled": gettext_lazy("The task was scheduled for later"),
+    "started": gettext_lazy("The task started"),
+    "waiting": gettext_lazy("The task is waiting"),
+    "requeued": gettext_lazy("The task was requeued"),
+    "retrying": gettext_lazy("The task requested a retry"),
+    "finished": gettext_lazy("The task stopped"),
+}
 
 
 class Bridge(Extension):
@@ -77,6 +87,28 @@ class Bridge(Extension):
 
     def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:
         return self._worker.on_claim(self.app.tasks[definition.kind], definition.options, job, now)
+
+    def on_cancel(self, job: Job) -> None:
+        report_cancellation(self.app.tasks[job.kind], job)
+
+    def get_kind(self, task: object) -> str | None:
+        return getattr(task, "name", None) if hasattr(task, "apply_async") else None
+
+    def get_unique_key(self, task_id: str) -> str:
+        return unique_key(task_id)
+
+    def describe_arguments(self, input: JSON) -> dict[str, str] | None:
+        if not (isinstance(input, dict) and input.keys() & {"args", "kwargs", "message"}):
+            return None
+        # A message's arguments are stored as Celery's own repr, and a schedule's as JSON.
+        values = {"args": input.get("args", []), "kwargs": input.get("kwargs", {})}
+        return {name: value if isinstance(value, str) else repr(value) for name, value in values.items()}
+
+    def describe_event(self, payload: JSON) -> str | None:
+        match payload:
+            case {"celery": str(name)} if name in EVENTS:
+                return str(EVENTS[name])
+        return None
 
     def start_worker(self) -> None:
         self.load()

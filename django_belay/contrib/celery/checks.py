@@ -11,6 +11,7 @@ from kombu.common import Broadcast
 from kombu.serialization import prepare_accept_content
 
 from django_belay import conf
+from django_belay._compat.django import is_test_run
 from django_belay.contract.masking import mask_secrets
 from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.results import ResultBackend
@@ -70,6 +71,12 @@ def check_bridge(app: Celery, import_error: Exception | None) -> Iterator[checks
         return
     for subject, hint in [*_find_options(app), *_find_task_options(app), *_find_extensions(app)]:
         yield checks.Warning(f"The Celery bridge does not honor {subject}.", hint=hint, id="belay.W019")
+    if app.conf.task_always_eager and not is_test_run():
+        yield checks.Warning(
+            "Celery's task_always_eager is on, so tasks run in the calling process and workers get none.",
+            hint="Turn it off. If it depends on the broker URL, keep the URL, which is not used.",
+            id="belay.W029",
+        )
     for pattern in get_settings().tasks:
         if not any(fnmatchcase(name, pattern) for name in app.tasks):
             yield checks.Warning(

@@ -1,21 +1,28 @@
-"""Revoke tasks without a broker."""
+"""Revoke tasks and answer remote control commands without a broker."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from celery import Celery, states
+from celery import Celery, Task, signals, states
+from celery.app.task import Context
 from celery.backends.base import DisabledBackend
+from celery.exceptions import TaskRevokedError
 from celery.platforms import signals as process_signals
+from kombu.matcher import match
 
 from django_belay import conf
-from django_belay.contrib.celery import unique_key
-from django_belay.contrib.celery.current import find_job, with_storage
+from django_belay.contract.job import Job
+from django_belay.contrib.celery import inspection, unique_key
+from django_belay.contrib.celery.current import call_with_usable_connection, find_job, with_storage
+from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import get_settings
 from django_belay.storage.base import Storage
 
 REVOKED = "revoked"
+REVOKE_COMMANDS = ("revoke", "terminate")
 
 
 class ControlMixin:
@@ -23,34 +30,62 @@ class ControlMixin:
 
     app: Celery
 
-    def revoke(
+    def broadcast(
         self,
-        task_id: Any,
-        destination: Any = None,
-        terminate: bool = False,
-        signal: Any = None,
-        **kwargs: Any,
+        command: str,
+        arguments: dict[str, Any] | None = None,
+        destination: Sequence[str] | None = None,
+        connection: Any = None,
+        reply: bool = False,
+        timeout: float | None = 1.0,
+        limit: int | None = None,
+        callback: Callable[[Any], object] | None = None,
+        **options: Any,
     ) -> Any:
-        """Record the revocation for the worker that runs the task, which may not have been sent yet."""
-        number = int(process_signals.signum(signal or "SIGTERM")) if terminate else None
-        backend = self.app.backend
-        has_results = not isinstance(backend, DisabledBackend)
-        for one_id in map(str, task_id if isinstance(task_id, list | tuple | set) else [task_id]):
-            is_waiting = with_storage(partial(_revoke, task_id=one_id, signal_number=number))
-            if is_waiting and has_results and backend.get_state(one_id) in (states.PENDING, states.RETRY):
-                backend.mark_as_revoked(one_id, reason="revoked")
-        if get_settings().is_partial:
-            return super().revoke(task_id, destination, terminate, signal or "SIGTERM", **kwargs)  # type: ignore[misc]
-        return None
-
-    def broadcast(self, command: str, *args: Any, **kwargs: Any) -> Any:
-        # A Celery worker that empties the broker after the switch sends "hello" when it starts.
-        if not get_settings().is_partial and command != "hello":
+        """Run a command for the workers. During a partial move, send it to Celery's workers too."""
+        send = partial(super().broadcast, command, arguments, connection=connection, reply=reply)  # type: ignore[misc]
+        send = partial(send, timeout=timeout, callback=callback, **options)
+        is_partial, is_revoke = get_settings().is_partial, command in REVOKE_COMMANDS
+        if not is_revoke and command not in inspection.COMMANDS:
+            # A Celery worker that empties the broker after the switch sends "hello" when it starts.
+            if is_partial or command == "hello":
+                return send(destination=destination, limit=limit)
             raise NotImplementedError(
                 f"The Celery bridge does not support the remote control command {command!r}. "
                 "Use the admin, belay_stats or belay_queue instead."
             )
-        return super().broadcast(command, *args, **kwargs)  # type: ignore[misc]
+        values = {**(arguments or {}), **options}
+        revoked = self._revoke(command, values) if is_revoke else None
+        replies: list[dict[str, Any]] = []
+        if reply:
+            workers = inspection.find_workers(destination, timeout_s=0 if is_partial else timeout or 0)
+            pattern, matcher = options.get("pattern"), options.get("matcher")
+            names = [name for name in workers if not pattern or match(name, pattern, matcher)]
+            for name in names[: limit or None]:
+                answer = partial(inspection.answer, self.app, workers[name], command, values)
+                replies.append({name: revoked or call_with_usable_connection(answer)})
+                if callback is not None:
+                    callback(replies[-1])
+        missing = (limit or len(destination or ())) - len(replies) if limit or destination else None
+        if is_partial and (is_revoke or missing is None or missing > 0):
+            others = send(destination=destination, limit=missing and max(missing, 1))
+            replies += others or ()
+        return replies if reply else None
+
+    def _revoke(self, command: str, values: dict[str, Any]) -> dict[str, str]:
+        """Record the revocation for the worker that runs the task, which may not have been sent yet."""
+        task_id, terminates = values["task_id"], values.get("terminate") or command == "terminate"
+        ids = list(map(str, task_id if isinstance(task_id, list | tuple | set) else [task_id]))
+        number = int(process_signals.signum(values.get("signal") or "SIGTERM")) if terminates else None
+        backend = self.app.backend
+        has_results = not isinstance(backend, DisabledBackend)
+        for one_id in ids:
+            is_waiting = with_storage(partial(_revoke, task_id=one_id, signal_number=number))
+            if is_waiting and has_results and backend.get_state(one_id) in (states.PENDING, states.RETRY):
+                backend.mark_as_revoked(one_id, reason="revoked")
+        return {
+            "ok": f"terminate: {', '.join(ids)}" if terminates else f"tasks {set(ids)} flagged as revoked"
+        }
 
 
 def _revoke(storage: Storage, *, task_id: str, signal_number: int | None) -> bool:
@@ -62,6 +97,22 @@ def _revoke(storage: Storage, *, task_id: str, signal_number: int | None) -> boo
         return not get_settings().is_partial
     # Make the job due, because the worker sends task_revoked and updates the task's chord.
     return storage.reschedule(job.id, ready_at=now, now=now).done
+
+
+def report_cancellation(task: Task, job: Job) -> None:
+    """Mark the task of a cancelled job as revoked, with the rest of its chain, and fail its chord."""
+    request, backend = Context(inspection.read_request(task.app, job)), task.backend
+    error = TaskRevokedError("cancelled")
+    if task.name == "celery.chord_unlock":
+        backend.fail_from_current_stack(request.args[1]["options"]["task_id"], exc=error)
+    # The bridge's backend reads the task's own state from its job, which an operator may retry.
+    task_id = None if isinstance(backend, ResultBackend) else request.id
+    is_ignored = task.ignore_result if request.ignore_result is None else request.ignore_result
+    is_stored = not is_ignored or task.store_errors_even_if_ignored
+    backend.mark_as_failure(
+        task_id, error, request=request, store_result=is_stored, call_errbacks=False, state=states.REVOKED
+    )
+    signals.task_revoked.send(sender=task, request=request, terminated=False, signum=None, expired=False)
 
 
 def find_revocation(task_id: str) -> dict[str, Any] | None:

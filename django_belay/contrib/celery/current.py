@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -12,10 +12,11 @@ from uuid import UUID
 
 from django.db import connections
 
+from django_belay import conf
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
-from django_belay.db import storage_for_client
+from django_belay.db import CallersTransaction, storage_for_client
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.exceptions import JobNotFound
@@ -72,7 +73,7 @@ def with_storage(operation: Callable[[Storage], T]) -> T:
     """Call a storage operation. In a task, it does not join the task's own database transaction."""
     run = current_task_run.get()
     if run is None:
-        return call_outside_event_loop(lambda: operation(storage_for_client().storage))
+        return call_with_usable_connection(lambda: operation(storage_for_client().storage))
     attempt = get_attempt(run.context)
     engine_run, services = attempt.run, attempt.services
     with engine_run.uninterrupted():
@@ -81,17 +82,38 @@ def with_storage(operation: Callable[[Storage], T]) -> T:
         )
 
 
-def call_outside_event_loop(function: Callable[[], T]) -> T:
-    """Call a function outside any event loop. Celery allows calls from one, but the ORM rejects them."""
+def call_with_usable_connection(function: Callable[[], T]) -> T:
+    """Call a function, in another thread if this one's database connection cannot be used.
+
+    Celery allows calls from an event loop, which the ORM rejects, and from a transaction that has failed.
+    """
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        pass
-    else:
-        with ThreadPoolExecutor(1) as thread:
-            context = copy_context()
-            try:
-                return thread.submit(context.run, function).result()
-            finally:
-                thread.submit(context.run, connections.close_all)
-    return function()
+        caller = get_callers_transaction()
+        if not caller.has_failed() or caller.count_test_blocks():
+            return function()
+    return call_in_thread(function).result()
+
+
+def call_in_thread(function: Callable[[], T]) -> Future[T]:
+    """Start a function in a new thread, which has its own database connections."""
+
+    def run() -> T:
+        try:
+            return function()
+        finally:
+            connections.close_all()
+
+    thread = ThreadPoolExecutor(1)
+    future = thread.submit(copy_context().run, run)
+    thread.shutdown(wait=False)
+    return future
+
+
+def get_callers_transaction() -> CallersTransaction:
+    """Return the transaction that a sent task joins. Unlike ``storage_for_client()``, this runs no query."""
+    config = conf.get()
+    return CallersTransaction(
+        config.journal.transaction_alias if config.journal else config.postgres.database
+    )

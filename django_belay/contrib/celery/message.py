@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import zlib
 from base64 import b64decode, b64encode
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -57,6 +58,16 @@ class Message:
     def to_json(self) -> JSON:
         return {**vars(self), "headers": json.dumps(self.headers)}
 
+    def compress(self) -> Message:
+        data = self._read_body()
+        body = b64encode(zlib.compress(data.encode() if isinstance(data, str) else data)).decode()
+        return replace(self, body=body, is_base64=True, properties={**self.properties, "compression": "zlib"})
+
+    def _read_body(self) -> str | bytes:
+        if self.properties.get("compression") == "zlib":
+            return zlib.decompress(b64decode(self.body))
+        return b64decode(self.body) if self.is_base64 else self.body
+
     @property
     def task_id(self) -> str:
         return str(self.headers["id"])
@@ -81,7 +92,7 @@ class Message:
             ContentDisallowed: The app's ``accept_content`` does not allow the message's serializer.
         """
         args, kwargs, canvas = serialization.loads(
-            b64decode(self.body) if self.is_base64 else self.body,
+            self._read_body(),
             self.content_type,
             self.content_encoding,
             accept=serialization.prepare_accept_content(app.conf.accept_content),

@@ -25,7 +25,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, unique_key
 from django_belay.contrib.celery.current import (
-    call_outside_event_loop,
+    call_with_usable_connection,
     current_task_run,
     find_job,
     with_storage,
@@ -133,7 +133,7 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
             if meta["status"] in self.READY_STATES:
                 return meta
             if index == 0 and timeout is None:
-                call_outside_event_loop(lambda: _reject_endless_wait(str(task_id)))
+                call_with_usable_connection(lambda: _reject_endless_wait(str(task_id)))
             if on_interval is not None:
                 on_interval()
             time.sleep(delay)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import threading
+import weakref
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from celery import Celery
+from celery import Celery, Task
 
 from django_belay import conf
 from django_belay._api import enqueue
@@ -15,14 +19,28 @@ from django_belay._options import OF_THE_ROW, merge_options
 from django_belay.contract.error_entry import TEXT_BYTES, clean_text
 from django_belay.contract.job import NewJob
 from django_belay.contrib.celery import _compat, unique_key
-from django_belay.contrib.celery.current import call_outside_event_loop, current_task_run
+from django_belay.contrib.celery.current import (
+    call_in_thread,
+    call_with_usable_connection,
+    current_task_run,
+    get_callers_transaction,
+)
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
-from django_belay.db import storage_for_client
+from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_client
+from django_belay.deferred import JoiningDeferred
 from django_belay.engine.context.sync_context import get_attempt
-from django_belay.exceptions import ConfigurationError
+from django_belay.exceptions import ConfigurationError, PayloadTooLarge
 from django_belay.registry import JobOptions, Unique
 from django_belay.storage.base import Inserted
+from django_belay.utils.log import get_logger
+
+logger = get_logger("django_belay.client")
+
+#: The packages whose tasks take a lock when they are sent, and release it only when they run.
+LOCK_PACKAGES = ("celery_once", "celery_singleton")
+#: How long the caller waits for an insert on another connection, which then continues in the background.
+SEPARATE_INSERT_WAIT_S = 2.0
 
 
 class SenderMixin:
@@ -61,10 +79,12 @@ class JobProducer:
             and message.retries > run.retries
             and run.next_message is None  # With throw=False, a task can send several retries.
         ):
+            if len(message.body) > conf.get().max_input_bytes:
+                message = message.compress()
             run.next_message = (message, options)  # A retry is another attempt of the same job.
             return
         job = self._build_job(message, options)
-        call_outside_event_loop(partial(_insert, job))
+        _enqueue(job, survives_rollback=_survives_rollback(self._app.tasks.get(message.name)))
 
     def _build_job(self, message: Message, options: dict[str, Any]) -> NewJob:
         options["run_after"] = message.get_time("eta", self._app)
@@ -78,7 +98,67 @@ class JobProducer:
         if (run := current_task_run.get()) is not None:
             value["sent_by"] = [run.context.id, run.retries]
         validated = merge_options(JobOptions(), options, where=message.name, allowed=OF_THE_ROW)
-        return enqueue.build_foreign_job(message.name, value, validated, conf.clock().now())
+        build = partial(enqueue.build_foreign_job, message.name, options=validated, now=conf.clock().now())
+        try:
+            return build(value)
+        except PayloadTooLarge:  # Released workers cannot read a compressed message, so it is a last resort.
+            return build({**value, "message": message.compress().to_json()})
+
+
+def _survives_rollback(task: Task | None) -> bool:
+    is_locked = any(base.__module__.partition(".")[0] in LOCK_PACKAGES for base in type(task).__mro__)
+    return bool(getattr(task, "survives_rollback", is_locked))
+
+
+def _enqueue(job: NewJob, *, survives_rollback: bool) -> None:
+    """Insert a job in the caller's transaction, or by itself if that has failed."""
+    caller = get_callers_transaction()
+    connection = caller.connection
+    if caller.has_failed():
+        if caller.count_test_blocks():  # A job that another connection commits would outlive the test.
+            _insert_after_rollback(job, caller)
+        else:
+            _insert_separately(job)
+        return
+    call_with_usable_connection(partial(_insert, job))
+    # Django reports nothing about a manual transaction, and run_inline() has already run the task.
+    is_watchable = connection.in_atomic_block and connection.commit_on_exit and not after_insert_hooks
+    if survives_rollback and is_watchable and caller.is_in_callers_transaction():
+        _insert_after_rollback(job, caller)
+
+
+def _insert_after_rollback(job: NewJob, caller: CallersTransaction) -> None:
+    """Insert a job if the current block is rolled back.
+
+    Django has no hook for that, but it discards the block's commit callbacks, which a finalizer notices.
+    """
+    test_blocks, owner = caller.count_test_blocks(), (os.getpid(), threading.get_ident())
+
+    def insert() -> None:
+        if not test_blocks and os.getpid() == owner[0]:
+            _insert_separately(job)
+        elif (os.getpid(), threading.get_ident()) == owner and caller.count_test_blocks() == test_blocks:
+            _insert(job)  # The test is still running.
+
+    callback = JoiningDeferred.until_commit(
+        lambda: finalizer.detach(), using=caller.alias, description=f"sending {job.kind}"
+    )
+    finalizer: Any = weakref.finalize(callback, insert)
+    finalizer.atexit = False
+
+
+def _insert_separately(job: NewJob) -> None:
+    """Insert a job on another connection. A pooler may have none until the caller's transaction ends."""
+
+    def log_error(done: Future[None]) -> None:
+        if (error := done.exception()) is not None:
+            logger.error("Could not send the task %s.", job.kind, exc_info=error)
+
+    future = call_in_thread(partial(_insert, job))
+    if wait([future], SEPARATE_INSERT_WAIT_S).done:
+        future.result()
+    else:
+        future.add_done_callback(log_error)
 
 
 def _insert(job: NewJob) -> None:

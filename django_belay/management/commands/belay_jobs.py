@@ -10,6 +10,7 @@ from django.core.management.base import CommandError, CommandParser, OutputWrapp
 
 from django_belay import bulk, client, failures
 from django_belay._api import control
+from django_belay._api.extension_jobs import find_extension, format_attempts
 from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget, format_amount
@@ -117,7 +118,7 @@ class Command(PrintingCommand):
         if self.format != "text":
             self.stdout.write(output.dump({"job": job, "steps": steps, "events": events}))
             return
-        for name, value in job.items():
+        for name, value in output.summarize_task(job).items():
             self.stdout.write(f"{name:<18} {output.printable(value)}")
         if steps:
             self.stdout.write("\nSteps:")
@@ -125,7 +126,15 @@ class Command(PrintingCommand):
             output.write_table(self.stdout, ("seq", "name", "usd", "tokens", "value"), rows)
         if events:
             self.stdout.write("\nEvents:")
-            stream = [(event.seq, event.inserted_at, event.payload) for event in events]
+            extension = find_extension(handle.job.kind)
+            stream = [
+                (
+                    event.seq,
+                    event.inserted_at,
+                    (extension and extension.describe_event(event.payload)) or event.payload,
+                )
+                for event in events
+            ]
             output.write_table(self.stdout, ("seq", "at", "payload"), stream)
 
     def _fork(self, options: dict[str, Any]) -> None:
@@ -372,7 +381,7 @@ def _find_retrying(criteria: Mapping[str, Any], before_id: int | None) -> Iterat
 
 
 def _row(job: Any) -> tuple[Any, ...]:
-    attempt = f"{job.attempt}/{job.max_attempts}"
+    attempt = format_attempts(job.kind, job.attempt, job.max_attempts)
     return (
         job.id, job.state, job.kind, job.queue, job.priority, attempt, job.inserted_at, job.ready_at,
         _last_error(job.errors),

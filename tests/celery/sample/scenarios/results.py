@@ -207,3 +207,24 @@ def result_as_tuple():
     result = (tasks.add.s(1, 2) | tasks.multiply.s(3)).delay()
     restored = result_from_tuple(result.as_tuple(), app)
     return [get(restored), get(restored.parent)]
+
+
+@scenario(alone=True)
+def inspect_workers():
+    inspect = app.control.inspect(timeout=60, limit=1)
+    [(name, pong)] = inspect.ping().items()
+    later = tasks.add.apply_async((1, 2), countdown=3600)
+    with busy_worker():
+        active, reserved = inspect.active()[name], inspect.reserved()[name]
+    [entry] = [entry for entry in inspect.scheduled()[name] if entry["request"]["id"] == later.id]
+    [revoked] = app.control.revoke(later.id, reply=True, timeout=60, limit=1)
+    return {
+        "ping": [pong, app.control.ping([name], timeout=60) == [{name: pong}]],
+        "active": [len(active), active[0]["name"], sorted(active[0])],
+        "reserved": reserved,
+        "scheduled": [sorted(entry), entry["request"]["args"]],
+        "registered": "shop.tasks.add" in inspect.registered()[name],
+        "queues": sorted(queue["name"] for queue in inspect.active_queues()[name]),
+        "slots": inspect.stats()[name]["pool"]["max-concurrency"],
+        "revoke": revoked[name]["ok"].replace(later.id, "ID"),
+    }
