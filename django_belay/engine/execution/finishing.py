@@ -103,7 +103,10 @@ class Finisher:
         acks = [ack for ack in optional_acks if ack is not None]
         # The next attempt can start as soon as the ack is written: roll back and release locks first.
         call_hook(self._hooks.after_job)
-        is_wanted = self._hooks.wants_outcome(run.job.kind)
+        # An extension must learn of a cancellation, which can replace any outcome of a job that raised.
+        is_wanted = self._hooks.wants_outcome(run.job.kind) or (
+            run.definition.extension is not None and any(result.error is not None for result in results)
+        )
         stored = iter(self.submit(acks, is_wanted))
         if is_wanted:
             for result, ack in zip(results, optional_acks, strict=True):

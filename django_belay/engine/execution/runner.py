@@ -99,7 +99,7 @@ class Runner:
         return run
 
     def _cancel(self, run: Run, reason: str) -> Run | Ack:
-        if self._services.hooks.wants_outcome(run.job.kind):
+        if self._services.hooks.wants_outcome(run.job.kind) or run.definition.extension:
             return DecidedRun(run, Cancel(reason))  # Signal receivers need a thread.
         return Ack(lease=run.lease, outcome=Cancelled(reason=reason))
 
