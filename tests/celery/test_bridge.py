@@ -753,3 +753,36 @@ def test_health_checks_see_a_worker_only_once_it_runs(project):
         print(app.control.inspect().ping())
     """
     assert call(project, code).splitlines() == ["[] None", "{'belay@web1': {'ok': 'pong'}}"]
+
+
+@pytest.mark.parametrize("backend", ["own", "redis", "django-db"])
+def test_cancelling_revokes_the_task_and_fails_its_chord(project, redis_url, backend):
+    url = {"own": None, "redis": redis_url}.get(backend, backend)
+    tasks = """
+        @app.task(bind=True)
+        def poll(self):
+            note("polling")
+            wait_for("resume")
+            raise self.retry(countdown=3600)
+    """
+    settings = f"INSTALLED_APPS += ['django_celery_results']; CELERY_RESULT_BACKEND = {url!r}"
+    create(project, tasks, settings, celery={"ISOLATION": "thread"})
+    project.start_worker()
+    code = """
+        from django_belay import bulk
+        running = poll.delay()
+        first = add.s(1, 1).set(countdown=3600, task_id=f"first {os.getpid()}")
+        body = chord([first | add.s(1), add.s(2, 2).set(countdown=3600)])(add.si(0, 0))
+        wait_for("notes")
+        get_job(1).cancel()
+        Path("resume").touch()
+        list(bulk.cancel(bulk.where(kind="shop.tasks.add")))
+        for result in (running, AsyncResult(first.id), body):
+            result.get(timeout=60, propagate=False)
+            print(result.state)
+    """
+    assert call(project, code).split() == ["REVOKED", "REVOKED", "FAILURE"]
+    shown = project.manage("belay_jobs", "show", "1").stdout + project.manage("belay_jobs", "list").stdout
+    assert "The task started" in shown
+    for text in ("content_encoding", "max_attempts", "/20"):
+        assert text not in shown
