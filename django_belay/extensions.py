@@ -5,13 +5,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from django_belay.contract.job import JSON, Job
 
 if TYPE_CHECKING:
     from django_belay.registry import JobDefinition, JobOptions
     from django_belay.storage.base import CronRow
+
+WorkerState = Literal["starting", "ready", "stopping", "stopped"]
 
 
 class Extension(ABC):
@@ -41,6 +43,14 @@ class Extension(ABC):
     @abstractmethod
     def start_worker(self) -> None:
         """Prepare this process to run the tasks."""
+
+    @abstractmethod
+    def start_process(self) -> None:
+        """Prepare an isolated process, before it is given its first task."""
+
+    @abstractmethod
+    def on_worker_state(self, state: WorkerState) -> None:
+        """Report each state of ``belay_worker`` once, in the supervisor. Only "stopped" may block."""
 
     @abstractmethod
     def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:

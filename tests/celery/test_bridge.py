@@ -491,7 +491,17 @@ def test_check_names_each_option_that_is_not_honored(project):
         def custom():
             pass
 
+        from celery import bootsteps
+
+        class Serve(bootsteps.StartStopStep):
+            def start(self, parent):
+                pass
+
+        app.steps["worker"].add(bootsteps.Step)
+        app.steps["consumer"].add(Serve)
+
         @signals.worker_ready.connect
+        @signals.heartbeat_sent.connect
         def announce(**kwargs):
             pass
     """
@@ -504,7 +514,8 @@ def test_check_names_each_option_that_is_not_honored(project):
     create(project, tasks, settings, migrate=False)
     warnings = [line for line in project.manage("check").stderr.splitlines() if "belay.W019" in line]
     assert sorted(line.partition("does not honor ")[2] for line in warnings) == [
-        "receivers of the signal worker_ready.",
+        "receivers of the signal heartbeat_sent.",
+        "the consumer bootsteps that start, stop or require another step.",
         "the setting broker_transport_options.",
         "the setting result_expires.",
         "the setting task_send_sent_event.",

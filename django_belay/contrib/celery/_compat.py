@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any
 
-from celery import Celery, Task, _state, signals
+from celery import Celery, Task, _state, bootsteps, signals
 from celery.app import trace
 from celery.app.amqp import task_message
 from celery.app.defaults import DEFAULTS
@@ -64,9 +63,19 @@ def changed_options(app: Celery) -> Iterator[str]:
     return (name for name, default in DEFAULTS.items() if app.conf.get(name, default) not in (default, None))
 
 
-def set_up_worker(app: Celery, hostname: str) -> None:
-    """Do the setup of Celery's worker, and send its startup signals with a stand-in for the worker."""
-    worker = SimpleNamespace(app=app, hostname=hostname)
+class StandIn:
+    """The object that receivers and bootsteps get in place of Celery's worker or consumer."""
+
+    def __init__(self, app: Celery, hostname: str) -> None:
+        self.app = app
+        self.hostname = hostname
+        self.controller = self
+        self.steps: list[Any] = []
+
+
+def set_up_worker(worker: StandIn) -> list[Any]:
+    """Do the setup of Celery's worker for a stand-in, and return the project's bootsteps."""
+    app, hostname = worker.app, worker.hostname
     signals.celeryd_init.send(sender=hostname, instance=worker, conf=app.conf, options={})
     app.loader.on_worker_init()
     for receiver in _get_project_receivers(signals.worker_init, worker):
@@ -75,6 +84,31 @@ def set_up_worker(app: Celery, hostname: str) -> None:
         except Exception:
             worker_log.exception("A receiver of Celery's worker_init signal failed.")
     trace.setup_worker_optimizations(app, hostname)
+    steps = []
+    for step in filter(can_build_step, [*app.steps["worker"], *app.steps["consumer"]]):
+        try:
+            steps.append(symbol_by_name(step)(worker))
+            steps[-1].include(worker)
+        except Exception:
+            worker_log.exception("Could not build the Celery bootstep %s.", step)
+    return steps
+
+
+def can_build_step(step: Any) -> bool:
+    """Return whether a bootstep does all its work when it is built, without a part of Celery's worker."""
+    step = symbol_by_name(step)
+    if not issubclass(step, bootsteps.StartStopStep):
+        return not step.requires
+    methods = ("create", "start", "stop", "close", "terminate", "shutdown")
+    return not step.requires and all(
+        getattr(step, name, None) is getattr(bootsteps.StartStopStep, name, None) for name in methods
+    )
+
+
+def set_broker(app: Celery, read_url: str | None, write_url: str | None) -> None:
+    """Change the app's broker, even if it has sent tasks already."""
+    app.conf.update(broker_read_url=read_url, broker_write_url=write_url)
+    app._pool = app.amqp._producer_pool = None
 
 
 def set_up_process(app: Celery, *, may_wait_for_results: bool) -> None:
@@ -82,6 +116,7 @@ def set_up_process(app: Celery, *, may_wait_for_results: bool) -> None:
     if not may_wait_for_results:
         _state._set_task_join_will_block(True)
     app.loader.init_worker_process()
+    signals.worker_process_init.send(sender=None)
 
 
 def get_broker_connection(app: Celery) -> Any:

@@ -23,7 +23,7 @@ from django_belay import conf
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import JSON, Job
-from django_belay.contrib.celery import _compat, beat, unique_key
+from django_belay.contrib.celery import _compat, beat, embedded, unique_key
 from django_belay.contrib.celery.checks import check_bridge
 from django_belay.contrib.celery.control import ControlMixin, report_cancellation
 from django_belay.contrib.celery.message import read_arguments
@@ -35,10 +35,9 @@ from django_belay.contrib.celery.routing import (
     is_bridged,
 )
 from django_belay.contrib.celery.runner import CHORD_UNLOCK
-from django_belay.contrib.celery.sender import SenderMixin
 from django_belay.contrib.celery.worker import Worker
 from django_belay.exceptions import ConfigurationError
-from django_belay.extensions import Extension
+from django_belay.extensions import Extension, WorkerState
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import CronRow
 
@@ -70,7 +69,7 @@ class Bridge(Extension):
 
     def install(self) -> None:
         """Replace the app's sender, remote control and missing result backend. This imports no tasks."""
-        _compat.extend_component(self.app, "amqp", SenderMixin)
+        embedded.install(self.app)
         _compat.extend_component(self.app, "control", ControlMixin)
         if not self.settings.is_partial:
             for alias in ("disabled", "rpc"):
@@ -117,6 +116,12 @@ class Bridge(Extension):
                 f"Cannot load the Celery tasks: {type(error).__name__}: {error}"
             ) from error
         self._worker.start()
+
+    def start_process(self) -> None:
+        self._worker.start_process()
+
+    def on_worker_state(self, state: WorkerState) -> None:
+        self._worker.announce(state)
 
     def _check(self, **_: Any) -> list[checks.CheckMessage]:
         try:

@@ -43,9 +43,9 @@ EQUIVALENTS = {
     "result_expires": 'Use BELAY["RETENTION"] and BELAY["SIGNAL_TTL"].',
 }
 UNSENT_SIGNALS = (
-    "after_setup_logger", "after_setup_task_logger", "beat_embedded_init", "beat_init", "celeryd_after_setup",
+    "after_setup_logger", "after_setup_task_logger", "beat_embedded_init", "beat_init",
     "heartbeat_sent", "setup_logging", "task_received", "task_rejected", "task_unknown",
-    "worker_before_create_process", "worker_ready", "worker_shutdown", "worker_shutting_down",
+    "worker_before_create_process",
 )  # fmt: skip
 #: The task attributes that only Celery's worker reads, with the values that need no support.
 TASK_ATTRIBUTES = {
@@ -140,5 +140,8 @@ def _find_extensions(app: Celery) -> Iterator[tuple[str, str]]:
                 hint or "Use worker_init, worker_process_shutdown, task_prerun or AppConfig.ready().",
             )
     for name, steps in sorted(app.steps.items()):
-        if steps:
-            yield f"the {name} bootsteps", "Use the signal worker_process_init."
+        if not all(map(_compat.can_build_step, steps)):
+            yield (
+                f"the {name} bootsteps that start, stop or require another step",
+                "Use the signals worker_ready and worker_shutdown, or belay_worker --alive-file.",
+            )

@@ -19,11 +19,11 @@ from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.control import clear_revocation, find_revocation
 from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
 from django_belay.contrib.celery.message import Message, read_input
-from django_belay.contrib.celery.monitor import Terminated, monitor
+from django_belay.contrib.celery.monitor import Monitor, Terminated
 from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.db import storage_for_client
 from django_belay.engine.context.sync_context import JobContext, get_attempt
-from django_belay.engine.execution.outcomes import mark_expected, set_retry_time
+from django_belay.engine.execution.outcomes import set_expected, set_retry_time
 from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
 
 CHORD_UNLOCK = "celery.chord_unlock"
@@ -57,11 +57,11 @@ class TaskRunner:
     because a job's input cannot change.
     """
 
-    def __init__(self, task: Task, context: JobContext, *, hostname: str, has_own_process: bool) -> None:
+    def __init__(self, task: Task, context: JobContext, *, hostname: str, monitor: Monitor | None) -> None:
         self._task = task
         self._context = context
         self._hostname = hostname
-        self._has_own_process = has_own_process
+        self._process_monitor = monitor
         self._run = TaskRun(context=context, task_id=derive_task_id(context.job))
         self._is_terminated = False
 
@@ -152,8 +152,7 @@ class TaskRunner:
         self._record("finished")
         if state == states.RETRY:
             raise Cancel("The task raised Retry, but its retry was sent elsewhere or not at all.")
-        if isinstance(error, self._task.throws or ()):
-            mark_expected(error)
+        set_expected(error, isinstance(error, self._task.throws or ()))
         raise set_retry_time(error, None)
 
     def _retry(self, message: Message, options: dict[str, Any], retry_at: datetime, error: Any) -> NoReturn:
@@ -165,6 +164,7 @@ class TaskRunner:
         self._record("retrying", message)
         if not isinstance(error, Exception) or job.attempt + SPARE_ATTEMPTS >= job.max_attempts:
             raise Snooze(retry_at)
+        set_expected(error, True)
         raise set_retry_time(error, retry_at)
 
     def _find_error_entry(self, event: JSON) -> JSON:
@@ -234,7 +234,7 @@ class TaskRunner:
 
     def _monitor(self, message: Message, request: dict[str, Any]) -> AbstractContextManager[None]:
         """Enforce the soft time limit and termination if the task has a process to itself."""
-        if not self._has_own_process:
+        if self._process_monitor is None:
             return nullcontext()
 
         def find_signal() -> int | None:
@@ -246,7 +246,8 @@ class TaskRunner:
             return int(revocation["signal"])
 
         _, soft_limit_s = get_time_limits(self._task, self._context.job)
-        return monitor(get_attempt(self._context).run, soft_limit_s=soft_limit_s, find_signal=find_signal)
+        run = get_attempt(self._context).run
+        return self._process_monitor.watch(run, soft_limit_s=soft_limit_s, find_signal=find_signal)
 
     def _read_events(self) -> tuple[JSON, Message | None]:
         """Return the last event that ``_record()`` wrote, and the last message."""

@@ -6,6 +6,8 @@ import atexit
 import logging
 import os
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context, copy_context
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
@@ -13,15 +15,18 @@ from typing import Any
 from celery import Celery, Task, signals
 from celery.app.log import TaskFormatter
 from celery.utils.time import rate
+from django.db import connections
 
 from django_belay import conf
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.message import Message
+from django_belay.contrib.celery.monitor import Monitor
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
 from django_belay.engine.context.sync_context import JobContext, get_attempt
 from django_belay.engine.launcher import rss_bytes
 from django_belay.exceptions import Snooze
+from django_belay.extensions import WorkerState
 from django_belay.registry import JobOptions
 
 #: A reserved start time expires after this long, so that delayed jobs do not start in a burst.
@@ -38,13 +43,40 @@ class Worker:
         self._lock = threading.Lock()
         self._is_initialized = False
         self._finished_tasks = 0
+        self._monitor: Monitor | None = None
+        self._variables = Context()
+        self._steps: list[Any] = []  # Celery's signals refer to their receivers weakly.
+        self._signal_thread = ThreadPoolExecutor(1, "belay-celery-signals")
 
     def start(self) -> None:
         self._is_started = True
-        _compat.set_up_worker(self._app, _hostname())
+        self._steps = _compat.set_up_worker(_compat.StandIn(self._app, _hostname()))
+        self._variables = copy_context()
         # A thread that holds one of Celery's producers may be waiting for a database connection.
         self._app.conf.broker_pool_limit = None
         _show_logs(self._app)
+
+    def start_process(self) -> None:
+        self._monitor = Monitor()
+        self._initialize_process()
+
+    def announce(self, state: WorkerState) -> None:
+        """Send the signal of Celery's main process in a thread, so that receivers cannot delay renewals."""
+        worker = _compat.StandIn(self._app, _hostname())
+        signal, sender, arguments = {
+            "starting": (
+                signals.celeryd_after_setup, worker.hostname, {"instance": worker, "conf": self._app.conf}
+            ),
+            "ready": (signals.worker_ready, worker, {}),
+            "stopping": (
+                signals.worker_shutting_down, worker.hostname, {"sig": "SIGTERM", "how": "Warm", "exitcode": 0}
+            ),
+            "stopped": (signals.worker_shutdown, worker, {}),
+        }[state]  # fmt: skip
+        self._signal_thread.submit(signal.send, sender, **arguments)
+        self._signal_thread.submit(connections.close_all)
+        if state == "stopped":
+            self._signal_thread.shutdown()
 
     def on_claim(self, task: Task, options: JobOptions, job: Job, now: datetime) -> JobOptions:
         """Apply the task's rate limit, and return the job's options with the time limit of this call."""
@@ -59,24 +91,26 @@ class Worker:
         return replace(options, timeout=hard, isolation="process")  # A thread cannot enforce time limits.
 
     def run(self, task: Task, context: JobContext, message: JSON, call: dict[str, Any]) -> JSON:
-        has_own_process = self._is_started and threading.current_thread() is threading.main_thread()
         if self._is_started and task.name != CHORD_UNLOCK:
-            self._initialize_process(has_own_process)
-        runner = TaskRunner(task, context, hostname=_hostname(), has_own_process=has_own_process)
+            self._initialize_process()
+        for variable in set(self._variables) - set(copy_context()):  # A job starts without any.
+            variable.set(self._variables[variable])
+        runner = TaskRunner(task, context, hostname=_hostname(), monitor=self._monitor)
         try:
             return runner.run(Message.from_json(message), call)
         finally:
             self._finished_tasks += 1
-            get_attempt(context).run.keeps_process = has_own_process and self._is_within_process_limits()
+            get_attempt(context).run.keeps_process = bool(self._monitor) and self._is_within_process_limits()
 
-    def _initialize_process(self, has_own_process: bool) -> None:
+    def _initialize_process(self) -> None:
         """Send ``worker_process_init`` before the first task of each process."""
         with self._lock:
             if self._is_initialized:
                 return
             self._is_initialized = True
-            _compat.set_up_process(self._app, may_wait_for_results=not has_own_process)
-            signals.worker_process_init.send(sender=None)
+            variables = self._variables.copy()
+            variables.run(_compat.set_up_process, self._app, may_wait_for_results=self._monitor is None)
+            self._variables = variables
             atexit.register(signals.worker_process_shutdown.send, sender=None, pid=os.getpid(), exitcode=0)
 
     def _is_within_process_limits(self) -> bool:

@@ -64,9 +64,9 @@ def set_retry_time(error: BaseException, retry_at: datetime | None) -> BaseExcep
     return error
 
 
-def mark_expected(error: BaseException) -> None:
-    """Keep an error out of the error log and Sentry. It is still stored with the job."""
-    vars(error)[_EXPECTED] = True
+def set_expected(error: BaseException, is_expected: bool) -> None:
+    """Set whether to keep an error out of the error log and Sentry, and to store it as ``"expected"``."""
+    vars(error)[_EXPECTED] = is_expected
 
 
 def is_expected(error: BaseException | None) -> bool:
@@ -98,7 +98,7 @@ def classify_exception(
             return Failed(error=named_entry(str(reason), attempt=job.attempt, at=now) | step_field(error))
         case BudgetStop(detail=detail):
             return Failed(error=named_entry("budget_exceeded", attempt=job.attempt, at=now, detail=detail))
-    entry = build_error_entry(error, job, now=now)
+    entry = build_error_entry(error, job, now=now) | ({"expected": True} if is_expected(error) else {})
     if _RETRY_AT in vars(error):
         retry_at = vars(error).pop(_RETRY_AT)
         return Failed(error=entry) if retry_at is None else Retried(ready_at=retry_at, error=entry)

@@ -45,6 +45,7 @@ from django_belay.engine.telemetry import (
     worker_log,
 )
 from django_belay.exceptions import Unavailable
+from django_belay.extensions import WorkerState
 from django_belay.storage.base import Listener, NodeRow
 
 TICK_S = 0.25
@@ -109,6 +110,7 @@ class Supervisor:
         self._check_at = 0.0
         self._alive_at = 0.0
         self._has_started = False
+        self._announced: set[WorkerState] = set()
         self._sources = SourceWatcher() if plan.reload else None
         self._listener: Listener | None = None
         self._sweeper = Sweeper(services)
@@ -153,6 +155,7 @@ class Supervisor:
             self._options.processes,
             self._options.concurrency,
         )
+        self._announce("starting")
         for loop in self._loops:
             loop.start()
         try:
@@ -160,8 +163,15 @@ class Supervisor:
         finally:
             self._pool.kill_all()
             self._stop_loops()
+            self._announce("stopped")
         worker_log.info("Worker stopped.")
         return self._exit_code
+
+    def _announce(self, state: WorkerState) -> None:
+        if state not in self._announced:
+            self._announced.add(state)
+            for extension in self._services.registry.extensions:
+                extension.on_worker_state(state)
 
     def _await_schema(self) -> bool:
         """Check the schema, waiting out an outage unless ``--once`` is set. Return false if interrupted."""
@@ -388,6 +398,7 @@ class Supervisor:
             member.send({"t": "stop", "grace": self._options.shutdown_grace_s})
             return
         self._pool.mark_ready(member)
+        self._announce("ready")
 
     def _broadcast(self, message: Message) -> None:
         for member in list(self._pool.members):
@@ -519,6 +530,7 @@ class Supervisor:
     def _begin_stop(self) -> None:
         if self._is_stopping():
             return
+        self._announce("stopping")
         grace_s = self._options.shutdown_grace_s
         self._stop_deadline = time.monotonic() + grace_s + STOP_MARGIN_S
         for member in self._pool.members:

@@ -3,7 +3,7 @@
 A thread of the worker process waits for each job process and occupies a normal slot. The job process uses its
 own connection for steps and events, but sends its ack to the worker process to be written.
 
-A process runs one job and exits, unless it runs Celery tasks. Those expect a long-lived process.
+A process runs one job and exits, unless it runs an extension's tasks. Those expect a long-lived process.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from django_belay.storage.base import Ack
 
 Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
 
-# The time that a job's process has to start, including the time for the fork server to load the project.
+# The longest that a job waits for room in the connection budget and then for its process, half for each.
 START_S = 60.0
 # The time that a job's process has to flush its buffers and exit.
 EXIT_S = 10.0
-POLL_INTERVAL_S = 1.0
+POLL_INTERVAL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,10 +106,11 @@ class IsolatedExecutor:
     def execute(self, run: IsolatedRun) -> list[Ack]:
         """Run an isolated job, blocking until it finishes or its process exits, and return its acks."""
         started = time.perf_counter()
-        with self._services.hooks.around_process(run, START_S / 2) as may_start:
-            if may_start:
-                with contextlib.suppress(EOFError, OSError):
-                    return self._run_in_process(run)
+        reservation = self._services.hooks.around_process(run, START_S / 2)
+        with reservation as may_start, contextlib.suppress(EOFError, OSError):
+            if may_start and (process := self._get_process(run)):
+                return self._run_in_process(run, process)
+            may_start = False
         run.end()
         if run.is_abandoned:
             return []
@@ -123,12 +124,29 @@ class IsolatedExecutor:
         for process in idle:
             process.dismiss()
         for process in idle:
-            process.wait_for_exit()
+            if process.is_ready:  # The fork server kills the others when this process exits.
+                process.wait_for_exit()
 
-    def _run_in_process(self, run: IsolatedRun) -> list[Ack]:
-        process = self._take_idle(run) or _JobProcess(self._ensure_server(), self._services.rollups)
+    def _get_process(self, run: IsolatedRun) -> _JobProcess | None:
+        """Return a process that is ready for the job, or ``None`` if the job should be claimed again."""
+        process = self._take_idle(run)
+        process = process or _JobProcess(self._ensure_server(), self._services.rollups, run.job.kind)
+        try:
+            if process.wait_until_ready(run, START_S / 2):
+                return process
+        except (EOFError, OSError):
+            run.status = process.wait_for_exit()
+            raise
+        if run.pending is None:
+            worker_log.warning("The process for job %s is still starting; snoozing the job.", run.job.id)
+        if run.definition.extension:
+            self._idle.insert(0, process)
+        else:
+            process.connection.close()  # It exits as soon as it has started.
+        return None
+
+    def _run_in_process(self, run: IsolatedRun, process: _JobProcess) -> list[Ack]:
         connection, is_reusable = process.connection, False
-        run.attach(connection, process.kill)
         try:
             connection.send(
                 Assignment(
@@ -138,17 +156,20 @@ class IsolatedExecutor:
                     queues=self._services.queues.state,
                 )
             )
-            self._await_start(run, connection)
+            run.attach(connection, process.kill)
+            if (timeout_s := run.definition.options.timeout) is not None:
+                self._watchdog.add(run, timeout_s)
             started = time.perf_counter()
             acks: list[Ack]
-            acks, wants_reply = process.receive(run)
+            acks, wants_reply, is_reusable = process.receive(run)
             run.end()
             for ack in acks:
                 self._services.rollups.count_run(run, ack.outcome, time.perf_counter() - started)
-            stored = self._runner.finisher.submit(acks, True) if wants_reply else None
-            with contextlib.suppress(EOFError, OSError):
-                connection.send(stored)
-                is_reusable = process.receive(run)  # It replies after sending the job_finished signal.
+            if wants_reply:
+                stored, is_reusable = self._runner.finisher.submit(acks, True), False
+                with contextlib.suppress(EOFError, OSError):
+                    connection.send(stored)
+                    is_reusable = process.receive(run)  # It replies after sending the job_finished signal.
         finally:
             run.detach()
             if is_reusable and run.pending is None:
@@ -164,19 +185,10 @@ class IsolatedExecutor:
         with contextlib.suppress(IndexError):
             while run.definition.extension:
                 process = self._idle.pop()  # The most recent one, whose connections are still open.
-                if not process.connection.poll():
+                if not (process.is_ready and process.connection.poll()):
                     return process
                 process.wait_for_exit()
         return None
-
-    def _await_start(self, run: IsolatedRun, connection: Connection) -> None:
-        """Wait for the job's code to start before starting its timeout, so that startup does not count."""
-        if not connection.poll(START_S):
-            raise TimeoutError(f"The job's process did not start within {START_S:.0f} s.")
-        connection.recv()
-        timeout_s = run.definition.options.timeout
-        if timeout_s is not None:
-            self._watchdog.add(run, timeout_s)
 
     def _exit_error(self, run: IsolatedRun) -> BaseException:
         if run.pending is Shutdown or run.pending is LeaseLost:
@@ -210,13 +222,22 @@ def is_crash_suspect(job: Job) -> bool:
 class _JobProcess:
     """A worker process's connection to a newly forked process."""
 
-    def __init__(self, server: _ForkServerClient, rollups: Recorder) -> None:
+    def __init__(self, server: _ForkServerClient, rollups: Recorder, kind: str) -> None:
+        self.is_ready = False
         self._server = server
         self._rollups = rollups
         worker_socket, job_socket = socket.socketpair()
         self.connection = Connection(worker_socket.detach())
+        self.connection.send(kind)
         with job_socket:  # An open copy would prevent EOF when the process exits.
             self._token = server.fork(job_socket)
+
+    def wait_until_ready(self, run: Run, timeout_s: float) -> bool:
+        """Wait for the process to start, unless the run is interrupted. Raise ``EOFError`` if it exits."""
+        deadline = time.monotonic() + timeout_s
+        while not self.is_ready and run.pending is None and time.monotonic() < deadline:
+            self.is_ready = self._poll() and self.connection.recv()
+        return self.is_ready
 
     def receive(self, run: Run) -> Any:
         """Return the next message other than a count or pause. Raise ``EOFError`` if the process exits."""
@@ -228,11 +249,17 @@ class _JobProcess:
         return message
 
     def _read(self) -> Any:
-        # Processes that the job forked hold the socket too, so it may stay open after the exit.
-        while not self.connection.poll(POLL_INTERVAL_S):
-            if self._server.has_exited(self._token) and not self.connection.poll():
-                raise EOFError
+        while not self._poll():
+            pass
         return self.connection.recv()
+
+    def _poll(self) -> bool:
+        if self.connection.poll(POLL_INTERVAL_S):
+            return True
+        # Processes that the job forked hold the socket too, so it may stay open after the exit.
+        if self._server.has_exited(self._token) and not self.connection.poll():
+            raise EOFError
+        return False
 
     def kill(self) -> None:
         self._server.kill(self._token)

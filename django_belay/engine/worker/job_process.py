@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from queue import SimpleQueue
-from typing import TypeAlias, cast
+from queue import Empty, SimpleQueue
+from typing import Any, cast
 
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner
@@ -30,9 +30,6 @@ INTERRUPTIONS: dict[str, Interruption] = {"Timeout": Timeout, "Shutdown": Shutdo
 GATE_S = 1.0
 #: A process that waits this long for its next job closes its storage connections.
 IDLE_S = 5.0
-
-#: What each ack stored, or ``None`` if the job's process did not ask.
-Reply: TypeAlias = Sequence[StoredOutcome | None] | None
 
 
 class _ForwardingRecorder(Recorder):
@@ -57,44 +54,52 @@ def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callab
     services = replace(services, rollups=_ForwardingRecorder(connection))
     is_interrupted = False
     with contextlib.suppress(EOFError, ConnectionError):  # The worker process has died.
-        while (assignment := connection.recv()) is not None:
-            run = _run_job(connection, assignment, services)
+        if extension := services.registry.get(connection.recv()).extension:
+            extension.start_process()
+        connection.send(True)
+        inbox = _Inbox(connection, services)
+        message = inbox.messages.get()
+        while message is not None:
+            run, assignment = message
+            _run_job(connection, run, assignment, services, inbox.messages.get)
             is_interrupted = run.is_interrupted
-            is_reusable = run.keeps_process and not is_interrupted
-            connection.send(is_reusable)
-            if not is_reusable:
+            if not _is_reusable(run):
                 break
-            if not connection.poll(IDLE_S):  # Only running jobs count toward the connection budget.
+            del run, assignment, message
+            try:
+                message = inbox.messages.get(timeout=IDLE_S)
+            except Empty:  # Only running jobs count toward the connection budget.
                 services.storage.close()
-                connection.poll(None)
+                message = inbox.messages.get()
                 services = replace(services, storage=open_storage())
     services.storage.close()
     return int(is_interrupted)
 
 
-def _run_job(connection: Connection, assignment: Assignment, services: Services) -> Run:
+def _is_reusable(run: Run) -> bool:
+    return run.keeps_process and not run.is_interrupted
+
+
+def _run_job(
+    connection: Connection, run: Run, assignment: Assignment, services: Services, get_reply: Callable[[], Any]
+) -> None:
     services.queues.state = assignment.queues
-    job = assignment.job
-    run = Run(job, services.registry.get(job.kind), claimed_at=assignment.claimed_at)
-    if run.definition.options.chunk is not None:
-        run = ChunkRun([run])
     recorder = cast(_ForwardingRecorder, services.rollups)
     run.on_paused = lambda is_paused: recorder.send(Paused(is_paused))
     run.on_stuck = lambda _: os.killpg(0, signal.SIGKILL)
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
-    replies: SimpleQueue[Reply] = SimpleQueue()
+    has_waited = False
 
     def submit(acks: Sequence[Ack], wait: bool) -> Sequence[StoredOutcome | None]:
-        connection.send((acks, wait))
-        return replies.get() or ()
+        nonlocal has_waited
+        has_waited = wait
+        connection.send((acks, wait, _is_reusable(run)))
+        return (get_reply() or ()) if wait else ()
 
-    threading.Thread(
-        target=_handle_messages, args=(connection, run, services, replies.put), daemon=True
-    ).start()
-    connection.send("started")
     Runner(services, submit).execute(run)
-    return run
+    if has_waited:
+        connection.send(_is_reusable(run))
 
 
 def limit_memory(memory_bytes: int) -> None:
@@ -119,22 +124,40 @@ def data_bytes() -> int:
     return 0
 
 
-def _handle_messages(
-    connection: Connection,
-    run: Run,
-    services: Services,
-    on_reply: Callable[[Reply], None],
-) -> None:
-    """Deliver interrupts until the worker process replies to the job's ack."""
-    try:
-        while isinstance(message := connection.recv(), str):
+class _Inbox:
+    """Reads the worker process's messages in a thread, and delivers interrupts to the latest job.
+
+    Attributes:
+        messages: Each run with its assignment, the replies to acks, and ``None`` when no more will follow.
+    """
+
+    def __init__(self, connection: Connection, services: Services) -> None:
+        self.messages: SimpleQueue[Any] = SimpleQueue()
+        self._services = services
+        self._run: Run | None = None
+        threading.Thread(target=self._read, args=(connection,), daemon=True).start()
+
+    def _read(self, connection: Connection) -> None:
+        try:
+            while (message := connection.recv()) is not None:
+                self._handle(message)
+        except (EOFError, OSError):  # The worker process is no longer waiting for this process.
+            if self._run is not None and not self._run.has_ended:
+                os.killpg(0, signal.SIGKILL)  # This includes the job's subprocesses.
+        finally:
+            self.messages.put(None)
+
+    def _handle(self, message: Any) -> None:
+        if isinstance(message, Assignment):
+            job = message.job
+            run = Run(job, self._services.registry.get(job.kind), claimed_at=message.claimed_at)
+            self._run = run if run.definition.options.chunk is None else ChunkRun([run])
+            self.messages.put((self._run, message))
+        elif isinstance(message, str) and self._run is not None:
             reason = INTERRUPTIONS[message]
             if reason is Shutdown:
                 # Stop writing, because a released job can start on another worker immediately.
-                services.gate.close(GATE_S)
-            run.interrupt(reason)
-        on_reply(message)
-    except (EOFError, OSError):  # The worker process is no longer waiting for this job.
-        if not run.has_ended:
-            os.killpg(0, signal.SIGKILL)  # This includes the job's subprocesses.
-        os._exit(1)
+                self._services.gate.close(GATE_S)
+            self._run.interrupt(reason)
+        else:
+            self.messages.put(message)

@@ -1,0 +1,128 @@
+"""The startup of a worker and its processes, the errors that it reports, and Celery's embedded test worker."""
+
+import pytest
+
+from tests.celery.test_bridge import both_storages, call, create, summary
+
+STARTUP = """
+    from contextvars import ContextVar
+    from celery import bootsteps
+    from django.utils import timezone
+
+    tenant = ContextVar("tenant", default=None)
+
+    class Connect(bootsteps.Step):
+        def __init__(self, parent, **kwargs):
+            signals.task_prerun.connect(self.on_prerun)
+
+        def on_prerun(self, **kwargs):
+            note("bootstep")
+
+    app.steps["worker"].add(Connect)
+
+    for name in ("celeryd_after_setup", "worker_ready", "worker_shutting_down", "worker_shutdown"):
+        getattr(signals, name).connect(lambda signal, **kwargs: note(signal.name), weak=False)
+
+    @signals.worker_process_init.connect
+    def warm_up(**kwargs):
+        time.sleep(float(os.environ["WARM_UP_S"]))
+        tenant.set("acme")
+        timezone.activate("Asia/Tokyo")
+
+    @app.task
+    def look():
+        note(f"{tenant.get()} {timezone.get_current_timezone_name()}")
+"""
+
+
+@pytest.mark.parametrize("isolation", ["process", "thread"])
+def test_startup_signals_and_bootsteps(project, isolation):
+    has_limit = isolation == "process"
+    settings = f"""
+        import os
+        os.environ["WARM_UP_S"] = "{2.5 if has_limit else 0}"
+        CELERY_TASK_TIME_LIMIT = {2 if has_limit else None}
+    """
+    create(project, STARTUP, settings, celery={"ISOLATION": isolation})
+    call(project, "look.delay(); look.delay()")
+    project.work("--concurrency=1")
+    assert summary(project) == [("look", "succeeded", 1)] * 2
+    notes = project.notes()
+    assert [note for note in notes if "_" not in note] == ["bootstep", "acme Asia/Tokyo"] * 2
+    assert [note for note in notes if "_" in note] == [
+        "celeryd_after_setup",
+        "worker_ready",
+        "worker_shutting_down",
+        "worker_shutdown",
+    ]
+
+
+def test_slow_fork_server_costs_no_attempt(project):
+    tasks = """
+        import sys
+        from django_belay import job
+        from django_belay.engine.worker import isolated_executor
+
+        isolated_executor.START_S = 0.5
+        if "django_belay.management.processes.isolated" in sys.orig_argv:
+            time.sleep(2)
+
+        @job(isolation="process", max_attempts=1)
+        def plain() -> None:
+            note("plain")
+    """
+    create(project, tasks)
+    call(project, "add.delay(1, 2); plain.enqueue()")
+    assert "is still starting" in project.work()
+    assert summary(project) == [("add", "succeeded", 1), ("plain", "succeeded", 1)]
+    assert project.notes().count("plain") == 1
+
+
+def test_retries_and_declared_errors_are_expected(project):
+    settings = """
+        import sentry_sdk
+
+        class Print(sentry_sdk.Transport):
+            def capture_envelope(self, envelope):
+                if event := envelope.get_event():
+                    print("Sentry got", event["exception"]["values"][-1]["type"], flush=True)
+
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=Print)
+    """
+    tasks = """
+        @app.task(bind=True, autoretry_for=(OSError,), default_retry_delay=0, throws=(KeyError,))
+        def flaky(self, is_declared):
+            if self.request.retries == 0:
+                raise OSError("busy")
+            if self.request.retries == 1:
+                raise self.retry()
+            raise KeyError if is_declared else ValueError
+    """
+    create(project, tasks, settings)
+    call(project, "flaky.delay(True); flaky.delay(False)")
+    done = project.manage("belay_worker", "--until-empty")
+    assert set(done.stdout.splitlines()) == {"Sentry got ValueError"}
+    code = """
+        from django_belay.models import Job
+        print([[entry.get("expected") for entry in job.errors] for job in Job.objects.order_by("pk")])
+    """
+    assert call(project, code) == "[[True, True, True], [True, True, None]]"
+
+
+@both_storages
+def test_celerys_test_worker_runs_tasks_without_the_broker(project):
+    create(project)
+    code = """
+        import celery.contrib.testing.tasks
+        from celery.contrib.testing.app import TestApp
+        from celery.contrib.testing.worker import start_worker
+        add.delay(0, 0)
+        with start_worker(app, shutdown_timeout=60):
+            print(add.delay(1, 2).get(30))
+        # The celery_worker fixture does this, with an app of its own.
+        with start_worker(TestApp(), shutdown_timeout=60) as worker:
+            print(worker.app.AsyncResult(add.delay(3, 4).id).get(30))
+        add.delay(0, 0)
+    """
+    assert call(project, code).split() == ["3", "7"]
+    assert summary(project) == [("add", "ready", 0)] * 2
