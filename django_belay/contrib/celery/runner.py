@@ -15,8 +15,8 @@ from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 from django_belay import conf
 from django_belay._api.run_signals import task_listeners
 from django_belay.contract.job import JSON, Job
-from django_belay.contrib.celery import _compat
-from django_belay.contrib.celery.control import clear_revocation, find_revocation
+from django_belay.contrib.celery import _compat, unique_key
+from django_belay.contrib.celery.control import REVOKED, clear_revocation, find_revocation
 from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
 from django_belay.contrib.celery.message import Message, read_input
 from django_belay.contrib.celery.monitor import Monitor, Terminated
@@ -109,7 +109,9 @@ class TaskRunner:
             task.backend.mark_as_failure(message.task_id, decode_error)
             set_retry_time(decode_error, None)
             raise
-        if find_revocation(message.task_id) is not None:
+        expires = message.get_time("expires", task.app)
+        is_expired = expires is not None and expires < self._now()
+        if (last == "started" or is_expired) and find_revocation(message.task_id) is not None:
             self._cancel(request, "revoked")
         if last == "started":
             if (lost := self._find_lost_error(self._find_error_entry(last_event))) is not None:
@@ -117,9 +119,10 @@ class TaskRunner:
                 if has_results and task.backend.get_state(message.task_id) == states.SUCCESS:
                     return  # Only the ack was lost.
                 self._report_failure(request, lost)
-        elif (expires := message.get_time("expires", task.app)) is not None and expires < self._now():
+        elif is_expired:
             self._cancel(request, "expired")
-        self._record("started")
+        if not self._record_start():
+            self._cancel(request, "revoked")
         try:
             with self._monitor(message, request):
                 state, error = _compat.trace_task(task, request)
@@ -260,6 +263,19 @@ class TaskRunner:
                 if isinstance(event.payload, dict) and "celery" in event.payload:
                     last, message = event.payload, event.payload.get("message", message)
         return last, Message.from_json(message)
+
+    def _record_start(self) -> bool:
+        """Record that the task starts, or return false if it has been revoked."""
+        context, task_id = self._context, self._run.task_id
+        if context.kind == CHORD_UNLOCK:
+            return find_revocation(task_id) is None
+        payload = {"celery": "started", "attempt": context.attempt}
+        get_attempt(context).run.check()
+        return with_storage(
+            lambda storage: storage.append_event_unless_signal(
+                context.id, payload, scope=unique_key(task_id), name=REVOKED, now=self._now()
+            )
+        )
 
     def _record(self, name: str, message: Message | None = None) -> None:
         if self._context.kind == CHORD_UNLOCK and message is None:

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final, Protocol
 
 from django_belay.contract.job import JSON, Event, RunStatus, Step
-from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.marks import local, read, write
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
 SHORT_HISTORY_STEPS: Final = 16
@@ -80,6 +80,12 @@ class StepStorage(Protocol):
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         """Append an event to a job's stream and return its ``seq``, or raise ``JobNotFound``."""
+
+    @local
+    def append_event_unless_signal(
+        self, job_id: int, payload: JSON, *, scope: str, name: str, now: datetime
+    ) -> bool:
+        """Append an event unless a signal exists, in one round trip if possible. Return whether it did."""
 
     @read()
     def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]: ...
