@@ -741,7 +741,7 @@ def test_health_checks_see_a_worker_only_once_it_runs(project):
         call(project, "print(app.control.ping(timeout=0), app.control.inspect(timeout=0).ping())")
         == "[] None"
     )
-    project.start_worker()
+    worker = project.start_worker()
     project.write("probe.py", "import django\nfrom site_celery import app\ndjango.setup()")
     project.environment["DJANGO_SETTINGS_MODULE"] = "settings"
     command = [
@@ -764,6 +764,9 @@ def test_health_checks_see_a_worker_only_once_it_runs(project):
         print(app.control.inspect().ping())
     """
     assert call(project, code).splitlines() == ["[] None", "{'belay@web1': {'ok': 'pong'}}"]
+    worker.terminate()
+    worker.wait()
+    assert call(project, "print(app.control.ping(timeout=0))") == "[]"
 
 
 @pytest.mark.parametrize("backend", ["own", "redis", "django-db"])
@@ -797,3 +800,19 @@ def test_cancelling_revokes_the_task_and_fails_its_chord(project, redis_url, bac
     assert "The task started" in shown
     for text in ("content_encoding", "max_attempts", "/20"):
         assert text not in shown
+
+
+def test_cancelled_task_is_revoked_although_its_worker_dies(project, redis_url):
+    tasks = """
+        @app.task
+        def hang():
+            note("started")
+            wait_for("never")
+    """
+    create(project, tasks, f"CELERY_RESULT_BACKEND = {redis_url!r}", **QUICK_RECLAIM)
+    worker = project.start_worker()
+    task_id = call(project, "print(hang.delay().id); wait_for('notes'); get_job(1).cancel()")
+    kill(worker)
+    project.start_worker()
+    code = f"print(repr(AsyncResult({task_id!r}).get(timeout=60, propagate=False)))"
+    assert call(project, code) == "TaskRevokedError('cancelled')"

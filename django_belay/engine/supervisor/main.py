@@ -11,7 +11,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -52,6 +52,7 @@ TICK_S = 0.25
 # Read the messages of worker processes in batches, instead of waking up for each claim and ack.
 READ_INTERVAL_S = 0.01
 HEARTBEAT_S = 5.0
+STARTING_HEARTBEAT_S = 0.5
 CHECK_S = 1.0
 # The time that a worker process gets after the grace period to clean up, release its jobs and exit.
 STOP_MARGIN_S = 12.0
@@ -111,6 +112,8 @@ class Supervisor:
         self._alive_at = 0.0
         self._has_started = False
         self._announced: set[WorkerState] = set()
+        self._heartbeat_s = HEARTBEAT_S
+        self._heartbeats: dict[str, NodeRow] = {}
         self._sources = SourceWatcher() if plan.reload else None
         self._listener: Listener | None = None
         self._sweeper = Sweeper(services)
@@ -135,7 +138,7 @@ class Supervisor:
                 log=lease_log,
             ),
             Loop("sweep", self._sweep, interval_s=options.sweep_interval_s, log=sweeper_log),
-            Loop("beat", self._write_heartbeats, interval_s=HEARTBEAT_S),
+            Loop("beat", self._write_heartbeats, interval_s=lambda: self._heartbeat_s),
             Loop("sync", self._sync, interval_s=options.sync_interval_s),
             Loop("listen", self._listen, log=notify_log),
         ]
@@ -452,9 +455,21 @@ class Supervisor:
             self._broadcast({"t": "queues", "q": rows})
 
     def _write_heartbeats(self) -> None:
-        for member in list(self._pool.members):
-            if member.ready_at is not None:
-                self._services.storage.heartbeat(self._node_row(member))
+        """Write each process's heartbeat, and a last one for those that have exited."""
+        members = [member for member in list(self._pool.members) if member.process.returncode is None]
+        rows = {member.incarnation: self._node_row(member) for member in members if member.ready_at}
+        for row in list(self._heartbeats.values()):
+            if row.incarnation not in rows:
+                self._services.storage.heartbeat(replace(row, facts={**row.facts, "state": "stopped"}))
+        self._heartbeats = rows
+        # Health checks should see a process as soon as it is ready.
+        self._heartbeat_s = HEARTBEAT_S if rows and len(rows) == len(members) else STARTING_HEARTBEAT_S
+        for row in rows.values():
+            self._services.storage.heartbeat(row)
+
+    def _write_last_heartbeats(self) -> None:
+        with contextlib.suppress(Exception):  # The previous heartbeats expire anyway.
+            self._write_heartbeats()
 
     def _node_row(self, member: PoolMember) -> NodeRow:
         stats: dict[str, Any] = {
@@ -482,6 +497,9 @@ class Supervisor:
             self._listener.close()
         for loop in self._loops:
             loop.join(1.0)
+        last = threading.Thread(target=self._write_last_heartbeats, name="belay-beat", daemon=True)
+        last.start()
+        last.join(1.0)  # An outage must not delay the exit.
 
     def _install_signals(self) -> None:
         if threading.current_thread() is not threading.main_thread():

@@ -172,7 +172,7 @@ class Sweeper:
         hooks = self._services.hooks
         # Record every failure before any signal receiver runs.
         rows = [(reclaimed, self._record(reclaimed)) for reclaimed in batch]
-        wanted = [(item, job) for item, job in rows if job is not None and hooks.wants_outcome(job.kind)]
+        wanted = [(item, job) for item, job in rows if job is not None and self._wants_outcome(item)]
         for reclaimed, job in wanted:
             error = {"error": "lease_expired"}
             outcome = (
@@ -184,12 +184,17 @@ class Sweeper:
         if wanted:
             call_hook(hooks.thread_ended)  # Close the connections that receivers opened.
 
+    def _wants_outcome(self, reclaimed: Reclaimed) -> bool:
+        """Return whether a signal receiver or, after a cancellation, the job's extension needs its outcome."""
+        definition = self._services.registry.find(reclaimed.kind) if reclaimed.state == "cancelled" else None
+        return self._services.hooks.wants_outcome(reclaimed.kind) or bool(definition and definition.extension)
+
     def _record(self, reclaimed: Reclaimed) -> Job | None:
         """Log a reclaim and defer its ``on_failure``. Return the job's row if it had to be read."""
         job, has_failed = None, reclaimed.state == "failed"
         rollups = self._services.rollups
         try:
-            if has_failed or rollups.is_enabled or self._services.hooks.wants_outcome(reclaimed.kind):
+            if has_failed or rollups.is_enabled or self._wants_outcome(reclaimed):
                 job = self._storage.get_job(reclaimed.job_id)
                 if reclaimed.state != "cancelled":
                     rollups.count_failure(job, is_final=has_failed)
