@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Literal
 from django_belay.contract.job import JSON, Job
 
 if TYPE_CHECKING:
+    from django_belay._api.cron_job import HostedSchedule
     from django_belay.registry import JobDefinition, JobOptions
-    from django_belay.storage.base import CronRow
+    from django_belay.storage.base import Storage
 
 WorkerState = Literal["starting", "ready", "stopping", "stopped"]
 
@@ -37,8 +38,8 @@ class Extension(ABC):
         """Return the queues that the tasks are routed to, with the default limit of each."""
 
     @abstractmethod
-    def get_schedules(self) -> Mapping[str, CronRow]:
-        """Return the framework's schedules by name."""
+    def get_schedules(self, *, reads_database: bool) -> Mapping[str, HostedSchedule]:
+        """Return the schedules that the framework fires, by name, optionally with those in its own tables."""
 
     @abstractmethod
     def start_worker(self) -> None:
@@ -49,7 +50,7 @@ class Extension(ABC):
         """Prepare an isolated process, before it is given its first task."""
 
     @abstractmethod
-    def on_worker_state(self, state: WorkerState) -> None:
+    def on_worker_state(self, state: WorkerState, storage: Storage) -> None:
         """Report each state of ``belay_worker`` once, in the supervisor. Only "stopped" may block."""
 
     @abstractmethod

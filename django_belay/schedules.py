@@ -21,11 +21,13 @@ from django_belay import conf
 from django_belay._api import enqueue
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.cron_job import (
+    HostedSchedule,
     build_job,
     encode_options,
     external_schedule_error,
     get_settings_schedules,
     is_external,
+    is_pause,
 )
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay.contract.cron import CATCH_UP, CatchUp, find_zone, parse_schedule, to_expression
@@ -85,6 +87,9 @@ class Schedule:
         is_registered: Whether this project defines a job function for ``kind``.
         is_external: Whether another SDK stored the schedule for an unregistered kind. Only that SDK enqueues
             its jobs. You can pause, resume or delete it, but not change or run it.
+        scheduler: The framework whose scheduler fires the schedule, such as "Celery".
+        has_expression: Whether ``expression`` gives the times. Otherwise it only describes them, and
+            ``next_run`` is an estimate or ``None``.
     """
 
     name: str
@@ -102,6 +107,8 @@ class Schedule:
     problem: str | None
     is_registered: bool
     is_external: bool = False
+    scheduler: str | None = None
+    has_expression: bool = True
 
 
 def get(name: str) -> Schedule:
@@ -122,6 +129,8 @@ def next_runs(name: str, *, count: int = 5, after: datetime | None = None) -> Se
     if after is not None and (after := to_aware(after)) is None:
         raise InvalidCron(f"'after' {MUST_BE_AWARE}")
     entry = _Schedules.read().find(name)
+    if isinstance(entry, HostedSchedule) and not entry.has_expression:
+        raise InvalidCron(f"The times of schedule {name!r:.80} are decided by {entry.scheduler}'s scheduler.")
     slots = parse_schedule(entry.expression, entry.timezone).after(after or _now())
     return tuple(islice(slots, count))
 
@@ -187,7 +196,7 @@ def check(
 def pause(name: str) -> Schedule:
     """Pause a schedule and return it. Slots that pass while it is paused are never enqueued.
 
-    Pausing a schedule from the settings stores a copy, which overrides the settings until you delete it.
+    Pausing a schedule from ``CRONS`` stores a copy, which overrides the settings until you delete it.
     """
     return _set_paused(name, paused=True)
 
@@ -206,10 +215,10 @@ def delete(name: str) -> None:
         InvalidCron: The schedule does not exist, or exists only in the settings.
     """
     entry = _Schedules.read().find(name)
-    if not _storage().delete_cron(entry.name):
-        setting = 'BELAY["CRONS"]' if name in conf.get().crons else "the settings"
+    # Resuming a hosted schedule has already deleted the row that paused it.
+    if not _storage().delete_cron(entry.name) and not isinstance(entry, HostedSchedule):
         raise InvalidCron(
-            f"Schedule {name!r:.80} is defined in {setting}. Remove it there, or pause it instead."
+            f'Schedule {name!r:.80} is defined in BELAY["CRONS"]. Remove it there, or pause it instead.'
         )
     if (restored := get_settings_schedules().get(name)) is not None:
         record_edit(_storage(), restored, _now())
@@ -226,18 +235,30 @@ def run_now(name: str) -> JobHandle:
     now = _now()
     entry = _Schedules.read().find(name)
     _reject_external(entry)
+    if isinstance(entry, HostedSchedule) and entry.input is None:
+        raise InvalidCron(
+            entry.problem or f"Only {entry.scheduler}'s scheduler can build this schedule's job."
+        )
     job = build_job(entry, now)
     return JobHandle.of_insertion(enqueue.insert_one(replace(job, cron_name=name), now))
 
 
-def make_scheduler(storage: Storage, *, clock: Clock | None = None) -> Scheduler:
-    """Return a scheduler, as used by workers, for the schedules in the settings and in ``storage``."""
+def make_scheduler(storage: Storage, *, clock: Clock | None = None, fires_hosted: bool = True) -> Scheduler:
+    """Return a scheduler for the schedules in the settings and in ``storage``.
+
+    ``fires_hosted`` includes the crontabs and intervals in Celery's ``beat_schedule``, which workers leave to
+    Celery's own scheduler.
+    """
+    settings = get_settings_schedules()
+    for name, entry in settings.items():
+        if isinstance(entry, HostedSchedule) and not (fires_hosted and entry.is_storable):
+            settings[name] = replace(entry, paused=True)  # A stored copy still inherits its time zone.
     return Scheduler(
         storage=storage,
         clock=clock or conf.clock(),
         build=build_job,
         is_external=is_external,
-        settings=get_settings_schedules(),
+        settings=settings,
         interval_s=conf.get().cron_interval_s,
     )
 
@@ -249,11 +270,17 @@ class _Schedules:
 
     @classmethod
     def read(cls) -> _Schedules:
-        return cls(get_settings_schedules(), {row.name: row for row in _storage().list_crons()})
+        return cls(
+            get_settings_schedules(reads_database=True), {row.name: row for row in _storage().list_crons()}
+        )
 
     @property
     def merged(self) -> dict[str, CronRow]:
-        return merge_entries(self.settings, self.rows.values())
+        merged = merge_entries(self.settings, (row for row in self.rows.values() if not is_pause(row)))
+        for name, row in self.rows.items():
+            if is_pause(row) and name in merged:
+                merged[name] = replace(merged[name], paused=True, updated_at=row.updated_at)
+        return merged
 
     def find(self, name: str) -> CronRow:
         merged = self.merged
@@ -269,6 +296,7 @@ class _Schedules:
 
     def describe(self, entry: CronRow, last_slots: Mapping[str, datetime]) -> Schedule:
         problem, next_run = _evaluate(entry)
+        hosted = entry if isinstance(entry, HostedSchedule) else None
         return Schedule(
             name=entry.name,
             expression=entry.expression,
@@ -285,6 +313,8 @@ class _Schedules:
             problem=problem,
             is_registered=entry.kind in registry,
             is_external=is_external(entry),
+            scheduler=hosted.scheduler if hosted else None,
+            has_expression=hosted is None or hosted.has_expression,
         )
 
     def _origin(self, name: str) -> Origin:
@@ -301,9 +331,11 @@ def _reject_external(entry: CronRow | None) -> None:
 def _evaluate(entry: CronRow) -> tuple[str | None, datetime | None]:
     """Return a schedule's error message and its next slot. Either can be ``None``."""
     now = _now()
+    if isinstance(entry, HostedSchedule) and (entry.problem or not entry.has_expression):
+        return entry.problem, None if entry.paused or entry.problem else entry.next_run
     try:
         schedule = parse_schedule(entry.expression, entry.timezone)
-        if not is_external(entry):
+        if not (is_external(entry) or isinstance(entry, HostedSchedule)):
             build_job(entry, now)
     except BelayError as error:
         # Another SDK may accept an expression that this one does not.
@@ -392,7 +424,11 @@ def _set_paused(name: str, *, paused: bool) -> Schedule:
     if entry.paused == paused:
         return get(name)
     storage, now = _storage(), _now()
-    if name in entries.rows:
+    if name in entries.rows and is_pause(entries.rows[name]):
+        storage.delete_cron(name)
+    elif isinstance(entry, HostedSchedule):
+        storage.put_cron(entry.to_pause() if paused else _enable_hosted(entry), now=now)
+    elif name in entries.rows:
         change = storage.pause_cron if paused else storage.resume_cron
         if not change(entry.name, now=now):
             raise InvalidCron(f"Schedule {entry.name!r:.80} was deleted while it was being updated.")
@@ -400,6 +436,13 @@ def _set_paused(name: str, *, paused: bool) -> Schedule:
         # None keeps the time zone and catch-up policy from the settings.
         storage.put_cron(replace(_as_stored(entry), paused=paused, timezone=None, catch_up=None), now=now)
     return get(name)
+
+
+def _enable_hosted(entry: HostedSchedule) -> CronRow:
+    """Return a row that runs a hosted schedule which its own settings disable."""
+    if not entry.is_storable:
+        raise InvalidCron(f"Schedule {entry.name!r:.80} is disabled in {entry.scheduler}. Enable it there.")
+    return _as_stored(replace(entry.to_pause(), input=entry.input, opts=entry.opts, paused=False))
 
 
 def _storage() -> Storage:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
@@ -22,12 +22,54 @@ from django_belay.storage.base import CronRow, ForeignCronRow
 OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "meta", "unique")
 
 
-def get_settings_schedules() -> dict[str, CronRow]:
-    """Return the schedules from extensions and ``BELAY["CRONS"]``, keyed by name. ``CRONS`` takes precedence."""
-    return {name: entry for item in registry.extensions for name, entry in item.get_schedules().items()} | {
-        cron.name: replace(cron, input=dict(cron.input), opts=dict(cron.opts))
-        for cron in conf.get().crons.values()
-    }
+#: The options of a stored row that only pauses a hosted schedule.
+_PAUSE = {"meta": {"pauses_hosted_schedule": True}}
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class HostedSchedule(CronRow):
+    """A schedule that an extension's scheduler fires, unless a stored row or ``CRONS`` has its name.
+
+    Its ``input`` is ``None`` if only that scheduler can build the job.
+
+    Attributes:
+        scheduler: The extension's name.
+        has_expression: Whether ``expression`` gives the times. Otherwise it only describes them.
+        next_run: An estimate of the next run of a schedule without an expression.
+        problem: Why the schedule does not run.
+    """
+
+    scheduler: str
+    has_expression: bool
+    next_run: datetime | None
+    problem: str | None
+
+    @property
+    def is_storable(self) -> bool:
+        """Whether a stored copy would enqueue the same jobs."""
+        return self.has_expression and self.input is not None
+
+    def to_pause(self) -> CronRow:
+        """Return the row that pauses this schedule."""
+        expression = self.expression if self.has_expression else "@yearly"  # Other SDKs need a valid one.
+        return CronRow(
+            name=self.name, expression=expression, kind=self.kind, input={}, opts=_PAUSE, paused=True
+        )
+
+
+def get_settings_schedules(*, reads_database: bool = False) -> dict[str, CronRow]:
+    """Return the schedules of extensions and ``BELAY["CRONS"]``, keyed by name. ``CRONS`` takes precedence."""
+    entries: dict[str, CronRow] = {}
+    for extension in registry.extensions:
+        entries.update(extension.get_schedules(reads_database=reads_database))
+    for cron in conf.get().crons.values():
+        entries[cron.name] = replace(cron, input=dict(cron.input), opts=dict(cron.opts))
+    return entries
+
+
+def is_pause(row: CronRow) -> bool:
+    """Return whether a stored row only pauses a hosted schedule."""
+    return row.paused and row.opts == _PAUSE
 
 
 def is_external(entry: CronRow) -> bool:

@@ -196,8 +196,9 @@ class CronForm(forms.Form):
 
 
 def _kind_choices() -> Iterator[tuple[str, str]]:
-    """Yield a choice for each registered job kind, labeled with its arguments. Celery's own come last."""
-    for definition in sorted(registry, key=lambda item: (item.kind.startswith("celery."), item.kind)):
+    """Yield a choice for each registered job kind, labeled with its arguments. Built-in tasks come last."""
+    builtins = tuple(f"{extension.name.lower()}." for extension in registry.extensions)
+    for definition in sorted(registry, key=lambda item: (item.kind.startswith(builtins), item.kind)):
         if definition.extension:  # The other parameters are internal.
             yield definition.kind, f"{definition.kind} (args: list, kwargs: dict)"
             continue
@@ -355,7 +356,7 @@ class CronAdmin(NamedObjectAdmin):
             "jobs_url": jobs_url(cron=schedule.name),
             "summary": _summary(schedule, now),
             "is_external": schedule.is_external,
-            "note": "" if schedule.is_registered else _UNREGISTERED,
+            "note": _get_note(schedule),
             "action_buttons": self.get_action_buttons(request, schedule.name, _available_actions(schedule)),
         }
 
@@ -381,21 +382,29 @@ _ORIGINS: Final = {
 
 def _summary(schedule: Schedule, now: datetime) -> dict[str, str]:
     last, next_run = schedule.last_slot, schedule.next_run
+    source = schedule.scheduler or str(_ORIGINS[schedule.origin])
     return {
         gettext("State"): with_problem(schedule_badge(schedule), schedule.problem or ""),
         gettext("Expression"): schedule_expression(schedule),
         gettext("Job"): sanitize(schedule.kind),
         gettext("Last run"): "–" if last is None else _format_run(last, schedule.timezone, now),
         gettext("Next run"): "–" if next_run is None else _format_run(next_run, schedule.timezone, now),
-        gettext("Source"): gettext("another SDK") if schedule.is_external else str(_ORIGINS[schedule.origin]),
+        gettext("Source"): gettext("another SDK") if schedule.is_external else source,
     }
+
+
+def _get_note(schedule: Schedule) -> str:
+    if schedule.scheduler:
+        text = gettext("%(name)s runs this schedule. Saving this form stores a schedule that replaces it.")
+        return text % {"name": schedule.scheduler}
+    return "" if schedule.is_registered else str(_UNREGISTERED)
 
 
 def _available_actions(schedule: Schedule) -> list[str]:
     names = ["resume" if schedule.paused else "pause"]
     if not schedule.is_external:
         names.append("run")
-    return names if schedule.origin == "settings" else [*names, "delete"]
+    return names if schedule.origin == "settings" or schedule.scheduler else [*names, "delete"]
 
 
 def _next_runs(expression: str, zone: str | None) -> list[datetime]:

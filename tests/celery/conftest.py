@@ -87,6 +87,11 @@ def start_celery(sample, redis_url):
     return running(command, sample.path / "worker.log", cwd=sample.path, env=sample.environment)
 
 
+def start_beat(sample):
+    command = [sys.executable, "-m", "celery", "--app=proj", "beat", "--scheduler=celery.beat.Scheduler"]
+    return running(command, sample.path / "beat.log", cwd=sample.path, env=sample.environment)
+
+
 def start_bridge(sample):
     belay = {"CELERY": {"APP": "proj.celery.app"}}
     if sample.storage == "journal":
@@ -128,6 +133,7 @@ def sample(request, target, tmp_path_factory):
         sample.environment = {**inherited, "SCENARIO_SLOTS": str(SLOTS)}
         if target == "celery":
             worker = stack.enter_context(start_celery(sample, request.getfixturevalue("redis_url")))
+            stack.enter_context(start_beat(sample))
             sample.until(lambda: " ready." in sample.log() or worker.poll() is not None)
         else:
             worker = start_bridge(sample)

@@ -1,7 +1,9 @@
-"""The entries of ``beat_schedule`` run as schedules."""
+"""The entries of ``beat_schedule`` run in one worker at a time, and are listed as schedules."""
 
 import json
+import os
 import random
+import signal
 from datetime import UTC, datetime, timedelta
 from itertools import islice, pairwise
 from textwrap import dedent
@@ -16,6 +18,7 @@ from celery.schedules import crontab  # noqa: E402
 
 from django_belay.contrib.celery.beat_timing import convert_timing  # noqa: E402
 
+HOSTS = "now runs Celery's scheduler"
 APP = """\
 from datetime import date, timedelta
 from celery import Celery
@@ -41,6 +44,11 @@ def create(project, code, **options):
         QUEUES={"default": 2, "celery": 2, "mail": 2},
         **options,
     )
+
+
+def wait_for_runs(project, count):
+    started = len(project.notes())
+    project.until(lambda: len(project.notes()) >= started + count)
 
 
 def random_field(rng, low, high):
@@ -94,8 +102,7 @@ def test_entries_are_listed_and_problems_are_reported(project):
             pass
 
         app.conf.result_backend = "file://."
-        app.conf.beat_scheduler = "django_celery_beat.schedulers:DatabaseScheduler"
-        app.conf.beat_cron_starting_deadline = 60
+        app.conf.beat_scheduler = "removed.Scheduler"
         app.conf.beat_schedule = {
             "digest": {
                 "task": "record",
@@ -108,7 +115,6 @@ def test_entries_are_listed_and_problems_are_reported(project):
             "custom": {"task": "record", "schedule": Holidays()},
             "unknown": {"task": "missing", "schedule": 60},
             "lazy": {"task": "record", "schedule": 60, "args": [BeatLazyFunc(date.today)]},
-            "zero": {"task": "record", "schedule": 0},
             "once": {"task": "record", "schedule": 60, "one_off": True},
             "incomplete": {"task": "record"},
             "overridden": {"task": "record", "schedule": 60},
@@ -130,8 +136,8 @@ def test_entries_are_listed_and_problems_are_reported(project):
         from django_belay.contrib.celery.beat import find_problems
         from shop.celery import app
         schedules.pause("finalized")
-        listed = {s.name: [s.expression, s.timezone, s.paused, s.input, s.problem] for s in schedules.list()}
-        print(json.dumps([listed, schedules.get("digest").options["queue"], find_problems(app)]))
+        listed = {s.name: [s.expression, s.timezone, s.paused, s.input, bool(s.next_run)] for s in schedules.list()}
+        print(json.dumps([listed, schedules.get("digest").options["queue"], list(find_problems(app))]))
     """)
     listed, queue, problems = json.loads(output)
     digest = {
@@ -144,29 +150,27 @@ def test_entries_are_listed_and_problems_are_reported(project):
             "Europe/Berlin",
             False,
             {"options": {"expires": 43200}},
-            None,
+            True,
         ],
-        "digest": ["0 8 * * *", "Europe/Berlin", False, digest, None],
-        "finalized": ["@every 2d", "UTC", True, {"kwargs": {"a": 1}}, None],
-        "nowfun": ["* * * * *", "Europe/Berlin", True, {}, None],
-        "overridden": ["@daily", "UTC", False, {}, None],
-        "record(1)": ["@every 1m30s", "UTC", False, {"args": [1]}, None],
-        "relative": ["@every 1h", "UTC", False, {}, None],
+        "custom": ["crontab: * * * * * (m/h/dM/MY/d)", "UTC", False, {}, False],
+        "digest": ["0 8 * * *", "Europe/Berlin", False, digest, True],
+        "finalized": ["@every 2d", "UTC", True, {"kwargs": {"a": 1}}, False],
+        "lazy": ["@every 1m", "UTC", False, None, True],
+        "nowfun": ["* * * * *", "Europe/Berlin", True, {}, False],
+        "once": ["@every 1m", "UTC", False, {}, True],
+        "overridden": ["@daily", "UTC", False, {}, True],
+        "record(1)": ["@every 1m30s", "UTC", False, {"args": [1]}, True],
+        "relative": ["freq: 1.00 hour", "UTC", False, {}, True],
+        "unknown": ["@every 1m", "UTC", False, None, False],
     }
     assert queue == "mail"
     expected = [
-        ("'relative'", "relative has no effect"),
-        ("'nowfun'", "nowfun has no effect"),
-        ("'custom' does not run", "not Holidays"),
+        ("beat_scheduler cannot be imported", "removed"),
         ("'unknown' does not run", "'missing' is not registered"),
-        ("'lazy' does not run", "BeatLazyFunc"),
-        ("'zero' does not run", "Invalid interval"),
         ("'once' does not run", "one_off"),
         ("'incomplete' does not run", "no schedule"),
         ("'overridden'", "CRONS"),
         ("'none' does not run", "NoneType"),
-        ("beat_scheduler", "belay_import_beat"),
-        ("beat_cron_starting_deadline", "no effect"),
     ]
     for problem, (subject, reason) in zip(problems, expected, strict=True):
         assert subject in problem
@@ -174,13 +178,18 @@ def test_entries_are_listed_and_problems_are_reported(project):
 
 
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
-def test_two_workers_fire_a_short_interval_once_per_slot(project):
-    create(project, 'app.add_periodic_task(0.5, record.s(date(2030, 1, 2)), name="tick")')
-    workers = [project.start_worker() for _ in range(2)]
-    project.until(lambda: project.log().count("Job kinds") == 2)
-    started = len(project.notes())
-    project.until(lambda: len(project.notes()) >= started + 4)
-    assert [worker.poll() for worker in workers] == [None, None]
+def test_two_workers_fire_each_slot_once_across_a_kill(project):
+    create(project, 'app.add_periodic_task(0.5, record.s(date(2030, 1, 2)), name="tick")', LEASE_TTL=6)
+    first = project.start_worker("-v2")
+    project.until(project.notes)
+    second = project.start_worker("-v2")
+    project.until(lambda: project.log().count(" is ready.") == 2)
+    wait_for_runs(project, 3)
+    assert project.log().count(HOSTS) == 1
+    os.killpg(first.pid, signal.SIGKILL)
+    project.until(lambda: project.log().count(HOSTS) == 2)
+    wait_for_runs(project, 3)
+    assert second.poll() is None
     assert set(project.notes()) == {"(datetime.date(2030, 1, 2),) {}"}
     output = project.python("""
         from django_belay import schedules
@@ -191,3 +200,110 @@ def test_two_workers_fire_a_short_interval_once_per_slot(project):
     jobs = sorted(json.loads(output))
     assert min(later[0] - earlier[0] for earlier, later in pairwise(jobs)) == 0.5
     assert all(slot % 0.5 == 0 and slot <= inserted_at for slot, inserted_at in jobs)
+
+
+#: Drives hosted schedulers by hand. ``tick()`` returns the number of jobs of each entry.
+HOST = """
+    import json, threading
+    from collections import Counter
+    from datetime import UTC, datetime, timedelta
+    from django_belay import schedules
+    from django_belay.contrib.celery.beat_host import start_scheduler
+    from django_belay.contrib.celery.beat_history import History
+    from django_belay.db import storage_for_client
+    from django_belay.storage.base import CronRow, JobFilter
+    from shop.celery import app
+
+    storage, now, report = storage_for_client().storage, datetime.now(UTC), {}
+
+    def host():
+        return start_scheduler(app, History(app, storage, threading.Event()))
+
+    def tick(scheduler):
+        for _ in range(30):
+            scheduler.tick()
+        return Counter(job.cron_name for job in storage.list_jobs(JobFilter(), limit=1000))
+"""
+
+
+@pytest.mark.parametrize("storage", ["postgres", "journal"])
+def test_runs_are_neither_lost_nor_repeated_when_the_host_changes(project):
+    code = """
+        from datetime import UTC, datetime
+
+        class Daily(schedule):
+            pass
+
+        class Broken(schedule):
+            def is_due(self, last_run_at):
+                raise ValueError
+
+        due = {"task": "record", "last_run_at": datetime.now(UTC) - timedelta(days=3)}
+        app.conf.beat_schedule = {
+            "broken": {**due, "schedule": Broken(60)},
+            "crontab": {**due, "schedule": crontab(0, 8)},
+            "custom": {**due, "schedule": Daily(86400)},
+            "paused": {**due, "schedule": Daily(86400)},
+            "paused-by-release": {**due, "schedule": 86400},
+            "resumed": {**due, "schedule": 86400},
+            "resumed-by-release": {**due, "schedule": crontab(0, 8)},
+            "unknown": {**due, "task": "missing", "schedule": 86400},
+            "missed-during-upgrade": {"task": "record", "schedule": 86400},
+            "fired-before-upgrade": {**due, "schedule": 86400},
+            "new": {"task": "record", "schedule": 86400},
+        }
+    """
+    create(project, code)
+    script = """
+    from dataclasses import replace
+    from django_belay._api.cron_job import build_job
+
+    def copy(name, expression="@every 1d", **fields):
+        return CronRow(name=name, expression=expression, kind="record", input={}, opts={}, **fields)
+
+    midnight = now.replace(hour=0, minute=0, second=0, microsecond=0)
+    for name, days in (("missed-during-upgrade", 1), ("fired-before-upgrade", 0)):
+        slot = midnight - timedelta(days=days)
+        storage.fire_cron(replace(build_job(copy(name), now), cron_name=name, cron_slot=slot), now=now)
+    storage.put_cron(copy("paused-by-release", paused=True), now=now)
+    storage.put_cron(copy("resumed-by-release", "0 8 * * *"), now=now)
+    schedules.pause("paused")
+    schedules.pause("resumed")
+    schedules.resume("resumed")
+    schedules.delete("resumed")
+
+    first, replaced = host(), host()
+    report["counts"] = [tick(first), tick(replaced), tick(host())]
+    report["listed"] = {s.name: [s.scheduler, s.paused, s.timezone] for s in schedules.list()}
+    print(json.dumps(report))
+    """
+    report = json.loads(project.python(HOST + script))
+    once = dict.fromkeys(["crontab", "custom", "resumed", "fired-before-upgrade"], 1)
+    assert report["counts"] == [{**once, "missed-during-upgrade": 2}] * 3
+    assert report["listed"]["paused"] == ["Celery", True, "UTC"]
+    assert report["listed"]["resumed"] == ["Celery", False, "UTC"]
+    assert report["listed"]["resumed-by-release"] == [None, False, "Europe/Berlin"]
+
+
+def test_sentry_gets_check_ins(project):
+    pytest.importorskip("sentry_sdk")
+    code = """
+        import sentry_sdk
+        from datetime import UTC, datetime
+        from sentry_sdk.integrations.celery import CeleryIntegration
+
+        class ToNotes(sentry_sdk.Transport):
+            def capture_envelope(self, envelope):
+                for item in envelope.items:
+                    if item.type == "check_in":
+                        note(item.payload.json["status"])
+
+        integrations = [CeleryIntegration(monitor_beat_tasks=True)]
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=ToNotes, integrations=integrations)
+        last = datetime.now(UTC) - timedelta(days=2)
+        app.conf.beat_schedule = {"tick": {"task": "record", "schedule": crontab(0, 8), "last_run_at": last}}
+    """
+    create(project, code)
+    project.start_worker()
+    project.until(lambda: len(project.notes()) >= 3)
+    assert project.notes() == ["in_progress", "() {}", "ok"]

@@ -307,7 +307,12 @@ CANVAS = {
     "failure_in_nested_chord": FAILED_CHORD,
     "map_starmap_and_chunks": [[3, 7, 11], [3, 7, 11], [[3, 7], [11]]],
 }
-EXPECTED = CALLS | TASKS | RESULTS | CANVAS
+SCHEDULES = {
+    "beat_crontab": [[None, "mail", "acme"]],
+    "beat_interval_with_lazy_argument": ["int", "celery"],
+    "beat_schedule_class": [[], [1, 2], []],
+}
+EXPECTED = CALLS | TASKS | RESULTS | CANVAS | SCHEDULES
 #: What the bridge observes where it differs from Celery on purpose. The migration guide lists each difference.
 DIFFERENCES = {"task_received_signal": [], "unserializable_result": ["SUCCESS", "str"]}
 

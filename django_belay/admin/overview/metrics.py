@@ -247,6 +247,8 @@ def _missed(schedule: Schedule, now: datetime) -> datetime | None:
     # The last run of an external schedule is unknown once its job has been pruned.
     if schedule.is_external or schedule.paused or schedule.problem is not None or not known:
         return None
+    if not schedule.has_expression:
+        return None
     slots = parse_schedule(schedule.expression, schedule.timezone).until(now - LATE_AFTER)
     newest = next(slots, None)
     return newest if newest is not None and newest > max(known) else None

@@ -9,13 +9,13 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from celery import Celery, Task, _state, bootsteps, signals
+from celery import Celery, Task, _state, beat, bootsteps, signals
 from celery.app import trace
 from celery.app.amqp import task_message
 from celery.app.defaults import DEFAULTS
 from celery.fixups.django import DjangoFixup
 from celery.utils.dispatch import Signal
-from celery.utils.imports import symbol_by_name
+from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from django_belay.engine.telemetry import worker_log
 
@@ -31,6 +31,18 @@ def set_backend_alias(app: Celery, alias: str, path: str) -> None:
     """Use the backend at ``path`` when ``result_backend`` is ``alias``."""
     app.loader.override_backends = {**app.loader.override_backends, alias: path}
     vars(app._local).pop("backend", None)
+
+
+def import_scheduler(app: Celery) -> type | None:
+    """Return the class that ``beat_scheduler`` names, or ``None`` if it is one of Celery's own."""
+    aliases = dict(load_extension_class_names("celery.beat_schedulers"))
+    scheduler: type = symbol_by_name(app.conf.beat_scheduler or beat.Scheduler, aliases=aliases)
+    return None if scheduler in (beat.Scheduler, beat.PersistentScheduler) else scheduler
+
+
+def reorder_entries(scheduler: beat.Scheduler) -> None:
+    """Make a scheduler ask all its entries again when they are due."""
+    scheduler._heap = None
 
 
 def without_sent_event(message: task_message) -> task_message:

@@ -1,79 +1,136 @@
-"""Turn a Celery app's ``beat_schedule`` into schedules that behave like those in ``BELAY["CRONS"]``."""
+"""Describe the entries of a Celery app's scheduler as schedules, for the admin, commands and checks."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
 from typing import Any
 
 from celery import Celery
+from celery.beat import ScheduleEntry
 from celery.schedules import crontab, maybe_schedule
+from django.apps import apps
 from kombu.utils import json as kombu_json
 
 from django_belay import conf
-from django_belay._api import cron_job
-from django_belay.contract.cron import parse_schedule
+from django_belay._api.cron_job import HostedSchedule, build_job
 from django_belay.contract.validation import check_name
-from django_belay.contrib.celery.beat_timing import convert_timing
-from django_belay.contrib.celery.routing import schedule_options
+from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery.beat_timing import describe_timing, find_timing
+from django_belay.contrib.celery.routing import get_settings, schedule_options
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.registry import registry
-from django_belay.storage.base import CronRow
 
 CLEANUP = "celery.backend_cleanup"
 
-_SCHEDULERS = ("celery.beat.PersistentScheduler", "celery.beat.Scheduler")
-# The keys of Celery's entries, and two of django-celery-beat's.
-_KEYS = {
-    "name", "task", "schedule", "args", "kwargs", "options", "relative", "last_run_at", "total_run_count",
-    "enabled", "description",
-}  # fmt: skip
+
+def find_scheduler(app: Celery) -> type | None:
+    """Return the project's scheduler class, or ``None`` if it uses Celery's or the class cannot be imported."""
+    with suppress(Exception):  # The checks report it.
+        return _compat.import_scheduler(app)
+    return None
 
 
-def get_schedules(app: Celery) -> dict[str, CronRow]:
-    """Return the entries of ``beat_schedule`` that can run, keyed by name."""
-    return _read(app)[0]
+def runs_periodic_tasks(app: Celery) -> bool:
+    """Return whether the project's scheduler runs django-celery-beat's rows."""
+    model = getattr(find_scheduler(app), "Model", None)
+    return apps.is_installed("django_celery_beat") and hasattr(model, "_meta")
 
 
-def find_problems(app: Celery) -> list[str]:
-    """Describe each entry that does not run, and each option that has no effect."""
-    problems = _read(app)[1]
-    scheduler = app.conf.beat_scheduler
-    if isinstance(scheduler, type):
-        scheduler = f"{scheduler.__module__}.{scheduler.__qualname__}"
-    if scheduler and str(scheduler).replace(":", ".") not in _SCHEDULERS:
-        problems.append(
-            f"beat_scheduler is {scheduler!r}, but only the entries of beat_schedule run: import "
-            "django-celery-beat's periodic tasks with 'manage.py belay_import_beat', then remove the setting."
-        )
-    if app.conf.get("beat_cron_starting_deadline") is not None:
-        problems.append(
-            "beat_cron_starting_deadline has no effect: the latest missed run is enqueued for up to seven days."
-        )
-    return problems
+def get_entries(app: Celery) -> dict[str, Any]:
+    """Return ``beat_schedule``, with the entry that Celery adds to delete old results."""
+    registry.load()
+    app.finalize()  # Handlers of on_after_finalize can add entries.
+    entries = dict(app.conf.beat_schedule or {})
+    with suppress(Exception):  # Tasks report a result backend that cannot be loaded.
+        if app.conf.result_expires and not app.backend.supports_autoexpire:
+            cleanup = {"task": CLEANUP, "schedule": crontab(0, 4), "options": {"expires": 12 * 3600}}
+            entries.setdefault(CLEANUP, cleanup)
+    return entries
 
 
-def build_schedule(app: Celery, name: str, entry: Mapping[str, Any]) -> CronRow:
-    """Convert an entry in the format of ``beat_schedule``. Raise an exception if it cannot run."""
+def to_entry_fields(name: str, entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of ``ScheduleEntry``, also for an entry written for django-celery-beat."""
+    fields = {key: value for key, value in entry.items() if key not in ("enabled", "description")}
+    return {**fields, "name": name, "options": _read_options(entry)}
+
+
+def get_schedules(app: Celery) -> dict[str, HostedSchedule]:
+    """Return the entries of ``beat_schedule`` by name, except those that are too malformed to describe."""
+    rows = {}
+    for name, entry in get_entries(app).items():
+        with suppress(Exception):  # The checks report it.
+            rows[name] = build_schedule(app, name, entry)
+    return rows
+
+
+def find_problems(app: Celery) -> Iterator[str]:
+    """Describe each entry of ``beat_schedule`` that does not run, and a scheduler that cannot be loaded."""
+    try:
+        scheduler = _compat.import_scheduler(app)
+    except Exception as error:
+        scheduler = None
+        yield f"Only beat_schedule runs, because beat_scheduler cannot be imported: {describe_error(error)}"
+    for name, entry in get_entries(app).items():
+        label = f"The beat_schedule entry {name!r:.120}"
+        if name in conf.get().crons:
+            yield f'{label} is overridden by the entry of the same name in BELAY["CRONS"].'
+            continue
+        try:
+            if scheduler is None:  # Other schedulers accept other keys.
+                ScheduleEntry(**to_entry_fields(name, entry), app=app)
+            problem = build_schedule(app, name, entry).problem
+        except Exception as error:
+            problem = describe_error(error)
+        if problem:
+            yield f"{label} does not run. {problem}"
+
+
+def build_schedule(app: Celery, name: str, entry: Mapping[str, Any]) -> HostedSchedule:
+    """Describe an entry in the format of ``beat_schedule``. Raise an exception if it is malformed."""
     check_name("Its name", name, InvalidCron)
-    if unknown := entry.keys() - _KEYS:
-        raise InvalidCron(f"It has unsupported keys: {', '.join(sorted(unknown))}.")
     if missing := {"task", "schedule"} - entry.keys():
         raise InvalidCron(f"It has no {' or '.join(sorted(missing))}.")
-    expression, timezone = convert_timing(maybe_schedule(entry["schedule"], app=app))
-    parse_schedule(expression, timezone)
-    input, options = encode_call(app, entry)
-    row = CronRow(
+    schedule = maybe_schedule(entry["schedule"], entry.get("relative", False), app=app)
+    timing = find_timing(schedule)
+    expression, timezone = timing or (describe_timing(schedule), None)
+    row = HostedSchedule(
         name=name,
         expression=expression,
-        kind=entry["task"],
-        input=input,
-        opts=options,
+        kind=str(entry["task"]),
+        input=None,
+        opts={},
         paused=not entry.get("enabled", True),
         timezone=timezone,
+        scheduler="Celery",
+        has_expression=timing is not None,
+        next_run=None if timing else estimate_next_run(schedule, None),
+        problem=find_task_problem(app, entry["task"]),
     )
-    cron_job.build_job(row, conf.clock().now())
+    # Without an input, as for arguments that are computed at each run, the schedule cannot be run by hand.
+    with suppress(Exception):
+        input, options = encode_call(app, entry)
+        build_job(complete := replace(row, input=input, opts=options), conf.clock().now())
+        return complete
     return row
+
+
+def estimate_next_run(schedule: Any, last_run_at: datetime | None) -> datetime | None:
+    """Return when one of Celery's schedules is next due. A project's own class is not asked."""
+    with suppress(Exception):
+        if type(schedule).__module__.partition(".")[0] in ("celery", "django_celery_beat"):
+            now: datetime = schedule.now()
+            return max(now, now.astimezone(UTC) + schedule.remaining_estimate(last_run_at or now))  # type: ignore[no-any-return]
+    return None
+
+
+def find_task_problem(app: Celery, task: object) -> str | None:
+    """Return why an entry's task is not sent. During a partial move, a Celery worker may define it."""
+    is_known = isinstance(task, str) and (task in app.tasks or get_settings().is_partial)
+    return None if is_known else f"The task {task!r} is not registered."
 
 
 def encode_call(app: Celery, entry: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -82,9 +139,7 @@ def encode_call(app: Celery, entry: Mapping[str, Any]) -> tuple[dict[str, Any], 
     if not isinstance(task, str) or task not in app.tasks or task not in registry:
         raise InvalidCron(f"The task {task!r} is not registered.")
     args, kwargs = list(entry.get("args") or ()), dict(entry.get("kwargs") or {})
-    options = dict(entry.get("options") or {})
-    if (seconds := options.pop("expire_seconds", None)) is not None:  # django-celery-beat's name for it.
-        options.setdefault("expires", seconds)
+    options = _read_options(entry)
     parts = {"args": args, "kwargs": kwargs, "options": options}
     try:
         input = json.loads(kombu_json.dumps({key: part for key, part in parts.items() if part}))
@@ -98,34 +153,8 @@ def describe_error(error: Exception) -> str:
     return str(error) if isinstance(error, BelayError) else f"{type(error).__name__}: {error}"
 
 
-def _read(app: Celery) -> tuple[dict[str, CronRow], list[str]]:
-    registry.load()
-    app.finalize()  # Handlers of on_after_finalize can add entries.
-    entries = dict(app.conf.beat_schedule or {})
-    rows, problems = {}, []
-    try:
-        if app.conf.result_expires and not app.backend.supports_autoexpire:
-            cleanup = {"task": CLEANUP, "schedule": crontab(0, 4), "options": {"expires": 12 * 3600}}
-            entries.setdefault(CLEANUP, cleanup)
-    except Exception as error:
-        problems.append(f"{CLEANUP} does not run, because the result backend cannot be loaded: {error}")
-    for name, entry in entries.items():
-        label = f"The beat_schedule entry {name!r:.120}"
-        if name in conf.get().crons:
-            problems.append(f'{label} is overridden by the entry of the same name in BELAY["CRONS"].')
-            continue
-        try:
-            rows[name] = build_schedule(app, name, entry)
-        except Exception as error:  # Routers and JSON encoders are project code.
-            problems.append(f"{label} does not run. {describe_error(error)}")
-        else:
-            problems.extend(f"{label} {text}" for text in _find_ignored_options(entry))
-    return rows, problems
-
-
-def _find_ignored_options(entry: Mapping[str, Any]) -> Iterator[str]:
-    schedule = entry["schedule"]
-    if entry.get("relative") or getattr(schedule, "relative", False):
-        yield "runs at multiples of its interval since 1970-01-01 UTC: relative has no effect."
-    if getattr(schedule, "nowfun", None) is not None:
-        yield "uses the worker's clock and the app's time zone: nowfun has no effect."
+def _read_options(entry: Mapping[str, Any]) -> dict[str, Any]:
+    options = dict(entry.get("options") or {})
+    if (seconds := options.pop("expire_seconds", None)) is not None:  # django-celery-beat's name for it.
+        options.setdefault("expires", seconds)
+    return options

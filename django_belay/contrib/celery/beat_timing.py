@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
+from contextlib import suppress
 from itertools import groupby
 from typing import Any
 
@@ -10,17 +12,31 @@ from celery import schedules
 from celery.utils.time import timezone
 from django.conf import settings
 
-from django_belay.contract.cron import to_expression
+from django_belay.contract.cron import parse_schedule, to_expression
 from django_belay.contract.cron.wall_clock import BOTH_DAYS
 from django_belay.exceptions import InvalidCron
+
+
+def find_timing(schedule: Any) -> tuple[str, str | None] | None:
+    """Return the expression and time zone of a Celery schedule, or ``None`` if no expression has its times."""
+    with suppress(InvalidCron):
+        parse_schedule(*(timing := convert_timing(schedule)))
+        return timing
+    return None
+
+
+def describe_timing(schedule: Any) -> str:
+    """Return a description of any Celery schedule that is the same in every process."""
+    text = re.sub(r"( object)? at 0x\w+", "", repr(schedule))
+    return " ".join(text.strip().strip("<>").split())
 
 
 def convert_timing(schedule: Any) -> tuple[str, str | None]:
     """Return the expression and time zone of a Celery schedule, or raise ``InvalidCron``."""
     # A subclass can override is_due(), so its times are unknown.
-    if type(schedule) is schedules.schedule:
+    if type(schedule) is schedules.schedule and not schedule.relative:
         return to_expression(schedule.run_every), None
-    if type(schedule) is schedules.crontab:
+    if type(schedule) is schedules.crontab or type(schedule).__module__ == "django_celery_beat.tzcrontab":
         # Django sets the process's local time zone to TIME_ZONE.
         zone = settings.TIME_ZONE if schedule.tz is timezone.local else str(schedule.tz)
         return _format_crontab(schedule), zone

@@ -17,13 +17,16 @@ from celery.app.utils import find_app
 from django.apps import apps
 from django.conf import settings as django_settings
 from django.core import checks
+from django.db import DatabaseError
 from django.utils.translation import gettext_lazy
 
 from django_belay import conf
+from django_belay._api.cron_job import HostedSchedule
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, beat, embedded, unique_key
+from django_belay.contrib.celery.beat_host import BeatHost
 from django_belay.contrib.celery.checks import check_bridge
 from django_belay.contrib.celery.control import ControlMixin, report_cancellation
 from django_belay.contrib.celery.message import read_arguments
@@ -39,7 +42,7 @@ from django_belay.contrib.celery.worker import Worker
 from django_belay.exceptions import ConfigurationError
 from django_belay.extensions import Extension, WorkerState
 from django_belay.registry import JobDefinition, JobOptions, registry
-from django_belay.storage.base import CronRow
+from django_belay.storage.base import Storage
 
 RESULT_BACKEND = "django_belay.contrib.celery.results:ResultBackend"
 #: Descriptions of the events that the runner records.
@@ -66,6 +69,7 @@ class Bridge(Extension):
         self._registered: set[str] = set()
         self._queues: dict[str, int] = {}
         self._worker = Worker(self.app)
+        self._beat: BeatHost | None = None
 
     def install(self) -> None:
         """Replace the app's sender, remote control and missing result backend. This imports no tasks."""
@@ -81,8 +85,16 @@ class Bridge(Extension):
         self.load()
         return self._queues
 
-    def get_schedules(self) -> Mapping[str, CronRow]:
-        return beat.get_schedules(self.app) if self.settings.beat else {}
+    def get_schedules(self, *, reads_database: bool) -> Mapping[str, HostedSchedule]:
+        if not self.settings.beat:
+            return {}
+        schedules = beat.get_schedules(self.app)
+        if reads_database and beat.runs_periodic_tasks(self.app):
+            from django_belay.contrib.celery import beat_rows
+
+            with suppress(DatabaseError):  # The worker reports it. Other schedules must still be usable.
+                beat_rows.add_schedules(self.app, schedules)
+        return schedules
 
     def on_claim(self, definition: JobDefinition, job: Job, now: datetime) -> JobOptions:
         return self._worker.on_claim(self.app.tasks[definition.kind], definition.options, job, now)
@@ -120,16 +132,21 @@ class Bridge(Extension):
     def start_process(self) -> None:
         self._worker.start_process()
 
-    def on_worker_state(self, state: WorkerState) -> None:
+    def on_worker_state(self, state: WorkerState, storage: Storage) -> None:
+        if state == "starting" and self.settings.beat:
+            self._beat = BeatHost(self.app, storage)
+            self._beat.start()
+        elif self._beat is not None and state != "ready":
+            self._beat.stop(wait=state == "stopped")
         self._worker.announce(state)
 
-    def _check(self, **_: Any) -> list[checks.CheckMessage]:
+    def _check(self, databases: object = None, **_: Any) -> list[checks.CheckMessage]:
         try:
             conf.get()
         except ConfigurationError:  # Other checks report invalid settings.
             return []
         self.load()
-        return list(check_bridge(self.app, self._import_error))
+        return list(check_bridge(self.app, self._import_error, reads_database=bool(databases)))
 
     def load(self) -> None:
         """Import the task modules once, and register every task that is not registered yet."""

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from fnmatch import fnmatchcase
 
 from celery import Celery, Task, signals
+from django.apps import apps
 from django.core import checks
+from django.db import DatabaseError
 from kombu.common import Broadcast
 from kombu.serialization import prepare_accept_content
 
@@ -16,6 +19,8 @@ from django_belay.contract.masking import mask_secrets
 from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import find_default_queue, get_settings, is_bridged
+from django_belay.db import storage_for_client
+from django_belay.exceptions import BelayError
 from django_belay.registry import registry
 
 #: The prefixes of the settings that Celery's broker connection, worker or beat applies.
@@ -26,7 +31,8 @@ REPLACED = (
 )  # fmt: skip
 #: The settings with those prefixes that the bridge applies or reports elsewhere.
 HONORED = (
-    "beat_cron_starting_deadline", "beat_schedule", "beat_scheduler", "broker_url", "broker_read_url",
+    "beat_cron_starting_deadline", "beat_max_loop_interval", "beat_schedule", "beat_scheduler",
+    "beat_sync_every", "broker_url", "broker_read_url",
     "broker_write_url", "worker_deduplicate_successful_tasks", "worker_disable_rate_limits",
 )  # fmt: skip
 HONORED_BY_PROCESSES = ("worker_max_memory_per_child", "worker_max_tasks_per_child")
@@ -43,7 +49,7 @@ EQUIVALENTS = {
     "result_expires": 'Use BELAY["RETENTION"] and BELAY["SIGNAL_TTL"].',
 }
 UNSENT_SIGNALS = (
-    "after_setup_logger", "after_setup_task_logger", "beat_embedded_init", "beat_init",
+    "after_setup_logger", "after_setup_task_logger", "beat_embedded_init",
     "heartbeat_sent", "setup_logging", "task_received", "task_rejected", "task_unknown",
     "worker_before_create_process",
 )  # fmt: skip
@@ -60,7 +66,9 @@ PICKLE = "application/x-python-serialize"
 MAX_TASKS_SHOWN = 3
 
 
-def check_bridge(app: Celery, import_error: Exception | None) -> Iterator[checks.CheckMessage]:
+def check_bridge(
+    app: Celery, import_error: Exception | None, *, reads_database: bool
+) -> Iterator[checks.CheckMessage]:
     if import_error is not None:
         reason = mask_secrets(f"{type(import_error).__name__}: {import_error}")
         yield checks.Warning(
@@ -84,7 +92,7 @@ def check_bridge(app: Celery, import_error: Exception | None) -> Iterator[checks
                 hint="Correct the name, or silence this check if another project defines the task.",
                 id="belay.W022",
             )
-    for problem in beat.find_problems(app) if get_settings().beat else ():
+    for problem in _find_schedule_problems(app, reads_database) if get_settings().beat else ():
         yield checks.Warning(mask_secrets(problem), id="belay.W021")
     for name in ("accept_content", "result_accept_content"):
         if PICKLE in (prepare_accept_content(app.conf[name]) or ()):
@@ -93,6 +101,16 @@ def check_bridge(app: Celery, import_error: Exception | None) -> Iterator[checks
                 hint="Use the JSON serializer, and remove pickle once no stored task uses it.",
                 id="belay.W020",
             )
+
+
+def _find_schedule_problems(app: Celery, reads_database: bool) -> Iterator[str]:
+    yield from beat.find_problems(app)
+    if reads_database and apps.is_installed("django_celery_beat") and not is_test_run():
+        from django_belay.contrib.celery import beat_rows
+
+        with suppress(BelayError, DatabaseError):  # "migrate" runs the checks before it creates the tables.
+            if beat_rows.read_tasks():
+                yield from beat_rows.find_problems(app, storage_for_client().storage.list_crons())
 
 
 def _find_options(app: Celery) -> Iterator[tuple[str, str]]:

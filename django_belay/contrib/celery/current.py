@@ -13,7 +13,7 @@ from uuid import UUID
 from django.db import connections
 
 from django_belay import conf
-from django_belay.contract.job import JSON, Job
+from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
 from django_belay.db import CallersTransaction, storage_for_client
@@ -52,6 +52,8 @@ class TaskRun:
 
 
 current_task_run: ContextVar[TaskRun | None] = ContextVar("belay_celery_run", default=None)
+#: While the scheduler runs an entry, this enqueues the jobs of the tasks that it sends.
+scheduled_enqueue: ContextVar[Callable[[NewJob], None] | None] = ContextVar("belay_celery_beat", default=None)
 
 
 def derive_task_id(job: Job) -> str:

@@ -24,6 +24,7 @@ from django_belay.contrib.celery.current import (
     call_with_usable_connection,
     current_task_run,
     get_callers_transaction,
+    scheduled_enqueue,
 )
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
@@ -84,7 +85,10 @@ class JobProducer:
             run.next_message = (message, options)  # A retry is another attempt of the same job.
             return
         job = self._build_job(message, options)
-        _enqueue(job, survives_rollback=_survives_rollback(self._app.tasks.get(message.name)))
+        if (enqueue_for_entry := scheduled_enqueue.get()) is not None:
+            enqueue_for_entry(job)
+        else:
+            _enqueue(job, survives_rollback=_survives_rollback(self._app.tasks.get(message.name)))
 
     def _build_job(self, message: Message, options: dict[str, Any]) -> NewJob:
         options["run_after"] = message.get_time("eta", self._app)

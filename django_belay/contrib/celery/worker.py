@@ -54,7 +54,7 @@ class Worker:
         self._variables = copy_context()
         # A thread that holds one of Celery's producers may be waiting for a database connection.
         self._app.conf.broker_pool_limit = None
-        _show_logs(self._app)
+        show_logs(self._app)
 
     def start_process(self) -> None:
         self._monitor = Monitor()
@@ -121,7 +121,7 @@ class Worker:
         return not max_kib or (rss_bytes(os.getpid()) or 0) <= max_kib * 1024
 
 
-def _show_logs(app: Celery) -> None:
+def show_logs(app: Celery) -> None:
     """Print the warnings of Celery and of task loggers, unless the project's ``LOGGING`` handles them."""
     task_logger, logger, root = map(logging.getLogger, ("celery.task", "celery", ""))
     handlers = [*task_logger.handlers, *logger.handlers, *root.handlers]

@@ -174,7 +174,7 @@ class Supervisor:
         if state not in self._announced:
             self._announced.add(state)
             for extension in self._services.registry.extensions:
-                extension.on_worker_state(state)
+                extension.on_worker_state(state, self._services.storage)
 
     def _await_schema(self) -> bool:
         """Check the schema, waiting out an outage unless ``--once`` is set. Return false if interrupted."""

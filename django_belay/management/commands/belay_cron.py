@@ -196,7 +196,7 @@ def _as_json(schedule: Schedule) -> dict[str, Any]:
 def _row(schedule: Schedule) -> tuple[object, ...]:
     return (
         schedule.name, schedule.expression, schedule.timezone, schedule.kind, schedule.catch_up,
-        "another SDK" if schedule.is_external else schedule.origin.replace("row", "runtime"),
+        "another SDK" if schedule.is_external else schedule.scheduler or schedule.origin.replace("row", "runtime"),
         schedule.last_slot, _format_next_run(schedule), schedule.problem,
     )  # fmt: skip
 

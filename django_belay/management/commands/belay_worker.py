@@ -173,7 +173,7 @@ def supervise(overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[s
             queues=QueueTable(options, reports=True),
         )
         arguments = ("-m", "django_belay.management.processes.worker", overrides.dumps())
-        scheduler = schedules.make_scheduler(storage, clock=services.clock)
+        scheduler = schedules.make_scheduler(storage, clock=services.clock, fires_hosted=False)
         return Supervisor(services, lambda: spawn(arguments), plan, scheduler=scheduler, echo=log).run()
 
 

@@ -25,7 +25,7 @@ def observe(function):
 
 def main(names):
     django.setup()
-    for module in ("calls", "tasks", "results", "canvas"):
+    for module in ("calls", "tasks", "results", "canvas", "schedules"):
         import_module(f"scenarios.{module}")
     app.finalize()
     app.set_default()

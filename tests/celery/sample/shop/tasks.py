@@ -396,3 +396,9 @@ def audited_custom_state(self):
 @app.task(ignore_result=True)
 def audited_without_result():
     return "discarded"
+
+
+@shared_task(bind=True)
+def periodic(self, name, value=None):
+    request = self.request
+    note(f"periodic.{name}", [value, request.delivery_info["routing_key"], request.get("tenant")])

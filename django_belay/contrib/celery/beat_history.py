@@ -1,0 +1,181 @@
+"""Record the runs of a Celery scheduler's entries in the job storage, so that none is lost or repeated.
+
+A run is a slot of the schedule with the entry's name, stored atomically with its job. A signal holds what
+slots cannot: since when each entry has had its timing, and runs that enqueued no job.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from celery import Celery
+from celery.beat import ScheduleEntry
+from celery.utils.time import maybe_make_aware
+from django.apps import apps
+
+from django_belay import conf
+from django_belay._api import enqueue
+from django_belay.contract.cron import Interval, Schedule, parse_schedule
+from django_belay.contract.job import NewJob
+from django_belay.contract.names import CRON_SCOPE
+from django_belay.contrib.celery import beat
+from django_belay.contrib.celery.beat_timing import describe_timing, find_timing
+from django_belay.contrib.celery.current import scheduled_enqueue
+from django_belay.engine.supervisor.scheduler import TIMINGS_REFRESH
+from django_belay.engine.telemetry import cron_log
+from django_belay.exceptions import Unavailable
+from django_belay.storage.base import CronRow, Storage
+
+ENTRIES_SIGNAL = "beat entries"
+RETRY_S = 0.5
+
+
+class Known(NamedTuple):
+    """An entry's timing, and the time up to which its runs need not be made."""
+
+    timing: str
+    since: datetime
+
+
+class History:
+    """The last run of each entry, as known to the worker that hosts the scheduler."""
+
+    def __init__(self, app: Celery, storage: Storage, stopping: threading.Event) -> None:
+        self._app = app
+        self._storage = storage
+        self._stopping = stopping
+        self._slots: dict[str, datetime] = {}
+        self._stored: dict[str, CronRow] = {}
+        self._reserved: dict[str, tuple[datetime, bool]] = {}
+        self._reported: set[str] = set()
+        signal = storage.find_signal([CRON_SCOPE], ENTRIES_SIGNAL)
+        self._is_first_host = signal is None
+        rows = signal.payload if signal else ()
+        self._known = {name: Known(timing, datetime.fromisoformat(since)) for name, timing, since in rows}
+        self._saved: tuple[dict[str, Known], datetime] | None = None
+        self.refresh()
+
+    def refresh(self) -> bool:
+        """Read the slots and the stored schedules. Return whether another scheduler has fired an entry."""
+        before, self._slots = self._slots, self._storage.last_cron_slots()
+        self._stored = {row.name: row for row in self._storage.list_crons()}
+        for name in self._stored:  # Runs that a pause or a stored schedule replaces are not made up for.
+            self._known.pop(name, None)
+        return any(self._slots.get(name) != before.get(name) for name in self._known)
+
+    def save(self) -> None:
+        now = conf.clock().now()
+        if self._saved is None or self._saved[0] != self._known or now - self._saved[1] > TIMINGS_REFRESH:
+            rows = [[name, timing, since.isoformat()] for name, (timing, since) in self._known.items()]
+            self._storage.write_signal(CRON_SCOPE, ENTRIES_SIGNAL, rows, now=now)
+            self._saved = dict(self._known), now
+
+    def has_uncounted_run(self, entry: ScheduleEntry) -> bool:
+        """Return whether the previous host made an entry's first run without counting it, as for ``one_off``."""
+        known, slot = self._known.get(entry.name), self._slots.get(entry.name)
+        is_same = known is not None and known.timing == describe_timing(entry.schedule)
+        return bool(is_same and known and slot and slot > known.since and not entry.total_run_count)
+
+    def restore_all(self, entries: Mapping[str, ScheduleEntry]) -> None:
+        for entry in entries.values():
+            self.restore(entry)
+        self._is_first_host = False
+        self._known = {name: known for name, known in self._known.items() if name in entries}
+
+    def restore(self, entry: ScheduleEntry) -> None:
+        """Set an entry's ``last_run_at``. A new or edited entry starts from the scheduler's own value."""
+        name, timing, slot = entry.name, describe_timing(entry.schedule), self._slots.get(entry.name)
+        known = self._known.get(name)
+        if known is None or known.timing != timing:
+            # Earlier releases recorded only slots.
+            is_upgrade = self._is_first_host and not entry.total_run_count and name not in self._stored
+            known = Known(timing, slot if slot and is_upgrade else maybe_make_aware(entry.last_run_at))
+            if name not in self._stored:
+                self._known[name] = known
+        last = max(known.since, slot or known.since)
+        if isinstance(times := self.find_times(entry), Interval):
+            last = next(times.until(last))
+        entry.last_run_at = last.astimezone(self._app.timezone)
+
+    def find_times(self, entry: ScheduleEntry) -> Schedule | Interval | None:
+        """Return an entry's times, if they are fixed. Intervals in the settings run at their multiples."""
+        times = parse_schedule(*timing) if (timing := find_timing(entry.schedule)) else None
+        return (
+            None if isinstance(times, Interval) and entry.name not in self._app.conf.beat_schedule else times
+        )
+
+    def reserve(self, entry: ScheduleEntry) -> None:
+        """Choose the slot of an entry that is due, and note whether every scheduler would choose the same."""
+        now, times = datetime.now(UTC), self.find_times(entry)
+        slot = next(times.until(now), None) if times else None
+        if slot is not None and slot > maybe_make_aware(entry.last_run_at):
+            self._reserved[entry.name] = slot, True
+        else:
+            # The journal stores whole milliseconds.
+            self._reserved[entry.name] = now.replace(microsecond=now.microsecond // 1000 * 1000), False
+
+    def may_fire(self, entry: ScheduleEntry) -> bool:
+        """Return whether to send a due entry's task. A stored schedule or ``CRONS`` can replace the entry."""
+        if entry.name in self._stored or entry.name in conf.get().crons:
+            return False
+        if problem := beat.find_task_problem(self._app, entry.task):
+            if entry.name not in self._reported:
+                self._reported.add(entry.name)
+                cron_log.error("The schedule %r does not run. %s", entry.name, problem)
+        elif not self._was_imported(entry):
+            return True
+        self._pass_over(entry, datetime.now(UTC))
+        return False
+
+    def _was_imported(self, entry: ScheduleEntry) -> bool:
+        if not (apps.is_installed("django_celery_beat") and hasattr(entry, "model")):
+            return False
+        from django_belay.contrib.celery.beat_rows import was_enqueued_by_import
+
+        return was_enqueued_by_import(self._storage, entry.model, self._stored.values())
+
+    @contextmanager
+    def firing(self, entry: ScheduleEntry) -> Iterator[None]:
+        """Enqueue the tasks that the block sends as one run of an entry, unless that run has been made."""
+        won: list[bool] = []
+
+        def enqueue_job(job: NewJob) -> None:
+            if not won:
+                won.append(self._fire(entry.name, job))
+            elif won[0]:  # A scheduler can send a task for each tenant, for example.
+                enqueue.insert_one(replace(job, cron_name=entry.name), conf.clock().now())
+
+        token = scheduled_enqueue.set(enqueue_job)
+        try:
+            yield
+        finally:
+            scheduled_enqueue.reset(token)
+            if not won:  # The task went to the broker, or a lock or an error kept it from being sent.
+                self._pass_over(entry, datetime.now(UTC))
+
+    def _fire(self, name: str, job: NewJob) -> bool:
+        """Insert a run's job. Wait out an outage, because the scheduler already counts the run as made."""
+        slot, is_fixed = self._reserved.pop(name, (datetime.now(UTC), False))
+        job = replace(job, cron_name=name, cron_slot=slot)
+        if not is_fixed:
+            # A host that has been replaced would choose another slot, but it knows the same previous one.
+            previous = int(self._slots[name].timestamp() * 1000) if name in self._slots else ""
+            job = replace(job, unique_key=f"celery-beat:{previous}:{name}")
+        while True:
+            try:
+                self.save()
+                inserted = self._storage.fire_cron(job, now=conf.clock().now())
+                break
+            except Unavailable:
+                if self._stopping.wait(RETRY_S):
+                    raise
+        self._slots[name] = max(slot, self._slots.get(name, slot))
+        return inserted is not None and not inserted.duplicate
+
+    def _pass_over(self, entry: ScheduleEntry, now: datetime) -> None:
+        self._known[entry.name] = Known(describe_timing(entry.schedule), now)
