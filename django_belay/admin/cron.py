@@ -26,7 +26,7 @@ from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.parsing import clean
 from django_belay.contract.validation import MAX_INT4
 from django_belay.exceptions import BelayError, InvalidCron, InvalidInput, PayloadTooLarge
-from django_belay.registry import registry
+from django_belay.registry import JobDefinition, registry
 from django_belay.schedules import Schedule
 
 from .actions.forms import DatalistInput, JSONTextField
@@ -197,8 +197,7 @@ class CronForm(forms.Form):
 
 def _kind_choices() -> Iterator[tuple[str, str]]:
     """Yield a choice for each registered job kind, labeled with its arguments. Built-in tasks come last."""
-    builtins = tuple(f"{extension.name.lower()}." for extension in registry.extensions)
-    for definition in sorted(registry, key=lambda item: (item.kind.startswith(builtins), item.kind)):
+    for definition in sorted(registry, key=lambda item: (_is_built_in(item), item.kind)):
         if definition.extension:  # The other parameters are internal.
             yield definition.kind, f"{definition.kind} (args: list, kwargs: dict)"
             continue
@@ -206,6 +205,11 @@ def _kind_choices() -> Iterator[tuple[str, str]]:
             yield definition.kind, f"{definition.kind} ({definition.codec.describe_arguments()})"
         except BelayError as error:  # an annotation that cannot be resolved
             yield definition.kind, f"{definition.kind} ({error})"
+
+
+def _is_built_in(definition: JobDefinition) -> bool:
+    extension = definition.extension
+    return extension is not None and definition.kind.startswith(f"{extension.name.lower()}.")
 
 
 def _initial(schedule: Schedule, hidden_values: Mapping[str, Any]) -> dict[str, Any]:

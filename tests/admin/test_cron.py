@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -114,7 +115,10 @@ def test_values_that_would_be_misread_are_rejected(admin_client: Client) -> None
 
 def test_celery_tasks_are_listed_without_internal_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     echo = registry.get("belay_testapp.echo")
-    tasks = [replace(echo, kind=kind, extension=object()) for kind in ("celery.chord", "shop.add")]
+    tasks = [
+        replace(echo, kind=kind, extension=SimpleNamespace(name="Celery"))
+        for kind in ("celery.chord", "shop.add")
+    ]
     monkeypatch.setattr(cron, "registry", tasks)
     assert [label for _, label in cron._kind_choices()] == [
         "shop.add (args: list, kwargs: dict)",
