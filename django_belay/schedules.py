@@ -34,6 +34,7 @@ from django_belay.contract.cron import CATCH_UP, CatchUp, find_zone, parse_sched
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads
+from django_belay.contract.names import CRON_SCOPE
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
@@ -68,6 +69,8 @@ __all__ = [
 ]
 
 MAX_NEXT_RUNS = 1_000
+#: Marks a hosted schedule whose pause has been deleted. Programs may still call ``delete()`` after ``resume()``.
+_RESUMED = "resumed:"
 
 Origin = Literal["settings", "row", "row over settings"]
 
@@ -215,10 +218,10 @@ def delete(name: str) -> None:
         InvalidCron: The schedule does not exist, or exists only in the settings.
     """
     entry = _Schedules.read().find(name)
-    # Resuming a hosted schedule has already deleted the row that paused it.
-    if not _storage().delete_cron(entry.name) and not isinstance(entry, HostedSchedule):
+    if not (_storage().delete_cron(entry.name) or _storage().clear_signal(CRON_SCOPE, _RESUMED + name)):
+        setting = 'BELAY["CRONS"]' if name in conf.get().crons else "the settings"
         raise InvalidCron(
-            f'Schedule {name!r:.80} is defined in BELAY["CRONS"]. Remove it there, or pause it instead.'
+            f"Schedule {name!r:.80} is defined in {setting}. Remove it there, or pause it instead."
         )
     if (restored := get_settings_schedules().get(name)) is not None:
         record_edit(_storage(), restored, _now())
@@ -276,10 +279,10 @@ class _Schedules:
 
     @property
     def merged(self) -> dict[str, CronRow]:
-        merged = merge_entries(self.settings, (row for row in self.rows.values() if not is_pause(row)))
+        merged = merge_entries(self.settings, self.rows.values())
         for name, row in self.rows.items():
-            if is_pause(row) and name in merged:
-                merged[name] = replace(merged[name], paused=True, updated_at=row.updated_at)
+            if is_pause(row) and name in self.settings:
+                merged[name] = replace(self.settings[name], paused=True, updated_at=row.updated_at)
         return merged
 
     def find(self, name: str) -> CronRow:
@@ -425,7 +428,10 @@ def _set_paused(name: str, *, paused: bool) -> Schedule:
         return get(name)
     storage, now = _storage(), _now()
     if name in entries.rows and is_pause(entries.rows[name]):
+        if name not in entries.settings:
+            raise InvalidCron(f"The entry that {name!r:.80} pauses no longer exists. Delete the schedule.")
         storage.delete_cron(name)
+        storage.put_signal(CRON_SCOPE, _RESUMED + name, None, now=now)
     elif isinstance(entry, HostedSchedule):
         storage.put_cron(entry.to_pause() if paused else _enable_hosted(entry), now=now)
     elif name in entries.rows:

@@ -53,7 +53,12 @@ class HostedSchedule(CronRow):
         """Return the row that pauses this schedule."""
         expression = self.expression if self.has_expression else "@yearly"  # Other SDKs need a valid one.
         return CronRow(
-            name=self.name, expression=expression, kind=self.kind, input={}, opts=_PAUSE, paused=True
+            name=self.name,
+            expression=expression,
+            kind=self.kind,
+            input=self.input or {},
+            opts=_PAUSE,
+            paused=True,
         )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 from html import unescape
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -191,6 +192,18 @@ def test_alert_for_many_failures(viewer: Client) -> None:
     assert alert.startswith("Error 3 jobs in queue default failed in the last hour.")
     [url] = re.findall(r'<a href="([^"]+)">View failures', read(viewer))
     assert "belay_testapp.echo Failed 3" in page_text(viewer.get(unescape(url)))
+
+
+def test_expected_errors_cause_no_alert(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "django_belay.admin.overview.metrics.registry", SimpleNamespace(extensions=[object()])
+    )
+    for error in [{"expected": True}] * 3 + [{}] * 3:
+        assert get_alerts(viewer) == []
+        jobs.echo.enqueue(1)
+        run(Failed(error={"error": "boom", **error}))
+    [alert] = get_alerts(viewer)
+    assert alert.startswith("Error 3 jobs in queue default failed in the last hour.")
 
 
 def test_alert_for_unreclaimed_lease(viewer: Client) -> None:

@@ -89,6 +89,8 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
     create(project, "", settings='INSTALLED_APPS += ["django_celery_beat"]')
     script = """
     import io
+    from unittest.mock import patch
+    from django_belay.exceptions import Unavailable
     from django.core import checks
     from django.core.management import call_command
     from django_celery_beat.models import ClockedSchedule, IntervalSchedule, PeriodicTask
@@ -104,7 +106,8 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
 
     due = {"interval": IntervalSchedule.objects.create(every=1, period="days"), "last_run_at": now - timedelta(2)}
     add("imported", **due)
-    add("pruned", **clocked(now - timedelta(days=1)))
+    add("pruned", **clocked(now - timedelta(days=30)))
+    PeriodicTask.objects.filter(name="pruned").update(date_changed=now - timedelta(days=31))
     soon = add("enqueued", **clocked(datetime.now(UTC) + timedelta(seconds=2))).clocked.clocked_time
     report["ignored"] = warnings()
     call_command("belay_import_beat", "--apply", stdout=io.StringIO())
@@ -118,11 +121,20 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
     add("once", **clocked(now))
     report["hosted"] = warnings()
     time.sleep(max(0, (soon - datetime.now(UTC)).total_seconds()))
-    killed = host()
+    stopping = threading.Event()
+    stopping.set()
+    with patch.object(type(storage), "fire_cron", side_effect=Unavailable("down")):
+        stopped = start_scheduler(app, History(app, storage, stopping))
+        tick(stopped)
+        stopped.close()
+    killed, replaced = host(), host()
     killed.sync = lambda: None
     killed.Entry = type("Entry", (killed.Entry,), {"is_due": lambda self: (not self.total_run_count, 60)})
     killed._initial_read = True
-    report["counts"] = [tick(killed), tick(host())]
+    report["counts"] = [tick(killed)]
+    assert replaced.history.refresh()
+    replaced.catch_up()
+    report["counts"] += [tick(replaced), tick(host())]
     report["enabled"] = PeriodicTask.objects.get(name="once").enabled
     print(json.dumps(report))
     """

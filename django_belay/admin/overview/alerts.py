@@ -161,26 +161,28 @@ def _shared_with_elixir(queue: QueueMetrics, metrics: Metrics) -> Iterator[Alert
 
 
 def _failures(queue: QueueMetrics) -> Iterator[Alert]:
-    """Report failed and retrying jobs, unless they are few compared with the jobs that succeeded."""
+    """Report failed and retrying jobs, unless they are expected, or few compared with those that succeeded."""
     outcomes = queue.outcomes
-    failing = sum(outcomes.failed) + queue.retrying
+    failures = max(outcomes.failures - queue.expected_failures, 0)
+    retries = max(queue.retrying - queue.expected_retries, 0)
+    failing = sum(outcomes.failed) * failures / (outcomes.failures or 1) + retries
     total = failing + sum(outcomes.succeeded)
     share = failing / total if total else 0.0
-    if outcomes.failures + queue.retrying < MIN_FAILURES or (total and share < MIN_FAILURE_RATE):
+    if failures + retries < MIN_FAILURES or (total and share < MIN_FAILURE_RATE):
         return
     failed = ngettext(
         "%(count)s job in queue %(queue)s failed in the last hour.",
         "%(count)s jobs in queue %(queue)s failed in the last hour.",
-        outcomes.failures,
+        failures,
     )
     retrying = ngettext(
         "%(count)s job in queue %(queue)s is retrying after an error.",
         "%(count)s jobs in queue %(queue)s are retrying after an error.",
-        queue.retrying,
+        retries,
     )
     message = " ".join(
         text % {"count": format_number(count), "queue": sanitize(queue.name)}
-        for text, count in ((failed, outcomes.failures), (retrying, queue.retrying))
+        for text, count in ((failed, failures), (retrying, retries))
         if count
     )
     link = Link(page_url("failure_changelist", queue=queue.name), _("View failures"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -18,7 +19,8 @@ from django_belay.contract.job import JSON
 from django_belay.contract.slices import Slices
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
-from django_belay.failures import count_retrying
+from django_belay.failures import MAX_RETRYING, count_retrying
+from django_belay.inspection.last_error import LastError
 from django_belay.inspection.recent import (
     QueueOutcomes,
     RecentOutcomes,
@@ -28,8 +30,9 @@ from django_belay.inspection.recent import (
     recent_spend,
     recent_spenders,
 )
-from django_belay.models import Job, RateWindow
+from django_belay.models import Job, JobQuerySet, RateWindow
 from django_belay.queues import QueueInfo
+from django_belay.registry import registry
 from django_belay.schedules import Schedule
 from django_belay.storage.base import NodeRow, QueueStats
 
@@ -68,6 +71,8 @@ class QueueMetrics:
     Attributes:
         retrying: The number of scheduled jobs that wait for a retry.
         outcomes: Counts of recently succeeded and failed jobs.
+        expected_failures: How many of those failed with an error that the task declares as expected.
+        expected_retries: How many of the retrying jobs asked for their retry.
         slots: The combined concurrency of active workers, or ``None`` if no worker serves the queue.
         rate_spent: The rate limit units currently used, by the busiest key if the limit is per key.
     """
@@ -77,6 +82,8 @@ class QueueMetrics:
     info: QueueInfo
     retrying: int = 0
     outcomes: QueueOutcomes = field(default_factory=QueueOutcomes)
+    expected_failures: int = 0
+    expected_retries: int = 0
     slots: int | None = None
     rate_spent: int = 0
 
@@ -162,6 +169,10 @@ def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) 
     stats = {item.queue: item for item in client.stats()}
     infos = {item.name: item for item in queues.list()}
     spent, retrying = _rates_spent(infos, now), count_retrying()
+    expected_failures = _count_expected(
+        Job.objects.failed().filter(finished_at__gt=now - _reporting_window())
+    )
+    expected_retries = _count_expected(Job.objects.retrying(now))
     slots: dict[str, int] = {}
     for worker in workers:
         if worker.status == "working":
@@ -174,11 +185,21 @@ def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) 
             info=infos.get(name) or QueueInfo(name=name),
             retrying=retrying[name],
             outcomes=outcomes.queues.get(name) or QueueOutcomes(),
+            expected_failures=expected_failures[name],
+            expected_retries=expected_retries[name],
             slots=slots.get(name),
             rate_spent=spent.get(name, 0),
         )
         for name in sorted({*stats, *infos, *outcomes.queues})
     ]
+
+
+def _count_expected(jobs: JobQuerySet) -> Counter[str]:
+    """Count by queue the jobs whose last error is expected. Only extensions mark errors as such."""
+    if not registry.extensions:
+        return Counter()
+    expected = jobs.alias(flag=LastError("errors", part="expected")).exclude(flag="")
+    return Counter(expected.order_by().values_list("queue", flat=True)[:MAX_RETRYING])
 
 
 def _rates_spent(infos: Mapping[str, QueueInfo], now: datetime) -> dict[str, int]:

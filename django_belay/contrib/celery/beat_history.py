@@ -43,7 +43,11 @@ class Known(NamedTuple):
 
 
 class History:
-    """The last run of each entry, as known to the worker that hosts the scheduler."""
+    """The last run of each entry, as known to the worker that hosts the scheduler.
+
+    Attributes:
+        is_interrupted: The worker stopped before it could store a run that the scheduler has counted.
+    """
 
     def __init__(self, app: Celery, storage: Storage, stopping: threading.Event) -> None:
         self._app = app
@@ -54,7 +58,8 @@ class History:
         self._reserved: dict[str, tuple[datetime, bool]] = {}
         self._reported: set[str] = set()
         signal = storage.find_signal([CRON_SCOPE], ENTRIES_SIGNAL)
-        self._is_first_host = signal is None
+        self._is_first_host = self._is_upgrade = signal is None
+        self.is_interrupted = False
         rows = signal.payload if signal else ()
         self._known = {name: Known(timing, datetime.fromisoformat(since)) for name, timing, since in rows}
         self._saved: tuple[dict[str, Known], datetime] | None = None
@@ -84,7 +89,7 @@ class History:
     def restore_all(self, entries: Mapping[str, ScheduleEntry]) -> None:
         for entry in entries.values():
             self.restore(entry)
-        self._is_first_host = False
+        self._is_upgrade = False
         self._known = {name: known for name, known in self._known.items() if name in entries}
 
     def restore(self, entry: ScheduleEntry) -> None:
@@ -93,9 +98,9 @@ class History:
         known = self._known.get(name)
         if known is None or known.timing != timing:
             # Earlier releases recorded only slots.
-            is_upgrade = self._is_first_host and not entry.total_run_count and name not in self._stored
+            is_upgrade = self._is_upgrade and not entry.total_run_count and not self._is_replaced(name)
             known = Known(timing, slot if slot and is_upgrade else maybe_make_aware(entry.last_run_at))
-            if name not in self._stored:
+            if not self._is_replaced(name):
                 self._known[name] = known
         last = max(known.since, slot or known.since)
         if isinstance(times := self.find_times(entry), Interval):
@@ -120,8 +125,8 @@ class History:
             self._reserved[entry.name] = now.replace(microsecond=now.microsecond // 1000 * 1000), False
 
     def may_fire(self, entry: ScheduleEntry) -> bool:
-        """Return whether to send a due entry's task. A stored schedule or ``CRONS`` can replace the entry."""
-        if entry.name in self._stored or entry.name in conf.get().crons:
+        """Return whether to send a due entry's task."""
+        if self._is_replaced(entry.name):
             return False
         if problem := beat.find_task_problem(self._app, entry.task):
             if entry.name not in self._reported:
@@ -132,12 +137,17 @@ class History:
         self._pass_over(entry, datetime.now(UTC))
         return False
 
+    def _is_replaced(self, name: str) -> bool:
+        return name in self._stored or name in conf.get().crons
+
     def _was_imported(self, entry: ScheduleEntry) -> bool:
         if not (apps.is_installed("django_celery_beat") and hasattr(entry, "model")):
             return False
         from django_belay.contrib.celery.beat_rows import was_enqueued_by_import
 
-        return was_enqueued_by_import(self._storage, entry.model, self._stored.values())
+        return was_enqueued_by_import(
+            self._storage, entry.model, self._stored.values(), is_first_host=self._is_first_host
+        )
 
     @contextmanager
     def firing(self, entry: ScheduleEntry) -> Iterator[None]:
@@ -155,7 +165,8 @@ class History:
             yield
         finally:
             scheduled_enqueue.reset(token)
-            if not won:  # The task went to the broker, or a lock or an error kept it from being sent.
+            # The task may have gone to the broker, or a lock or an error kept it from being sent.
+            if not won and not self.is_interrupted:
                 self._pass_over(entry, datetime.now(UTC))
 
     def _fire(self, name: str, job: NewJob) -> bool:
@@ -173,6 +184,7 @@ class History:
                 break
             except Unavailable:
                 if self._stopping.wait(RETRY_S):
+                    self.is_interrupted = True
                     raise
         self._slots[name] = max(slot, self._slots.get(name, slot))
         return inserted is not None and not inserted.duplicate

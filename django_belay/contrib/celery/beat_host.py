@@ -14,7 +14,7 @@ from django.db import DatabaseError, close_old_connections, connections
 
 from django_belay import conf
 from django_belay.contract.names import CRON_SCOPE
-from django_belay.contrib.celery import _compat, beat
+from django_belay.contrib.celery import beat
 from django_belay.contrib.celery.beat_history import History
 from django_belay.contrib.celery.beat_scheduler import DefaultScheduler, HostedMixin
 from django_belay.contrib.celery.worker import show_logs
@@ -39,8 +39,7 @@ def start_scheduler(app: Celery, history: History) -> Scheduler:
     service = Service(app, scheduler_cls=type(base.__name__, (HostedMixin, base), {"history": history}))
     scheduler = service.scheduler
     signals.beat_init.send(sender=service)
-    for entry in filter(history.has_uncounted_run, list(scheduler.schedule.values())):
-        scheduler.skip(entry)
+    scheduler.catch_up()
     return scheduler
 
 
@@ -108,7 +107,7 @@ class BeatHost:
                 if now >= read_at + POLL_S:
                     read_at = now
                     if history.refresh():
-                        _compat.reorder_entries(scheduler)
+                        scheduler.catch_up()
                 if now >= tick_at:
                     close_old_connections()
                     delay_s = scheduler.tick() or 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any
 
 from celery import Celery
@@ -14,13 +14,12 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 from kombu.utils.json import loads
 
+from django_belay import conf
 from django_belay._api.cron_job import HostedSchedule, is_pause
 from django_belay.contrib.celery import beat
+from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import InvalidCron
 from django_belay.storage.base import CronRow, Storage
-
-#: A clocked task that is this late was left enabled by an import, if the project has imported tasks.
-OVERDUE = timedelta(hours=1)
 
 
 def read_tasks() -> list[PeriodicTask]:
@@ -43,7 +42,7 @@ def add_schedules(app: Celery, schedules: dict[str, HostedSchedule]) -> None:
 def _describe(app: Celery, task: PeriodicTask) -> HostedSchedule:
     entry = {**read_call(task), "schedule": task.schedule, "enabled": task.enabled}
     next_run = beat.estimate_next_run(task.schedule, to_aware(task.last_run_at or task.date_changed))
-    if task.start_time is not None and to_aware(task.start_time) > timezone.now().astimezone():
+    if task.start_time is not None and to_aware(task.start_time) > datetime.now(UTC):
         next_run = max(to_aware(task.start_time), next_run) if next_run and task.clocked else None
     # Its interval counts from the last run, and its start and expiry limit it.
     return replace(beat.build_schedule(app, task.name, entry), has_expression=False, next_run=next_run)
@@ -73,14 +72,25 @@ def find_problems(app: Celery, stored: Iterable[CronRow]) -> Iterator[str]:
         )
 
 
-def was_enqueued_by_import(storage: Storage, task: PeriodicTask, stored: Iterable[CronRow]) -> bool:
-    """Return whether an import has handled a clocked task. The import leaves its row enabled."""
+def was_enqueued_by_import(
+    storage: Storage, task: PeriodicTask, stored: Iterable[CronRow], *, is_first_host: bool
+) -> bool:
+    """Return whether an import may have handled a clocked task. The import leaves its row enabled."""
     if task.clocked is None:
         return False
     if storage.find_by_unique_key(get_import_key(task)) is not None:
         return True
-    # The job may have run and been pruned.
-    return get_clocked_time(task) < timezone.now().astimezone() - OVERDUE and any(map(_is_imported, stored))
+    kept_for, run_at = conf.get().retention.get("succeeded"), get_clocked_time(task)
+    if kept_for is None or not to_aware(task.date_changed) < run_at < datetime.now(UTC) - kept_for:
+        return False
+    if not (is_first_host or any(map(_is_imported, stored))):
+        return False
+    cron_log.warning(
+        "Skipping the periodic task %r, which was due at %s. An imported job may have run and been pruned.",
+        task.name,
+        run_at,
+    )
+    return True
 
 
 def _is_imported(row: CronRow) -> bool:

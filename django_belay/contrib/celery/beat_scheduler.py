@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery.beat import ScheduleEntry, Scheduler
 
-from django_belay.contrib.celery import beat
+from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.current import scheduled_enqueue
 from django_belay.engine.telemetry import cron_log
 
@@ -43,9 +43,15 @@ class HostedMixin:
         self.history.reserve(entry)
         return super().reserve(entry)  # type: ignore[misc]
 
-    def skip(self, entry: ScheduleEntry) -> None:
-        """Count a run in the scheduler's own records, without sending the task."""
-        super().reserve(entry)  # type: ignore[misc]
+    def catch_up(self) -> None:
+        """Count the runs that other hosts have made in the scheduler's own records."""
+        for entry in filter(self.history.has_uncounted_run, list(self.schedule.values())):
+            super().reserve(entry)  # type: ignore[misc]
+        _compat.reorder_entries(self)
+
+    def sync(self) -> None:
+        if not self.history.is_interrupted:
+            super().sync()  # type: ignore[misc]
 
     def apply_entry(self, entry: ScheduleEntry, *args: Any, **kwargs: Any) -> Any:
         return self._fire(super().apply_entry, entry, *args, **kwargs)  # type: ignore[misc]
@@ -58,7 +64,9 @@ class HostedMixin:
         if scheduled_enqueue.get() is not None:
             return send(entry, *args, **kwargs)
         if not self.history.may_fire(entry):
-            return self.skip(entry) if kwargs.get("advance", send.__name__ == "apply_async") else None
+            if kwargs.get("advance", send.__name__ == "apply_async"):
+                super().reserve(entry)  # type: ignore[misc]
+            return None
         with self.history.firing(entry):
             return send(entry, *args, **kwargs)
 

@@ -140,7 +140,10 @@ def _insert_after_rollback(job: NewJob, caller: CallersTransaction) -> None:
 
     def insert() -> None:
         if not test_blocks and os.getpid() == owner[0]:
-            _insert_separately(job)
+            try:  # A commit whose response was lost looks like a rollback, but the job exists.
+                _insert_separately(job, may_exist=True)
+            except Exception:  # Python would only print an exception from a finalizer.
+                logger.exception("Could not send the task %s.", job.kind)
         elif (os.getpid(), threading.get_ident()) == owner and caller.count_test_blocks() == test_blocks:
             _insert(job)  # The test is still running.
 
@@ -151,27 +154,27 @@ def _insert_after_rollback(job: NewJob, caller: CallersTransaction) -> None:
     finalizer.atexit = False
 
 
-def _insert_separately(job: NewJob) -> None:
+def _insert_separately(job: NewJob, *, may_exist: bool = False) -> None:
     """Insert a job on another connection. A pooler may have none until the caller's transaction ends."""
 
     def log_error(done: Future[None]) -> None:
         if (error := done.exception()) is not None:
             logger.error("Could not send the task %s.", job.kind, exc_info=error)
 
-    future = call_in_thread(partial(_insert, job))
+    future = call_in_thread(partial(_insert, job, may_exist=may_exist))
     if wait([future], SEPARATE_INSERT_WAIT_S).done:
         future.result()
     else:
         future.add_done_callback(log_error)
 
 
-def _insert(job: NewJob) -> None:
+def _insert(job: NewJob, *, may_exist: bool = False) -> None:
     """Insert a job. As in Celery, a task ID can be used again, but a rerun does not repeat its callbacks."""
     now, run = conf.clock().now(), current_task_run.get()
 
     def after_insert(results: Sequence[Inserted]) -> None:
         enqueue.send_job_enqueued([job], results)
-        if not results[0].duplicate:
+        if may_exist or not results[0].duplicate:
             return
         if run is not None and not get_attempt(run.context).run.is_first:
             holder = storage_for_client().storage.get_job(results[0].job_id)
