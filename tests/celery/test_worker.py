@@ -78,6 +78,25 @@ def test_slow_fork_server_costs_no_attempt(project):
     assert project.notes().count("plain") == 1
 
 
+def test_process_that_never_finishes_starting_is_replaced(project):
+    tasks = """
+        from celery import signals
+        from django_belay.engine.worker import isolated_executor
+
+        isolated_executor.START_S, isolated_executor.MAX_START_S = 0.5, 4
+
+        @signals.worker_process_init.connect
+        def hang_once(**_):
+            if not os.path.exists("hung"):
+                open("hung", "w").close()
+                time.sleep(600)
+    """
+    create(project, tasks)
+    call(project, "add.delay(1, 2)")
+    project.work()
+    assert summary(project) == [("add", "succeeded", 1)]
+
+
 def test_retries_and_declared_errors_are_expected(project):
     settings = """
         import sentry_sdk

@@ -41,6 +41,8 @@ Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
 
 # The longest that a job waits for room in the connection budget and then for its process, half for each.
 START_S = 60.0
+# A process that is still starting after this long is replaced.
+MAX_START_S = 300.0
 # The time that a job's process has to flush its buffers and exit.
 EXIT_S = 10.0
 POLL_INTERVAL_S = 0.25
@@ -139,7 +141,10 @@ class IsolatedExecutor:
             raise
         if run.pending is None:
             worker_log.warning("The process for job %s is still starting; snoozing the job.", run.job.id)
-        if run.definition.extension:
+        if time.monotonic() - process.created_at > MAX_START_S:
+            process.kill()
+            process.wait_for_exit()
+        elif run.definition.extension:
             self._idle.insert(0, process)
         else:
             process.connection.close()  # It exits as soon as it has started.
@@ -224,6 +229,7 @@ class _JobProcess:
 
     def __init__(self, server: _ForkServerClient, rollups: Recorder, kind: str) -> None:
         self.is_ready = False
+        self.created_at = time.monotonic()
         self._server = server
         self._rollups = rollups
         worker_socket, job_socket = socket.socketpair()
