@@ -46,6 +46,8 @@ MAX_START_S = 300.0
 # The time that a job's process has to flush its buffers and exit.
 EXIT_S = 10.0
 POLL_INTERVAL_S = 0.25
+# A task that takes less time than this is short, and its successor may be claimed while it runs.
+SHORT_S = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,6 +88,8 @@ class IsolatedExecutor:
         self._lock = threading.Lock()
         self._server: _ForkServerClient | None = None
         self._idle: list[_JobProcess] = []
+        #: The kinds of tasks whose last run was short.
+        self.short_kinds: set[str] = set()
 
     def start_early(self) -> None:
         """Start the fork server in advance if any kind is isolated, because loading the project is slow."""
@@ -168,8 +172,13 @@ class IsolatedExecutor:
             acks: list[Ack]
             acks, wants_reply, is_reusable = process.receive(run)
             run.end()
+            duration_s = time.perf_counter() - started
+            if is_reusable and duration_s < SHORT_S:
+                self.short_kinds.add(run.job.kind)
+            else:
+                self.short_kinds.discard(run.job.kind)
             for ack in acks:
-                self._services.rollups.count_run(run, ack.outcome, time.perf_counter() - started)
+                self._services.rollups.count_run(run, ack.outcome, duration_s)
             if wants_reply:
                 stored, is_reusable = self._runner.finisher.submit(acks, True), False
                 with contextlib.suppress(EOFError, OSError):

@@ -22,7 +22,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
-from django_belay.engine.worker.isolated_executor import START_S
+from django_belay.engine.worker.isolated_executor import SHORT_S, START_S
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import AdaptiveLimits, Slots, get_capacities, rotate_queues, share_slots
 from django_belay.engine.worker.timeouts import Watchdog
@@ -47,6 +47,8 @@ THROTTLE_SHARE = 0.02
 MAX_LOCK_BACKOFF_S = 10.0
 # The longest wait for short jobs to finish before the next claim from a backlog.
 MAX_CLAIM_DELAY_S = 0.01
+# Do not claim ahead for this long after jobs that were claimed ahead had to be released.
+AHEAD_PAUSE_S = 0.25
 QUIET_AFTER = 2
 # Report liveness this often during a long wait, so that the process is not considered stuck.
 ALIVE_INTERVAL_S = 10.0
@@ -61,6 +63,9 @@ class Producer:
 
     One storage call writes the waiting acks, claims from the queues without shared limits and from one busy queue
     with limits, and reports which other limited queues have jobs. Each of those then gets a call of its own.
+
+    A claim takes about as long as a short isolated task, so such tasks are claimed ahead, while their
+    predecessors run. Only an extension's tasks wait for a slot, because a crash does not use up their retries.
     """
 
     def __init__(
@@ -106,6 +111,11 @@ class Producer:
         )
         self._busy_limited: set[str] = set()  # Limited queues whose last claim returned jobs.
         self._awaits_acks = False  # Whether this round's limited claims counted jobs that have finished.
+        self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
+        self._ahead_paused_until = 0.0
+        self._waiting: list[
+            Run
+        ] = []  # This round's runs from those queues, which may have to wait for a slot.
         self._rounds = 0
         # Rounds whose response was lost. They may have leased jobs that this process never received.
         self._unconfirmed: list[ClaimRound] = []
@@ -131,15 +141,13 @@ class Producer:
 
     def run_once(self) -> None:
         """Run one claim round, then wait until the next is due."""
-        for queue in self._slots.apply_releases():
-            if self._throttled_until.pop(queue, None) is not None:
-                self._idle_backoff.reset()  # The queue has capacity again as soon as the ack is written.
+        self._apply_releases()
         self.start_due()
         free = self._free_slots()
-        if self._is_blocked() or (free <= 0 and not self.chunks.is_open):
+        if self._is_blocked() or (free <= 0 and not self.chunks.is_open and not self._ahead):
             self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
             return
-        started = time.monotonic()
+        started, was_ahead = time.monotonic(), bool(self._ahead)
         try:
             if self.is_down:
                 self._leave_time_to_renew()
@@ -149,7 +157,13 @@ class Producer:
             self._pause(self._outage_backoff.next_s(), completions=0)
             return
         self._end_outage()
-        self._wait(counts, requested, round_s=time.monotonic() - started)
+        if not (self._ahead or was_ahead):  # Waiting for a slot may have consumed a notification.
+            self._wait(counts, requested, round_s=time.monotonic() - started)
+
+    def _apply_releases(self) -> None:
+        for queue in self._slots.apply_releases():
+            if self._throttled_until.pop(queue, None) is not None:
+                self._idle_backoff.reset()  # The queue has capacity again as soon as the ack is written.
 
     def _is_blocked(self) -> bool:
         """Return whether claiming is paused, either on request or because too many acks are pending."""
@@ -173,6 +187,7 @@ class Producer:
         ]
         self._skipped_have_jobs = False
         if not shares:
+            self._ahead = {}
             return Counter(), {}
         now = self._services.clock.now()
         round_ = ClaimRound(
@@ -186,12 +201,42 @@ class Producer:
         first = due.pop(0) if due else None
         result = self._claim(round_, requested, demands, checked, first, now)
         counts = Counter(job.queue for job in result.jobs)
-        for queue in limited:
-            if queue in due or queue in result.claimable:
-                counts.update(job.queue for job in self._claim(round_, requested, [], [], queue, now).jobs)
+        try:
+            for queue in limited:
+                if queue in due or queue in result.claimable:
+                    counts.update(
+                        job.queue for job in self._claim(round_, requested, [], [], queue, now).jobs
+                    )
+        finally:
+            self._start_waiting()
         self._unconfirmed.pop()
         self._record_round(shares, counts, claimable=[*result.claimable, *due, *([first] if first else ())])
+        is_backlog = not self._skipped_have_jobs and all(counts[name] == requested[name] for name in counts)
+        can_claim_ahead = is_backlog and self._are_short(result.jobs) and counts.keys().isdisjoint(limited)
+        self._ahead = counts if can_claim_ahead and time.monotonic() >= self._ahead_paused_until else {}
         return counts, requested
+
+    def _are_short(self, jobs: Sequence[Job]) -> bool:
+        isolation = self._executor.isolation
+        return isolation is not None and all(job.kind in isolation.short_kinds for job in jobs)
+
+    def _start_waiting(self) -> None:
+        """Start the runs that were claimed ahead as slots become free. Release those that get none soon."""
+        runs, self._waiting = self._waiting, []
+        deadline = time.monotonic() + (SHORT_S if all(run.definition.extension for run in runs) else 0.0)
+        for run in runs:
+            self._apply_releases()
+            while not self._has_room(run.job.queue) and (wait_s := deadline - time.monotonic()) > 0:
+                self._slots.wait(wait_s, completions=1)
+                self._apply_releases()
+            if self._has_room(run.job.queue):
+                self._start(run)
+                self.start_due()
+            else:  # It keeps its place in the queue.
+                self._acks.put(
+                    Ack(lease=run.lease, outcome=Snoozed(until=run.job.ready_at or run.claimed_at))
+                )
+                self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
 
     def _claim(
         self,
@@ -274,10 +319,13 @@ class Producer:
         self._capacities = dict(capacities)
         capacities = rotate_queues(capacities, self._rounds, quiet=quiet)
         shares = share_slots(free, capacities, quiet=quiet)
+        for queue in self._ahead.keys() & order:
+            if not self._queues[queue].limits.is_limited and (running := self._slots.running.get(queue)):
+                shares[queue] = shares.get(queue, 0) + min(self._ahead[queue], running)
         # An open chunk already has a slot and can accept more jobs.
         shares |= {queue: 0 for queue in order if queue not in shares and self.chunks.capacity(queue)}
         self._skipped = [
-            queue for queue, capacity in capacities if min(capacity, free) > 0 and queue not in shares
+            queue for queue, _ in capacities if (free > 0 or self._ahead) and queue not in shares
         ]
         return shares
 
@@ -338,6 +386,8 @@ class Producer:
         for item in prepared:
             if not isinstance(item, Run):
                 self._acks.put(item)
+            elif item.job.queue in self._ahead:
+                self._waiting.append(item)
             elif _needs_history(item):
                 resumed.append(item)
             else:
@@ -376,8 +426,9 @@ class Producer:
 
         Claims from a chunk queue exceed the free slots, and may include jobs of other kinds moved there.
         """
-        if queue not in self._chunk_sizes:
-            return True
+        return queue not in self._chunk_sizes or self._has_room(queue)
+
+    def _has_room(self, queue: str) -> bool:
         has_room = self._slots.running.get(queue, 0) < self._limits.get(queue, 1)
         return has_room and self._slots.total < self._services.options.concurrency
 
