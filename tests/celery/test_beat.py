@@ -285,6 +285,30 @@ def test_runs_are_neither_lost_nor_repeated_when_the_host_changes(project):
     assert report["listed"]["resumed-by-release"] == [None, False, "Europe/Berlin"]
 
 
+def test_event_at_a_precise_time_is_not_repeated_by_the_next_host(project):
+    pytest.importorskip("ephem")
+    code = """
+        from datetime import UTC, datetime
+        from celery.schedules import BaseSchedule, solar
+
+        class Event(BaseSchedule):
+            # Occurs just when the scheduler asks for the second time, as a solar event does.
+            asked, at = 0, None
+
+            def is_due(self, last_run_at):
+                self.asked += 1
+                self.at = self.now() if self.asked <= 2 else self.at
+                return last_run_at < self.at, 3600
+
+        due = {"task": "record", "last_run_at": datetime.now(UTC) - timedelta(days=3)}
+        app.conf.beat_schedule = {str(index): {**due, "schedule": Event()} for index in range(10)}
+        app.conf.beat_schedule["noon"] = {**due, "schedule": solar("solar_noon", 0, 0)}
+    """
+    create(project, code)
+    first, second = json.loads(project.python(HOST + "    print(json.dumps([tick(host()), tick(host())]))"))
+    assert first == second == dict.fromkeys([*map(str, range(10)), "noon"], 1)
+
+
 def test_sentry_gets_check_ins(project):
     pytest.importorskip("sentry_sdk")
     code = """

@@ -802,6 +802,17 @@ def test_cancelling_revokes_the_task_and_fails_its_chord(project, redis_url, bac
         assert text not in shown
 
 
+def test_cancelling_chord_unlock_fails_the_chord(project):
+    create(project)
+    code = """
+        from django_belay import bulk
+        body = chord([add.s(1, 1), add.s(2, 2)])(add.si(0, 0))
+        list(bulk.cancel(bulk.where(kind="celery.chord_unlock")))
+        print(body.state)
+    """
+    assert call(project, code) == "FAILURE"
+
+
 def test_cancelled_task_is_revoked_although_its_worker_dies(project, redis_url):
     tasks = """
         @app.task

@@ -117,7 +117,7 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
     PeriodicTask.objects.filter(name="imported").update(enabled=True)
 
     app.conf.beat_scheduler = "django"
-    add("row", **due)
+    add("row", queue="other", **due)
     add("once", **clocked(now))
     report["hosted"] = warnings()
     time.sleep(max(0, (soon - datetime.now(UTC)).total_seconds()))
@@ -139,11 +139,12 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
     print(json.dumps(report))
     """
     report = json.loads(project.python(HOST + script))
-    [ignored], [disabled], [hosted] = report["ignored"], report["disabled"], report["hosted"]
+    [ignored], [disabled], [hosted, unserved] = report["ignored"], report["disabled"], report["hosted"]
     assert "Nothing runs 3 " in ignored
     assert report["imported"] == []
     assert "'imported' has no effect and is disabled" in disabled
     assert "'imported' has no effect," in hosted
+    assert "'row' uses the queue 'other'" in unserved
     for counts in report["counts"]:
         assert (counts.pop("null"), counts.pop("once"), counts.pop("row")) == (1, 1, 1)
         assert counts.keys() <= {"celery.backend_cleanup"}

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from celery import Celery
@@ -122,8 +122,8 @@ def estimate_next_run(schedule: Any, last_run_at: datetime | None) -> datetime |
     """Return when one of Celery's schedules is next due. A project's own class is not asked."""
     with suppress(Exception):
         if type(schedule).__module__.partition(".")[0] in ("celery", "django_celery_beat"):
-            now: datetime = schedule.now()
-            return max(now, now.astimezone(UTC) + schedule.remaining_estimate(last_run_at or now))  # type: ignore[no-any-return]
+            remaining: timedelta = schedule.remaining_estimate(last_run_at or schedule.now())
+            return (datetime.now(UTC) + max(remaining, timedelta(0))).replace(microsecond=0)
     return None
 
 

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from celery import Celery
@@ -121,8 +121,8 @@ class History:
         if slot is not None and slot > maybe_make_aware(entry.last_run_at):
             self._reserved[entry.name] = slot, True
         else:
-            # The journal stores whole milliseconds.
-            self._reserved[entry.name] = now.replace(microsecond=now.microsecond // 1000 * 1000), False
+            # Slots are whole milliseconds. One that preceded the due time would leave the entry due.
+            self._reserved[entry.name] = now + timedelta(microseconds=-now.microsecond % 1000), False
 
     def may_fire(self, entry: ScheduleEntry) -> bool:
         """Return whether to send a due entry's task."""

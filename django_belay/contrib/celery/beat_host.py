@@ -38,6 +38,8 @@ def start_scheduler(app: Celery, history: History) -> Scheduler:
     base = beat.find_scheduler(app) or DefaultScheduler
     service = Service(app, scheduler_cls=type(base.__name__, (HostedMixin, base), {"history": history}))
     scheduler = service.scheduler
+    if hasattr(scheduler, "lock_key"):  # RedBeat's own lock would outlast a killed host by 25 minutes.
+        scheduler.lock_key = None
     signals.beat_init.send(sender=service)
     scheduler.catch_up()
     return scheduler

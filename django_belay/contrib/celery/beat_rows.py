@@ -51,7 +51,7 @@ def _describe(app: Celery, task: PeriodicTask) -> HostedSchedule:
 def find_problems(app: Celery, stored: Iterable[CronRow]) -> Iterator[str]:
     """Describe the rows that nothing runs, and those whose changes an imported schedule ignores."""
     rows, entries = {row.name: row for row in stored}, beat.get_entries(app)
-    is_hosted, ignored = beat.runs_periodic_tasks(app), []
+    is_hosted, queues, ignored = beat.runs_periodic_tasks(app), conf.served_queues(conf.get()), []
     for task in read_tasks():
         row = rows.get(task.name)
         if row is None or is_pause(row):
@@ -59,6 +59,11 @@ def find_problems(app: Celery, stored: Iterable[CronRow]) -> Iterator[str]:
             is_imported = task.clocked and any(map(_is_imported, rows.values()))
             if task.enabled and not (is_hosted or is_copy or is_imported):
                 ignored.append(task.name)
+            elif task.enabled and is_hosted and task.queue and task.queue not in queues:
+                yield (
+                    f"The periodic task {task.name!r:.120} uses the queue {task.queue!r}, which workers do not "
+                    'serve by default. Add it to BELAY["QUEUES"], or run a worker with --queue.'
+                )
         elif is_hosted or (_is_imported(row) and not task.enabled and not row.paused):
             yield (
                 f"The periodic task {task.name!r:.120} has no effect{'' if task.enabled else ' and is disabled'}, "

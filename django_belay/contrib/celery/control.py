@@ -104,7 +104,7 @@ def report_cancellation(task: Task, job: Job) -> None:
     request, backend = Context(inspection.read_request(task.app, job)), task.backend
     error = TaskRevokedError("cancelled")
     if task.name == "celery.chord_unlock":
-        backend.fail_from_current_stack(request.args[1]["options"]["task_id"], exc=error)
+        backend.mark_as_failure(request.args[1]["options"]["task_id"], error)
     # The bridge's backend reads the task's own state from its job, which an operator may retry.
     task_id = None if isinstance(backend, ResultBackend) else request.id
     is_ignored = task.ignore_result if request.ignore_result is None else request.ignore_result
