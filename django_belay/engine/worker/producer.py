@@ -113,9 +113,7 @@ class Producer:
         self._awaits_acks = False  # Whether this round's limited claims counted jobs that have finished.
         self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
         self._ahead_paused_until = 0.0
-        self._waiting: list[
-            Run
-        ] = []  # This round's runs from those queues, which may have to wait for a slot.
+        self._waiting: list[Run] = []  # This round's runs from those queues.
         self._rounds = 0
         # Rounds whose response was lost. They may have leased jobs that this process never received.
         self._unconfirmed: list[ClaimRound] = []
@@ -325,7 +323,9 @@ class Producer:
         # An open chunk already has a slot and can accept more jobs.
         shares |= {queue: 0 for queue in order if queue not in shares and self.chunks.capacity(queue)}
         self._skipped = [
-            queue for queue, _ in capacities if (free > 0 or self._ahead) and queue not in shares
+            queue
+            for queue, capacity in capacities
+            if (min(capacity, free) > 0 or self._ahead) and queue not in shares
         ]
         return shares
 
