@@ -354,10 +354,10 @@ def _check_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:
 
 def _check_schedule_jobs() -> Iterator[checks.CheckMessage]:
     """Report schedules whose job cannot be built from their input and options."""
-    now = conf.clock().now()
     for entry in get_settings_schedules().values():
         if entry.name in conf.get().crons:
-            yield from _check_schedule_value(entry.name, "options", partial(build_job, entry, now))
+            build = partial(build_job, entry, conf.clock().now())
+            yield from _check_schedule_value(entry.name, "options", build)
 
 
 def _check_schedule_value(

@@ -23,5 +23,7 @@ from django_belay.admin import payload
     ],
 )
 def test_format_arguments(monkeypatch: pytest.MonkeyPatch, kind: str, input: Any, expected: str) -> None:
-    monkeypatch.setattr(payload, "is_celery_task", lambda kind: kind == "celery")
+    if kind == "celery":
+        bridge = pytest.importorskip("django_belay.contrib.celery.bridge").Bridge
+        monkeypatch.setattr(payload, "find_extension", lambda _: object.__new__(bridge))
     assert payload.format_arguments(kind, input) == expected

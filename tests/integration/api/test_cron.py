@@ -506,7 +506,7 @@ def test_command_put_and_list() -> None:
         "name": "echo", "expression": "0 8 * * *", "kind": ECHO, "options": {"priority": -3, "meta": {"team": "a"}},
         "timezone": "Europe/Berlin", "catch_up": "all", "paused": False, "origin": "row",
         "updated_at": "2030-01-01T12:00:20Z", "last_slot": None, "next_run": "2030-01-02T07:00:00Z",
-        "problem": None, "is_registered": True, "is_external": False,
+        "problem": None, "is_registered": True, "is_external": False, "scheduler": None, "has_expression": True,
     }  # fmt: skip
     heading, line = belay_cron("list").splitlines()
     assert heading.split()[:2] == ["name", "expression"]
