@@ -476,6 +476,8 @@ class Supervisor:
             "pid": member.process.pid,
             "state": member.state,
             "queues": {name: queue.limit for name, queue in self._services.queues.served.items()},
+            "running": 0,  # Until the process sends its first status.
+            "free": self._options.concurrency,
             **{
                 key: member.status[key] for key in ("running", "free", "stuck", "ran") if key in member.status
             },
