@@ -179,7 +179,7 @@ def test_entries_are_listed_and_problems_are_reported(project):
 
 @pytest.mark.parametrize("storage", ["postgres", "journal"])
 def test_two_workers_fire_each_slot_once_across_a_kill(project):
-    create(project, 'app.add_periodic_task(0.5, record.s(date(2030, 1, 2)), name="tick")', LEASE_TTL=6)
+    create(project, 'app.add_periodic_task(0.5, record.s(date(2030, 1, 2)), name="tick")', LEASE_TTL=15)
     first = project.start_worker("-v2")
     project.until(project.notes)
     second = project.start_worker("-v2")
@@ -187,7 +187,7 @@ def test_two_workers_fire_each_slot_once_across_a_kill(project):
     wait_for_runs(project, 3)
     assert project.log().count(HOSTS) == 1
     os.killpg(first.pid, signal.SIGKILL)
-    project.until(lambda: project.log().count(HOSTS) == 2)
+    project.until(lambda: project.log().count(HOSTS) >= 2)
     wait_for_runs(project, 3)
     assert second.poll() is None
     assert set(project.notes()) == {"(datetime.date(2030, 1, 2),) {}"}

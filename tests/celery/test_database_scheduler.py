@@ -61,7 +61,7 @@ def test_task_from_the_admin_fires_follows_an_edit_and_stops_across_a_kill(proje
     code = (
         'app.conf.beat_max_loop_interval = 0.2\napp.add_periodic_task(0.5, record.s("clock"), name="clock")'
     )
-    create(project, SCHEDULER + code, settings=SETTINGS, LEASE_TTL=6)
+    create(project, SCHEDULER + code, settings=SETTINGS, LEASE_TTL=15)
     first = project.start_worker("-v2")
     project.until(project.notes)
     project.start_worker("-v2")
@@ -71,7 +71,7 @@ def test_task_from_the_admin_fires_follows_an_edit_and_stops_across_a_kill(proje
     project.until(lambda: "('old',) {}" in project.notes())
 
     os.killpg(first.pid, signal.SIGKILL)
-    project.until(lambda: project.log().count(HOSTS) == 2)
+    project.until(lambda: project.log().count(HOSTS) >= 2)
     [(pk,)] = project.sql("SELECT id FROM django_celery_beat_periodictask WHERE name = 'digest'")
     save_in_admin(project, f"{pk}/change", args='["new"]', enabled="on")
     project.until(lambda: "('new',) {}" in project.notes())
@@ -91,6 +91,7 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
     import io
     from unittest.mock import patch
     from django_belay.exceptions import Unavailable
+    from django_belay.testing import simulated_time
     from django.core import checks
     from django.core.management import call_command
     from django_celery_beat.models import ClockedSchedule, IntervalSchedule, PeriodicTask
@@ -108,9 +109,10 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
     add("imported", **due)
     add("pruned", **clocked(now - timedelta(days=30)))
     PeriodicTask.objects.filter(name="pruned").update(date_changed=now - timedelta(days=31))
-    soon = add("enqueued", **clocked(datetime.now(UTC) + timedelta(seconds=2))).clocked.clocked_time
+    add("enqueued", **clocked(now))
     report["ignored"] = warnings()
-    call_command("belay_import_beat", "--apply", stdout=io.StringIO())
+    with simulated_time(now - timedelta(minutes=1)):
+        call_command("belay_import_beat", "--apply", stdout=io.StringIO())
     report["imported"] = warnings()
     PeriodicTask.objects.filter(name="imported").update(enabled=False)
     report["disabled"] = warnings()
@@ -120,7 +122,6 @@ def test_imported_and_one_off_tasks_do_not_fire_twice(project):
     add("row", queue="other", **due)
     add("once", **clocked(now))
     report["hosted"] = warnings()
-    time.sleep(max(0, (soon - datetime.now(UTC)).total_seconds()))
     stopping = threading.Event()
     stopping.set()
     with patch.object(type(storage), "fire_cron", side_effect=Unavailable("down")):

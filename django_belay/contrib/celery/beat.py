@@ -120,7 +120,7 @@ def build_schedule(app: Celery, name: str, entry: Mapping[str, Any]) -> HostedSc
 
 def estimate_next_run(schedule: Any, last_run_at: datetime | None) -> datetime | None:
     """Return when one of Celery's schedules is next due. A project's own class is not asked."""
-    with suppress(Exception):
+    with suppress(Exception):  # A crontab may match no date, for example.
         if type(schedule).__module__.partition(".")[0] in ("celery", "django_celery_beat"):
             remaining: timedelta = schedule.remaining_estimate(last_run_at or schedule.now())
             return (datetime.now(UTC) + max(remaining, timedelta(0))).replace(microsecond=0)
