@@ -1,4 +1,4 @@
-"""The history page, with charts of throughput, failures, durations and costs."""
+"""The history page, with charts of throughput, failures, durations and costs, and other pages' bar charts."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from django.core.exceptions import BadRequest
 from django.http import HttpRequest, HttpResponse
 from django.utils import formats, timezone
 from django.utils.functional import Promise
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
 from django.utils.translation import get_language, gettext_lazy
 from django.utils.translation import gettext as _
 
@@ -50,6 +52,11 @@ TIME_STEPS: Final = (
 )  # fmt: skip
 
 MAX_ROWS: Final = 100
+
+#: The size of a small bar chart, in SVG units.
+WIDTH: Final = 120
+HEIGHT: Final = 24
+RATIO_HEIGHT: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +251,38 @@ def _describe(label: str, measures: Sequence[Measure], counts: Counts) -> str:
 
 def _percent(value: float) -> str:
     return f"{value:.2f}%"
+
+
+def render_bars(values: Sequence[int], *, ratios: Sequence[float] = ()) -> SafeString:
+    """Render ``values`` as upward bars scaled to the largest, and ``ratios`` (0 to 1) as downward bars.
+
+    The chart is hidden from screen readers, so the page must also give the data as text.
+    """
+    ratio_height = RATIO_HEIGHT if ratios else 0
+    paths = _bar_path(values, top=max(values, default=0), height=HEIGHT, base=HEIGHT, direction=-1)
+    below = _bar_path(ratios, top=1, height=RATIO_HEIGHT, base=HEIGHT + 1, direction=1)
+    return format_html(
+        '<svg class="belay-bars" viewBox="0 0 {} {}" preserveAspectRatio="none" aria-hidden="true" '
+        'focusable="false"><path class="belay-bars-up" d="{}"/><path class="belay-bars-down" d="{}"/></svg>',
+        WIDTH,
+        HEIGHT + ratio_height + 1,
+        paths,
+        below,
+    )
+
+
+def _bar_path(values: Sequence[float], *, top: float, height: int, base: int, direction: int) -> str:
+    """Return the SVG path for bars extending from ``base``. Every positive value gets a visible bar."""
+    if not any(value > 0 for value in values):  # Negative costs are not drawn.
+        return ""
+    width = WIDTH / len(values)
+    bar = f"h{width * 0.8:.2f}"
+    parts = (
+        f"M{index * width:.2f} {base}v{direction * max(value / top * height, 1.5):.1f}{bar}V{base}z"
+        for index, value in enumerate(values)
+        if value > 0
+    )
+    return "".join(parts)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ from django.utils.translation import ngettext, pgettext
 
 from django_belay.admin.approval_query import count_waiting
 from django_belay.admin.base import PageAdmin, has_perm
+from django_belay.admin.charts import render_bars
 from django_belay.admin.formatting import (
     DisplayCount,
     format_cost,
@@ -51,11 +52,6 @@ VISIBLE_TILES = 24
 
 #: Tile colors in display order, meaning error, warning, active and idle.
 TONES: Final = ("bad", "wait", "run", "still")
-
-#: The size of a bar chart, in SVG units.
-WIDTH = 120
-HEIGHT = 24
-RATIO_HEIGHT = 10
 
 #: The template context of a tile, or of a part of one.
 Context = dict[str, Any]
@@ -150,7 +146,7 @@ def _spend(metrics: Metrics) -> Iterator[dict[str, Any]]:
         "title": _("Last 24 hours") if is_full_day else partial_title,
         "sum": format_dollars(sum(spend.usd_micros)),
         "tokens": format_tokens(sum(spend.tokens)),
-        "chart": _render_bars(spend.usd_micros if any(spend.usd_micros) else spend.tokens),
+        "chart": render_bars(spend.usd_micros if any(spend.usd_micros) else spend.tokens),
     }
 
 
@@ -306,7 +302,7 @@ def _chart(queue: QueueMetrics) -> SafeString:
     pairs = list(zip(queue.outcomes.succeeded, queue.outcomes.failed, strict=True))
     finished = [succeeded + failed for succeeded, failed in pairs]
     ratios = [failed / (succeeded + failed) if failed else 0.0 for succeeded, failed in pairs]
-    return _render_bars(finished, ratios=ratios)
+    return render_bars(finished, ratios=ratios)
 
 
 def _describe_finished(queue: QueueMetrics) -> str:
@@ -343,35 +339,3 @@ def _usages(queue: QueueMetrics) -> Iterator[Context]:
 def _usage(text: str, used: int, limit: int, **params: object) -> Context:
     text %= {"used": format_number(used), "max": format_number(limit), **params}
     return {"text": text, "used": used, "limit": limit}
-
-
-def _render_bars(values: Sequence[int], *, ratios: Sequence[float] = ()) -> SafeString:
-    """Render ``values`` as upward bars scaled to the largest, and ``ratios`` (0 to 1) as downward bars.
-
-    The chart is hidden from screen readers, so the page must also give the data as text.
-    """
-    ratio_height = RATIO_HEIGHT if ratios else 0
-    paths = _bar_path(values, top=max(values, default=0), height=HEIGHT, base=HEIGHT, direction=-1)
-    below = _bar_path(ratios, top=1, height=RATIO_HEIGHT, base=HEIGHT + 1, direction=1)
-    return format_html(
-        '<svg class="belay-bars" viewBox="0 0 {} {}" preserveAspectRatio="none" aria-hidden="true" '
-        'focusable="false"><path class="belay-bars-up" d="{}"/><path class="belay-bars-down" d="{}"/></svg>',
-        WIDTH,
-        HEIGHT + ratio_height + 1,
-        paths,
-        below,
-    )
-
-
-def _bar_path(values: Sequence[float], *, top: float, height: int, base: int, direction: int) -> str:
-    """Return the SVG path for bars extending from ``base``. Every positive value gets a visible bar."""
-    if not any(value > 0 for value in values):  # Negative costs are not drawn.
-        return ""
-    width = WIDTH / len(values)
-    bar = f"h{width * 0.8:.2f}"
-    parts = (
-        f"M{index * width:.2f} {base}v{direction * max(value / top * height, 1.5):.1f}{bar}V{base}z"
-        for index, value in enumerate(values)
-        if value > 0
-    )
-    return "".join(parts)
