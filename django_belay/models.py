@@ -26,7 +26,7 @@ from django_belay.deferred import Deferred
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
-from django_belay.inspection.last_error import LastErrorTime
+from django_belay.inspection.last_error import IsUnresolved, LastErrorTime
 from django_belay.storage.base import Controlled
 
 
@@ -151,6 +151,10 @@ class JobQuerySet(ReadOnlyQuerySet):
         """Return jobs that failed permanently."""
         return self.filter(state="failed")
 
+    def unresolved(self) -> JobQuerySet:
+        """Return the failed jobs that need attention: those that are neither dismissed nor expected to fail."""
+        return self.filter(IsUnresolved("errors"), state="failed")
+
     def cancelled(self) -> JobQuerySet:
         """Return jobs that were cancelled."""
         return self.filter(state="cancelled")
@@ -252,6 +256,8 @@ class Job(ReadOnlyModel):
             ("freeze_job", "Can freeze and unfreeze jobs"),
             ("replay_job", "Can replay jobs"),
             ("erase_payload", "Can erase payloads of jobs"),
+            ("dismiss_job", "Can dismiss failed jobs"),
+            ("enqueue_job", "Can run jobs by hand"),
         ]
 
     def __str__(self) -> str:

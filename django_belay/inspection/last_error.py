@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.db.models import DateTimeField, Func, TextField
+from django.db.models import BooleanField, DateTimeField, Func, TextField
 
 
 class _ErrorsFunc(Func):
@@ -35,6 +35,17 @@ class LastErrorTime(_ErrorsFunc):
     postgresql = r"substring(%(expressions)s #>> '{-1,at}' FROM '^\d{4}-\d\d-\d\dT[\d:.]+Z$')::timestamptz"
     sqlite = "replace(rtrim(json_extract(%(expressions)s, '$[#-1].at'), 'Z'), 'T', ' ')"
     output_field = DateTimeField()
+
+
+class IsUnresolved(_ErrorsFunc):
+    """Whether the error is neither dismissed nor expected. Each backend has an index with this condition."""
+
+    postgresql = "((%(expressions)s @? '$[last] ? (@.dismissed == true || @.expected == true)') IS NOT TRUE)"
+    sqlite = (
+        "(json_type(%(expressions)s, '$[#-1].dismissed') IS NOT 'true' "
+        "AND json_type(%(expressions)s, '$[#-1].expected') IS NOT 'true')"
+    )
+    output_field = BooleanField()
 
 
 class ErrorSummary(_ErrorsFunc):

@@ -12,7 +12,7 @@ from django_belay.management import output
 VIEWERS: Final = ("view_job", "view_queue", "view_cron")
 OPERATORS: Final = (
     *VIEWERS, "view_job_payload", "retry_job", "cancel_job", "signal_job", "steer_job", "reschedule_job",
-    "move_job", "freeze_job", "change_queue", "change_cron", "run_cron",
+    "move_job", "freeze_job", "dismiss_job", "change_queue", "change_cron", "run_cron",
 )  # fmt: skip
 
 
@@ -20,7 +20,7 @@ class Command(output.PrintingCommand):
     help = (
         "Creates two groups for the admin, or adds their missing permissions. Viewers can see jobs, queues "
         "and schedules, but not payloads. Operators can also see payloads and use every action except "
-        "erasing payloads and replaying jobs. Existing permissions are never removed."
+        "erasing payloads, replaying jobs and running jobs by hand. Existing permissions are never removed."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:

@@ -104,6 +104,27 @@ def test_queryset_filters() -> None:
     assert Job.objects.children_of(ready.id).count() == 0
 
 
+def test_unresolved() -> None:
+    for marks in ({"expected": True}, {"dismissed": True}, {"expected": False}, {"dismissed": "true"}, {}):
+        jobs.echo.enqueue(0)
+        run(Failed(error={"error": "x", **marks}))
+    jobs.echo.enqueue(0)
+    run(Cancelled(reason="x"))
+    failed = list(Job.objects.failed())
+    assert list(Job.objects.unresolved()) == failed[:3]
+
+
+def test_unresolved_uses_its_index() -> None:
+    if Job.objects.db == "default":
+        execute("SET enable_sort = off")
+    try:
+        plan = Job.objects.unresolved().order_by("-finished_at")[:10].explain()
+    finally:
+        if Job.objects.db == "default":
+            execute("RESET enable_sort")
+    assert "jobs_unresolved_idx" in plan
+
+
 def test_job_control_methods() -> None:
     jobs.echo.enqueue(0)
     row = Job.objects.get()
@@ -201,5 +222,5 @@ def test_permissions() -> None:
     assert names == {
         "view_job", "view_job_payload", "retry_job", "cancel_job", "signal_job", "steer_job", "reschedule_job",
         "move_job", "freeze_job", "replay_job", "view_queue", "change_queue", "view_cron", "change_cron",
-        "run_cron", "erase_payload",
+        "run_cron", "erase_payload", "dismiss_job", "enqueue_job",
     }  # fmt: skip
