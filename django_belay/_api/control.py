@@ -7,10 +7,12 @@ from datetime import UTC, datetime, timedelta
 from typing import TypeVar
 
 from django_belay import conf
+from django_belay._api import admin_log
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
 from django_belay.contract import payloads
-from django_belay.contract.actions import Action, Cancel, Retry
+from django_belay.contract.actions import Action, Cancel, Erase, Retry
+from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.messages import (
     INBOX_SCOPE,
@@ -19,7 +21,14 @@ from django_belay.contract.messages import (
     has_continued,
     read_inherited_value,
 )
-from django_belay.contract.names import STATE_SIGNAL, STEER_SIGNAL, check_signal_key, is_reserved, job_scope
+from django_belay.contract.names import (
+    CANCEL_SIGNAL,
+    STATE_SIGNAL,
+    STEER_SIGNAL,
+    check_signal_key,
+    is_reserved,
+    job_scope,
+)
 from django_belay.contract.shared_budget import shares_budget
 from django_belay.contract.validation import check_number
 from django_belay.contract.wait_record import HIDDEN_SIGNALS
@@ -107,6 +116,12 @@ def run(action: Action, job_ids: Sequence[int]) -> list[Controlled]:
     if isinstance(action, Retry) and action.include_children:
         return [_reject_unshared(storage, pk) or storage.control(action, [pk], now=now)[0] for pk in job_ids]
     results = storage.control(action, job_ids, now=now)
+    if isinstance(action, Erase):
+        admin_log.erase_reasons(result.job_id for result in results if result.done)
+    if isinstance(action, Cancel) and action.reason != Cancel().clean().reason:
+        reason = storable_entry({"reason": action.reason})
+        for job_id in (result.job_id for result in results if result.requested):
+            storage.write_signal(job_scope(job_id), CANCEL_SIGNAL, reason, now=now)
     ids = [result.job_id for result in results if result.done and result.state == "cancelled"]
     if isinstance(action, Cancel) and ids and has_outcome_receivers():
         try:

@@ -7,10 +7,12 @@ from datetime import datetime
 from typing import Any, Final
 
 from django.conf import settings
-from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.admin.models import LogEntry
 from django.db.models import Max, QuerySet
 from django.http import HttpRequest
-from django.utils import translation
+from django.utils import timezone, translation
+
+from django_belay._api import admin_log
 
 from .job_query import MAX_SKEW
 
@@ -30,10 +32,15 @@ def entries_since(entries: QuerySet[LogEntry], timestamp: datetime) -> QuerySet[
     return entries.filter(pk__gt=earlier)
 
 
-def log_changes(request: HttpRequest, rows: Sequence[Any], get_message: Callable[[], str]) -> None:
-    """Add a log entry for each row, in the site's default language because other users will read it."""
+def log_changes(
+    request: HttpRequest, rows: Sequence[Any], get_message: Callable[[], str], *, at: datetime | None = None
+) -> None:
+    """Add a log entry for each row, in the site's default language because other users will read it.
+
+    The message must not contain a payload, such as text that the user typed. ``at`` is when the action began.
+    """
     if not rows:
         return
     with translation.override(settings.LANGUAGE_CODE):
         message = get_message()
-    LogEntry.objects.log_actions(request.user.pk, rows, CHANGE, message)  # type: ignore[arg-type]
+    admin_log.add_entries(request.user.pk, rows, message, at=at or timezone.now())

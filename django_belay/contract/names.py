@@ -12,6 +12,8 @@ CHILDREN_SIGNAL: Final = "$children"
 STEER_SIGNAL: Final = "$steer"
 #: The value of ``ctx.publish()``, in the job's own scope. Only this SDK writes it.
 STATE_SIGNAL: Final = "$state"
+#: The reason given for cancelling a running job, which its ``errors`` cannot hold. Only this SDK writes it.
+CANCEL_SIGNAL: Final = "$cancel"
 #: Signal scopes in which this package keeps its own records. No job waits on them.
 CRON_SCOPE: Final = "$cron"
 ON_FAILURE_SCOPE: Final = "$on_failure"

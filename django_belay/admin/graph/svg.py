@@ -11,10 +11,11 @@ from typing import Any, Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.formatting import format_duration, format_number
+from django_belay.admin.durations import format_elapsed
+from django_belay.admin.formatting import format_number
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import page_url
-from django_belay.models import Job, JobState
+from django_belay.models import JobState
 
 from .layout import Line, Position, arrange
 from .members import JobGraph, Node
@@ -117,13 +118,6 @@ def _box(node: Node, now: datetime) -> Box:
     label = f"{name}: {note} ({sanitize(job.kind)} {job.pk})"
     url = page_url("job_change", job.pk)
     return Box(key=node.key, url=url, name=_truncate(name), note=note, label=label, state=known)
-
-
-def format_elapsed(job: Job, now: datetime) -> str:
-    """Format the time from the job's first start until it finished, or until now if it is running."""
-    if job.started_at is None or not (job.finished_at or job.state == "running"):
-        return ""
-    return format_duration((job.finished_at or now) - job.started_at)
 
 
 class _Grid:

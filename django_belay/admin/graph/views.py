@@ -16,6 +16,7 @@ from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import BelayModelAdmin
 from django_belay.admin.detail.queries import get_urgency
 from django_belay.admin.detail.status import format_state_counts
+from django_belay.admin.durations import WAS_RETRIED, format_elapsed
 from django_belay.admin.formatting import format_cost, format_number, get_now, state_badge
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
@@ -23,7 +24,7 @@ from django_belay.contract.state import INCOMPLETE
 from django_belay.models import Job
 
 from .members import JobGraph, condense, read_tree, read_workflow
-from .svg import Diagram, draw, format_elapsed
+from .svg import Diagram, draw
 
 #: Graphs with more nodes are condensed, unless the user chooses to show all jobs.
 CONDENSE_ABOVE: Final = 60
@@ -65,7 +66,11 @@ class JobGraphAdmin(BelayModelAdmin):
 
     def tree_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
         self.require_view_permission(request)
-        job = Job.objects.filter(pk=job_id).first() if job_id < 2**63 else None
+        job = (
+            Job.objects.filter(pk=job_id).annotate(was_retried=WAS_RETRIED).first()
+            if job_id < 2**63
+            else None
+        )
         if job is None:
             raise Http404(_("Job not found."))
         title = _("Job tree of %(job)s") % {"job": f"{sanitize(job.kind)} {job.pk}"}
