@@ -24,7 +24,17 @@ from typing import Any
 from django_belay._api import control
 from django_belay._api.async_wrappers import make_async, make_async_iterator
 from django_belay.client import check_filter
-from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
+from django_belay.contract.actions import (
+    Action,
+    Cancel,
+    Dismiss,
+    Erase,
+    Freeze,
+    Move,
+    Reschedule,
+    Retry,
+    Unfreeze,
+)
 from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES, State
 from django_belay.db import storage_for_client
@@ -34,6 +44,7 @@ from django_belay.storage.base import Controlled, JobFilter
 __all__ = [
     "acancel",
     "acount",
+    "adismiss",
     "aerase_payload",
     "afreeze",
     "amove",
@@ -42,6 +53,7 @@ __all__ = [
     "aunfreeze",
     "cancel",
     "count",
+    "dismiss",
     "erase_payload",
     "freeze",
     "move",
@@ -108,6 +120,11 @@ def unfreeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlle
     yield from apply(Unfreeze(), jobs, limit=limit)
 
 
+def dismiss(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
+    """Stop reporting failed jobs as problems. See ``client.dismiss()``."""
+    yield from apply(Dismiss(), jobs, limit=limit)
+
+
 def erase_payload(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
     """Erase the application data of finished jobs. See ``client.erase_payload()``."""
     yield from apply(Erase(), jobs, limit=limit)
@@ -169,6 +186,7 @@ def _reject_transaction() -> None:
 
 acount = make_async(count)
 acancel = make_async_iterator(cancel, batch=BATCH)
+adismiss = make_async_iterator(dismiss, batch=BATCH)
 aerase_payload = make_async_iterator(erase_payload, batch=BATCH)
 afreeze = make_async_iterator(freeze, batch=BATCH)
 amove = make_async_iterator(move, batch=BATCH)

@@ -3,8 +3,8 @@
 Each function has an async variant with an ``a`` prefix, such as ``acancel()``. An invalid ID, filter or
 payload raises ``InvalidInput``.
 
-``cancel()``, ``retry()``, ``reschedule()``, ``move()``, ``freeze()``, ``unfreeze()`` and ``erase_payload()``
-share this behavior:
+``cancel()``, ``retry()``, ``reschedule()``, ``move()``, ``freeze()``, ``unfreeze()``, ``dismiss()`` and
+``erase_payload()`` share this behavior:
 
 - They return a ``Controlled``. If the job could not be changed, its ``done`` attribute is false and
   ``reason`` explains why. They raise ``JobNotFound`` if the job does not exist.
@@ -39,7 +39,7 @@ from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay._options import OF_THE_ROW, merge_options
-from django_belay.contract.actions import Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
+from django_belay.contract.actions import Cancel, Dismiss, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES, State
@@ -65,6 +65,7 @@ __all__ = [
     "aawait_result",
     "acancel",
     "aclear_signal",
+    "adismiss",
     "aenqueue_job",
     "aerase_payload",
     "afind",
@@ -88,6 +89,7 @@ __all__ = [
     "await_result",
     "cancel",
     "clear_signal",
+    "dismiss",
     "enqueue_job",
     "erase_payload",
     "find",
@@ -222,6 +224,14 @@ def unfreeze(job_id: int, *, join: bool = False) -> Controlled | Deferred[Contro
     return control.apply(Unfreeze(), job_id, join=join)
 
 
+def dismiss(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+    """Stop reporting a failed job as a problem, by adding ``"dismissed": true`` to its last error.
+
+    The job stays failed and is pruned as usual. If it is retried and fails again, it is reported again.
+    """
+    return control.apply(Dismiss(), job_id, join=join)
+
+
 def erase_payload(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Erase a finished job's input, meta, result, step values, events, error messages and signals.
 
@@ -311,6 +321,7 @@ def stats() -> list[QueueStats]:
 
 acancel = make_async(cancel)
 aclear_signal = make_async(clear_signal)
+adismiss = make_async(dismiss)
 aenqueue_job = make_async(enqueue_job)
 aerase_payload = make_async(erase_payload)
 afind = make_async(find)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar, Final, NoReturn
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -111,6 +111,10 @@ def retrying_condition(now: datetime | None = None) -> models.Q:
     )
 
 
+#: The condition for failed jobs that are neither dismissed nor expected to fail.
+UNRESOLVED: Final = models.Q(IsUnresolved("errors"), state="failed")
+
+
 class JobQuerySet(ReadOnlyQuerySet):
     """Chainable filters for jobs."""
 
@@ -153,7 +157,7 @@ class JobQuerySet(ReadOnlyQuerySet):
 
     def unresolved(self) -> JobQuerySet:
         """Return the failed jobs that need attention: those that are neither dismissed nor expected to fail."""
-        return self.filter(IsUnresolved("errors"), state="failed")
+        return self.filter(UNRESOLVED)
 
     def cancelled(self) -> JobQuerySet:
         """Return jobs that were cancelled."""
@@ -277,6 +281,16 @@ class Job(ReadOnlyModel):
     def is_finished(self) -> bool:
         """Whether the job has succeeded, failed or been cancelled."""
         return self.state in TERMINAL
+
+    @property
+    def is_dismissed(self) -> bool:
+        """Whether the job failed and an operator has dismissed that failure."""
+        last = (
+            self.errors[-1]
+            if self.state == "failed" and isinstance(self.errors, list) and self.errors
+            else None
+        )
+        return isinstance(last, dict) and last.get("dismissed") is True
 
     @property
     def budget_usd(self) -> Decimal | None:

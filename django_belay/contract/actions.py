@@ -240,5 +240,20 @@ class Erase(BaseAction):
     states = TERMINAL
 
 
-Action: TypeAlias = Retry | Cancel | Reschedule | Move | Freeze | Unfreeze | Erase
+@dataclass(frozen=True, kw_only=True)
+class Dismiss(BaseAction):
+    """Mark the last error of a failed job. Nothing else changes, and a later failure adds an unmarked error."""
+
+    name = "dismiss"
+    verb = "dismissing"
+    summary = "Stop reporting failed jobs as problems. They stay failed and can still be retried."
+    permission = "dismiss_job"
+    states = frozenset({"failed"})
+
+    @property
+    def is_grouped(self) -> bool:
+        return True
+
+
+Action: TypeAlias = Retry | Cancel | Reschedule | Move | Freeze | Unfreeze | Erase | Dismiss
 ACTIONS: Final[tuple[type[Action], ...]] = get_args(Action)

@@ -28,6 +28,8 @@ ENTRY_BYTES: Final = 16_384
 #: The maximum length of a job's ``errors`` list, including the marker that counts omitted entries.
 MAX_ENTRIES: Final = 50
 OMITTED: Final = "omitted"
+#: The keys that are true in an entry that needs no attention. They are not payload, so erasing keeps them.
+MARKS: Final = ("dismissed", "expected")
 
 _STEPS: Final = "_belay_steps"
 _MAX_FRAMES: Final = 50
@@ -151,6 +153,12 @@ def append_error_entry(errors: Sequence[JSON], entry: Mapping[str, JSON]) -> lis
     previous_count = second.get(OMITTED) if isinstance(second, dict) else None
     omitted = previous_count + 1 if isinstance(previous_count, int) and previous_count < _MAX_INT else 2
     return [first, {OMITTED: omitted}, *rest, dict(entry)]
+
+
+def mark_dismissed(errors: JSON) -> list[JSON]:
+    """Return ``errors`` with the last entry marked as dismissed. Other SDKs may have stored any JSON value."""
+    *earlier, last = (errors if isinstance(errors, list) else [errors]) or [{}]
+    return [*earlier, {**(last if isinstance(last, dict) else {"error": last}), "dismissed": True}]
 
 
 def clean_text(text: str, *, max_bytes: int, keep_end: bool = False) -> str:

@@ -203,6 +203,21 @@ _ALL: Final = (
         is_single=True,
     ),
     Action(
+        name="dismiss",
+        label=_("Dismiss"),
+        permission=actions.Dismiss.permission,
+        effects=_effects(
+            actions.Dismiss.states, _("Stays failed, but is no longer reported. It can still be retried.")
+        ),
+        title=ngettext_lazy("Dismiss %(count)s job", "Dismiss %(count)s jobs", "count"),
+        success_message=ngettext_lazy(
+            "%(count)s job was dismissed.", "%(count)s jobs were dismissed.", "count"
+        ),
+        perform=lambda ids, params: bulk.dismiss(bulk.where(ids=ids)),
+        log_message=lambda params: gettext("Dismissed."),
+        batch_size=bulk.BATCH,
+    ),
+    Action(
         name="fork",
         label=_("Fork"),
         permission="retry_job",

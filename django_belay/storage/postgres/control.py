@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
-from django_belay.contract.actions import Action, Cancel, Erase, Retry, Subject, Transition, Update
+from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry, Subject, Transition, Update
 from django_belay.contract.debounce import is_next
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict
@@ -30,6 +30,8 @@ class ControlMixin(PinMixin, ControlStorage):
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
         if isinstance(action, Erase):
             return [_to_result(pk, self.session.run("erase_payload", {"job_id": pk})) for pk in job_ids]
+        if isinstance(action, Dismiss):
+            return [result for chunk in chunks(job_ids, CHUNK_SIZE) for result in self._dismiss(chunk)]
         if isinstance(action, Update):
             return [self._update(action, job_id, now) for job_id in job_ids]
         if isinstance(action, Cancel) and action.tree:
@@ -37,6 +39,17 @@ class ControlMixin(PinMixin, ControlStorage):
         if isinstance(action, Retry) and action.is_grouped and len(job_ids) > 1:
             return self._retry_in_order(job_ids, now)
         return self._transition(action, job_ids, now, size=CHUNK_SIZE if action.is_grouped else 1)
+
+    def _dismiss(self, ids: Sequence[int]) -> Iterator[Controlled]:
+        rows = atomically(
+            self.session, lambda transaction: transaction.run("dismiss_jobs", {"ids": list(ids)})
+        )
+        states = {row[0]: row[1] for row in rows}
+        for job_id in ids:
+            if (state := states.get(job_id)) in Dismiss.states:
+                yield Controlled(job_id=job_id, state=state)
+            else:
+                yield Controlled.missing(job_id) if state is None else Controlled.refused(job_id, state)
 
     def _update(self, action: Update, job_id: int, now: datetime) -> Controlled:
         columns = action.get_columns()

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from django_belay.contract.actions import Dismiss, Erase
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
 from django_belay.exceptions import NotSupportedByProfile
@@ -262,6 +263,14 @@ def test_cancelled_job_cannot_be_retried(strict: Strict, clock: SimClock) -> Non
     strict.store.request_cancel(job_id, reason="", now=clock.now())
     with pytest.raises(NotSupportedByProfile, match="retrying a cancelled job"):
         strict.store.retry(job_id, now=clock.now())
+
+
+def test_failed_job_cannot_be_dismissed_or_erased(strict: Strict, clock: SimClock) -> None:
+    [job] = add_running(strict.store, clock, max_attempts=1)
+    ack_job(strict.store, clock, job, Failed(error={"error": "no"}))
+    for action, feature in ((Dismiss(), "dismissing a job"), (Erase(), "erasing a payload")):
+        with pytest.raises(NotSupportedByProfile, match=feature):
+            strict.store.control(action, [job.id], now=clock.now())
 
 
 def test_extended_job_is_read_only(strict: Strict, clock: SimClock) -> None:

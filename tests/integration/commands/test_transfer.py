@@ -56,7 +56,7 @@ def populate() -> None:
     storage.append_event(first_job.id, ["again"], now=now)
     ack(first_job, Succeeded(b"\x83etf"))
     for outcome in (
-        Failed(error={"error": "E"}),
+        Failed(error={"error": "E", "dismissed": True}),
         Cancelled(reason="no"),
         Retried(error={"error": "again"}, ready_at=now + timedelta(hours=1)),
     ):

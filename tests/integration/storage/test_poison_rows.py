@@ -269,6 +269,7 @@ CHANGES = [
     (["move", "--to-priority", "3"], "ready", {"priority": 3}),
     (["retry"], "failed", {"state": "ready"}),
     (["cancel", "--tree"], "ready", {"state": "cancelled"}),
+    (["dismiss"], "failed", {"errors__0__dismissed": True}),
     (["erase"], "failed", {"input__value__isnull": True}),
 ]
 each_change = pytest.mark.parametrize(

@@ -9,9 +9,20 @@ from functools import partial
 from typing import Any
 
 from django_belay.contract import names
-from django_belay.contract.actions import Action, Cancel, Columns, Erase, Retry, Subject, Transition, Update
+from django_belay.contract.actions import (
+    Action,
+    Cancel,
+    Columns,
+    Dismiss,
+    Erase,
+    Retry,
+    Subject,
+    Transition,
+    Update,
+)
 from django_belay.contract.debounce import is_next
 from django_belay.contract.erasure import ERASED, ERASED_TEXT
+from django_belay.contract.error_entry import MARKS, mark_dismissed
 from django_belay.contract.outcome import iso
 from django_belay.contract.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.contract.state import INCOMPLETE
@@ -69,6 +80,8 @@ def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[C
             results[job_id] = Controlled(job_id=job_id, state="running", requested=True)
         elif isinstance(action, Erase):
             _erase(txn, row)
+        elif isinstance(action, Dismiss):
+            txn.edit(row)["errors"] = mark_dismissed(row["errors"])
         elif isinstance(action, Update):
             _update(txn, row, action.get_columns())
         else:
@@ -177,6 +190,8 @@ def _erase(txn: Transaction, row: Row) -> None:
 
 
 def _erase_error(entry: Any) -> dict[str, Any]:
-    attempt = entry.get("attempt") if isinstance(entry, dict) else None
+    entry = entry if isinstance(entry, dict) else {}
+    erased = {"error": "$erased", **{mark: True for mark in MARKS if entry.get(mark) is True}}
+    attempt = entry.get("attempt")
     is_number = isinstance(attempt, int | float) and not isinstance(attempt, bool)
-    return {"error": "$erased", "attempt": attempt} if is_number else {"error": "$erased"}
+    return {**erased, "attempt": attempt} if is_number else erased

@@ -123,6 +123,8 @@ def build_events(
             reject("retrying a cancelled job")
         case "ready", "ready" if job.state == "retryable" and _is_due(after, at):
             return [_build_retried(job, at, orders, mode=0)]
+        case "failed", "failed" if after["input"] == before["input"]:
+            reject("dismissing a job")
         case _, "paused":
             reject("freezing a job")
     changed = (name for name in sorted(_FEATURES) if before[name] != after[name])  # type: ignore[literal-required]

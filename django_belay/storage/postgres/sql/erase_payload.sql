@@ -13,6 +13,8 @@ WITH job AS (
          errors = (
            SELECT COALESCE(jsonb_agg(jsonb_strip_nulls(jsonb_build_object(
                     'error', '$erased',
+                    'dismissed', CASE WHEN e.entry -> 'dismissed' = 'true' THEN true END,
+                    'expected', CASE WHEN e.entry -> 'expected' = 'true' THEN true END,
                     'attempt', CASE WHEN jsonb_typeof(e.entry -> 'attempt') = 'number'
                                     THEN e.entry -> 'attempt' END)) ORDER BY e.n), '[]')
              FROM jsonb_array_elements(CASE jsonb_typeof(j.errors) WHEN 'array' THEN j.errors ELSE '[]' END)
