@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
-from decimal import Decimal
-from typing import Any, Final, Self
+from datetime import datetime
+from typing import Any
 
 from django.utils import formats, timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext, pgettext
+from django.utils.translation import ngettext, pgettext
 
 from django_belay import conf
+from django_belay._api.formatting import DisplayCount as DisplayCount
+from django_belay._api.formatting import format_duration as format_duration
+from django_belay._api.formatting import format_number as format_number
+from django_belay._api.formatting import format_seconds as format_seconds
 from django_belay._api.timezones import to_project_time
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
@@ -20,63 +23,6 @@ from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.models import JobState
 from django_belay.schedules import Schedule
-
-_UNITS: Final = (
-    # Translators: Abbreviation of "days".
-    (86_400, gettext_lazy("%(count)s d")),
-    # Translators: Abbreviation of "hours".
-    (3_600, gettext_lazy("%(count)s h")),
-    # Translators: Abbreviation of "minutes".
-    (60, gettext_lazy("%(count)s min")),
-    # Translators: Abbreviation of "seconds".
-    (1, gettext_lazy("%(count)s s")),
-)
-
-
-class DisplayCount(int):
-    """A count that works with ``ngettext()`` and renders localized, with a "+" if it is a lower bound."""
-
-    has_more: bool
-
-    def __new__(cls, count: int, *, has_more: bool = False) -> Self:
-        instance = super().__new__(cls, count)
-        instance.has_more = has_more
-        return instance
-
-    def __str__(self) -> str:
-        return f"{format_number(int(self))}+" if self.has_more else format_number(int(self))
-
-
-def format_number(value: float | Decimal, *, places: int = 0) -> str:
-    """Format a number with thousand separators, rounded to ``places`` decimal places."""
-    if not isinstance(value, int):
-        value = round(Decimal(value), places)  # number_format() truncates instead of rounding.
-    return formats.number_format(value, places, force_grouping=True)
-
-
-def format_duration(duration: timedelta | None) -> str:
-    """Format a duration in at most two units, such as ``2 h 5 min`` or ``1.4 s``."""
-    if duration is None:
-        return ""
-    seconds = abs(duration.total_seconds())
-    if seconds < 1:
-        # Translators: Abbreviation of "milliseconds".
-        return _("%(count)s ms") % {"count": format_number(1000 * seconds)}
-    if seconds < 60:
-        return _("%(count)s s") % {"count": format_number(seconds, places=1)}
-    parts: list[str] = []
-    remaining = round(seconds)
-    for size, unit in _UNITS:
-        if remaining >= size and len(parts) < 2:
-            parts.append(unit % {"count": format_number(remaining // size)})
-            remaining %= size
-        elif parts:
-            break
-    return " ".join(parts)
-
-
-def format_seconds(seconds: float | None) -> str:
-    return "" if seconds is None else format_duration(timedelta(seconds=seconds))
 
 
 def format_dollars(micros: int) -> str:

@@ -18,10 +18,8 @@ from django.utils.crypto import constant_time_compare
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
-from django_belay import client, conf
-from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
-from django_belay.exceptions import BelayError
+from django_belay.problems.rules import examine
 from django_belay.storage.base import NodeRow
 
 
@@ -37,22 +35,16 @@ def health(request: HttpRequest, *, token: str | None = None) -> JsonResponse:
             `belay.view_job` permission do not need it.
 
     Returns:
-        A JSON response with a list of `problems`. The status is 503 if the storage backend is unavailable,
-            jobs are due but no worker is running, or a worker process is stuck. Otherwise it is 200.
+        A JSON response with the text of all current `problems`. The status is 503 if one of them is an error,
+            which means that jobs are not being processed. Otherwise it is 200, also if jobs have failed.
     """
     require_monitoring_access(request, token)
-    try:
-        due = sum(queue.ready for queue in client.stats())
-        workers = count_workers(storage_for_client().storage.list_nodes(), now=conf.clock().now())
-    except BelayError as error:
-        return JsonResponse({"problems": [str(error)]}, status=503)
-    problems = []
-    if due and not workers["working"]:
-        problems.append(f"no worker runs, and jobs are due: {due}")
-    if workers["stuck"]:
-        problems.append(f"worker processes that live but claim nothing: {workers['stuck']}")
-    body = {"problems": problems, "due": due, "workers": workers}
-    return JsonResponse(body, status=503 if problems else 200)
+    metrics, problems = examine()
+    body: dict[str, object] = {"problems": [problem.text for problem in problems]}
+    if metrics is not None:
+        body["due"] = sum(queue.stats.ready for queue in metrics.queues)
+        body["workers"] = Counter(worker.status for worker in metrics.workers)
+    return JsonResponse(body, status=503 if any(problem.level == "error" for problem in problems) else 200)
 
 
 def require_monitoring_access(request: HttpRequest, token: str | None) -> None:

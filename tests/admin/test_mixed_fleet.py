@@ -14,12 +14,11 @@ from django.test import Client
 
 from django_belay import client, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
-from django_belay.admin.overview.alerts import find_alerts
-from django_belay.admin.overview.metrics import read_metrics
 from django_belay.admin.urls import page_url
 from django_belay.contract.encryption import is_encrypted
 from django_belay.exceptions import InvalidCron
 from django_belay.models import Cron, Job, Queue
+from django_belay.problems import find_problems
 from django_belay.testing import override_belay
 from django_belay.testing.clock import SimClock
 from tests.admin.helpers import page_text
@@ -56,7 +55,7 @@ def command(*args: str) -> str:
 
 
 def alerts() -> list[str]:
-    return [alert.text for alert in find_alerts(read_metrics())]
+    return [problem.text for problem in find_problems()]
 
 
 def test_scheduler_leaves_an_elixir_schedule(belay_clock: SimClock, caplog: pytest.LogCaptureFixture) -> None:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 from html import unescape
-from types import SimpleNamespace
 from typing import Any
 
-import psycopg
 import pytest
 from django.contrib.auth.models import User
 from django.db import connection
@@ -17,17 +15,15 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from django.utils import timezone
 
-from django_belay import queues, schedules
+from django_belay import queues
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.exceptions import Unavailable
 from django_belay.models import Job
 from django_belay.storage.base import CronRow, NodeRow
 from django_belay.testing import drain
-from django_belay.testing.postgres import PostgresServer
-from tests.admin.helpers import page_text
 from tests.app import jobs
-from tests.integration.manual_worker import ack, claim, run, storage
+from tests.integration.manual_worker import claim, run, storage
 
 pytestmark = pytest.mark.django_db
 
@@ -141,78 +137,14 @@ def test_alert_for_no_workers(viewer: Client) -> None:
     assert get_alerts(viewer) == []
 
 
-def test_alert_for_stalled_worker(viewer: Client) -> None:
-    send_heartbeat(claimed_at=timezone.now() - timedelta(minutes=10))
-    [alert] = get_alerts(viewer)
-    assert "Worker web-1:1 is running but has not claimed jobs for 10 min" in alert
-
-
-def test_alert_for_queue_without_workers(viewer: Client) -> None:
-    send_heartbeat()
-    storage().insert_jobs([NewJob(kind="k", queue="forgotten")], now=timezone.now())
-    [alert] = get_alerts(viewer)
-    assert "Queue forgotten has 1 job due but no workers" in alert
-
-
-def test_alert_for_paused_queue_with_due_jobs(viewer: Client) -> None:
-    send_heartbeat()
-    queues.pause("default")
-    assert get_alerts(viewer) == []
-    jobs.echo.enqueue(1)
-    [alert] = get_alerts(viewer)
-    assert "default is paused and has 1 job due" in alert
-
-
-@pytest.mark.parametrize(
-    ("opts", "running", "reason"),
-    [
-        ({}, 0, "although workers have free slots"),
-        ({"partition": ["input", "tenant"]}, 0, "the same partition key"),
-        ({"global_limit": 1}, 1, "global concurrency limit"),
-        ({"rate": {"allowed": 0, "period": 60}}, 0, "rate limit has been reached"),
-        ({}, 10, "all worker slots are busy"),
-    ],
-)
-def test_alert_explains_long_wait(viewer: Client, opts: dict[str, Any], running: int, reason: str) -> None:
-    send_heartbeat()
-    storage().put_queue("default", opts, now=timezone.now())
-    before = timezone.now() - timedelta(minutes=20)
-    storage().insert_jobs([NewJob(kind="k") for _ in range(running + 1)], now=before)
-    if running:
-        claim(take=running)
-    [alert] = get_alerts(viewer)
-    assert reason in alert
-
-
-def test_alert_for_many_failures(viewer: Client) -> None:
+def test_failures_link_to_their_kind(viewer: Client) -> None:
     for _ in range(3):
         jobs.echo.enqueue(1)
         run(Failed(error={"error": "boom"}))
-    [alert] = get_alerts(viewer)
-    assert alert.startswith("Error 3 jobs in queue default failed in the last hour.")
+    assert get_alerts(viewer) == ["Warning 3 belay_testapp.echo jobs failed. View failures"]
     [url] = re.findall(r'<a href="([^"]+)">View failures', read(viewer))
-    assert "belay_testapp.echo Failed 3" in page_text(viewer.get(unescape(url)))
-
-
-def test_expected_errors_cause_no_alert(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "django_belay.admin.overview.metrics.registry", SimpleNamespace(extensions=[object()])
-    )
-    for error in [{"expected": True}] * 3 + [{}] * 3:
-        assert get_alerts(viewer) == []
-        jobs.echo.enqueue(1)
-        run(Failed(error={"error": "boom", **error}))
-    [alert] = get_alerts(viewer)
-    assert alert.startswith("Error 3 jobs in queue default failed in the last hour.")
-
-
-def test_alert_for_unreclaimed_lease(viewer: Client) -> None:
-    send_heartbeat()
-    before = timezone.now() - timedelta(minutes=10)
-    storage().insert_jobs([NewJob(kind="k")], now=before)
-    claim(now=before)
-    [alert] = get_alerts(viewer)
-    assert "A lease expired 9 min" in alert
+    assert "kind=belay_testapp.echo" in url
+    assert viewer.get(unescape(url)).status_code == 200
 
 
 @pytest.mark.django_db(transaction=True)
@@ -229,46 +161,11 @@ def test_overview_without_use_tz(viewer: Client, settings: Any) -> None:
     assert later.status_code == 200
 
 
-def test_alerts_for_schedule_problems(viewer: Client) -> None:
-    send_heartbeat()
-    now = timezone.now()
-    for name, expression, kind in (("broken", "@nightly", "k"), ("strange", "@daily", "no.such")):
-        storage().put_cron(CronRow(name=name, expression=expression, kind=kind, input={}, opts={}), now=now)
-    missed = CronRow(
-        name="missed", expression="* * * * *", kind="belay_testapp.echo", input={"value": 1}, opts={}
-    )
-    storage().put_cron(missed, now=now - timedelta(hours=1))
-    schedules.put("fails", "@yearly", jobs.echo, {"value": 1})
-    fired = NewJob(kind="k", cron_name="fails", cron_slot=now.replace(microsecond=0))
-    storage().fire_cron(fired, now=now)
-    [job] = claim()
-    ack(job, Failed(error={"error": "boom"}))
-    alert = " ".join(get_alerts(viewer))
-    assert "Schedule broken cannot run: Invalid cron expression '@nightly'" in alert
-    assert "Schedule strange enqueues no.such, which is not registered in this project" in alert
-    assert "Schedule missed missed its run at" in alert
-    assert "The last job of schedule fails failed" in alert
-
-
-@pytest.mark.postgres
-def test_alert_for_long_transaction(
-    viewer: Client, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    send_heartbeat()
-    monkeypatch.setattr("django_belay.admin.overview.alerts.OLD_TRANSACTION_S", 0.0)
-    name = connection.settings_dict["NAME"]
-    with psycopg.connect(postgres_server.dsn, dbname=name, application_name="the report") as other:
-        other.execute("SELECT 1")
-        [alert] = get_alerts(viewer)
-        assert "A transaction from the report has been open for" in alert
-        assert f"pg_terminate_backend({other.info.backend_pid})" in alert
-
-
 def test_alert_for_unavailable_storage(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     def raise_unavailable() -> None:
         raise Unavailable("the journal has no owner")
 
-    monkeypatch.setattr("django_belay.admin.overview.views.read_metrics", raise_unavailable)
+    monkeypatch.setattr("django_belay.problems.rules.read_metrics", raise_unavailable)
     [alert] = get_alerts(viewer)
     assert "the journal has no owner" in alert
 

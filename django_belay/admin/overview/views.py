@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Final
 from urllib.parse import quote
 
 from django.db import transaction
+from django.db.models import Q
 from django.http import HttpRequest, HttpResponse
 from django.template.defaultfilters import filesizeformat
 from django.template.response import TemplateResponse
@@ -19,6 +19,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, pgettext
 
+from django_belay import conf
 from django_belay.admin.approval_query import count_waiting
 from django_belay.admin.base import PageAdmin, has_perm
 from django_belay.admin.charts import render_bars
@@ -40,11 +41,23 @@ from django_belay.admin.formatting import (
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import jobs_url, link, page_url
 from django_belay.contract.job import JSON
-from django_belay.exceptions import BelayError
-from django_belay.models import JobState
+from django_belay.inspection.recent import (
+    QueueOutcomes,
+    RecentOutcomes,
+    recent_outcomes,
+    recent_spend,
+    recent_spenders,
+)
+from django_belay.models import Job, JobState
+from django_belay.problems.base import Link, Problem
+from django_belay.problems.metrics import Metrics, QueueMetrics
+from django_belay.problems.rules import examine, running_jobs_link
+from django_belay.schedules import Schedule
 
-from .alerts import Alert, find_alerts, worker_jobs_url
-from .metrics import HOUR, Metrics, QueueMetrics, ScheduleMetrics, read_metrics
+HOUR: Final = timedelta(hours=1)
+#: Maximum number of schedules in the overview. The schedule list shows all of them.
+MAX_SCHEDULES: Final = 100
+
 
 #: Alerts and tiles beyond these numbers are collapsed.
 VISIBLE_ALERTS = 8
@@ -52,6 +65,7 @@ VISIBLE_TILES = 24
 
 #: Tile colors in display order, meaning error, warning, active and idle.
 TONES: Final = ("bad", "wait", "run", "still")
+LEVEL_TONES: Final = {"error": "bad", "warning": "wait"}
 
 #: The template context of a tile, or of a part of one.
 Context = dict[str, Any]
@@ -79,14 +93,12 @@ class OverviewAdmin(PageAdmin):
 
     def _context(self, request: HttpRequest) -> dict[str, Any]:
         self.require_view_permission(request)
-        try:
-            metrics = read_metrics()
-        except BelayError as error:
-            text = _("The storage backend is unavailable: %(error)s") % {"error": error}
-            alerts = [Alert("bad", text)]
+        metrics, problems = examine()
+        alerts = [_describe_problem(request, problem) for problem in problems]
+        if metrics is None:
             return {"heading": _heading(alerts), "alerts": alerts, "metrics": None}
-        alerts = [_filter_links(request, alert) for alert in find_alerts(metrics)]
-        tiles = _make_tiles(metrics.queues, alerts, now=metrics.now)
+        outcomes = recent_outcomes(now=metrics.now, within=_reporting_window())
+        tiles = _make_tiles(metrics.queues, outcomes, problems, now=metrics.now)
         return {
             "heading": _heading(alerts),
             "alerts": alerts[:VISIBLE_ALERTS],
@@ -98,7 +110,7 @@ class OverviewAdmin(PageAdmin):
             "tiles": tiles[:VISIBLE_TILES],
             "more_tiles": tiles[VISIBLE_TILES:],
             "has_charts": any(tile["chart"] for tile in tiles),
-            "legend": _legend(metrics),
+            "legend": _legend(outcomes),
             "workers": list(_workers(metrics)),
             "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
             "schedules": list(_schedules(request, metrics)),
@@ -107,20 +119,35 @@ class OverviewAdmin(PageAdmin):
         }
 
 
-def _filter_links(request: HttpRequest, alert: Alert) -> Alert:
-    """Return the alert without the links that the user has no permission to follow."""
-    return replace(alert, links=tuple(link for link in alert.links if has_perm(request, link.permission)))
+def _describe_problem(request: HttpRequest, problem: Problem) -> Context:
+    """Describe a problem with the links that the user has permission to follow."""
+    links = [
+        link(item.label, _link_url(item)) for item in problem.links if has_perm(request, item.permission)
+    ]
+    return {"tone": LEVEL_TONES[problem.level], "text": problem.text, "links": links}
 
 
-def _heading(alerts: Sequence[Alert]) -> str:
+def _link_url(item: Link) -> str:
+    return page_url(item.page, *item.args, **item.query)
+
+
+def _reporting_window() -> timedelta:
+    """Return the reporting window, which is one hour or the retention period if that is shorter."""
+    retention = conf.get().retention
+    return min(
+        HOUR, *(max(retention.get(state) or HOUR, timedelta(minutes=1)) for state in ("succeeded", "failed"))
+    )
+
+
+def _heading(alerts: Sequence[Context]) -> str:
     if not alerts:
         return _("No problems detected")
     text = ngettext("%(count)s problem needs attention", "%(count)s problems need attention", len(alerts))
     return text % {"count": len(alerts)}
 
 
-def _legend(metrics: Metrics) -> str:
-    covered = timedelta(seconds=round(metrics.outcomes.covered.total_seconds()))
+def _legend(outcomes: RecentOutcomes) -> str:
+    covered = timedelta(seconds=round(outcomes.covered.total_seconds()))
     if covered == HOUR:
         return _("Upper bars show jobs finished in the last hour. Lower bars show the failure rate.")
     text = _("Upper bars show jobs finished in the last %(duration)s. Lower bars show the failure rate.")
@@ -128,7 +155,7 @@ def _legend(metrics: Metrics) -> str:
 
 
 def _spend(metrics: Metrics) -> Iterator[dict[str, Any]]:
-    spend = metrics.spend
+    spend = recent_spend(now=metrics.now, hours=24)
     if not any(spend.usd_micros) and not any(spend.tokens):
         return
     partial_title = _("Last %(duration)s") % {"duration": format_duration(spend.covered)}
@@ -139,7 +166,7 @@ def _spend(metrics: Metrics) -> Iterator[dict[str, Any]]:
         "tokens": format_tokens(spend.tokens[-1]),
         "kinds": [
             (sanitize(item.kind), format_cost(item.usd_micros) or format_tokens(item.tokens))
-            for item in metrics.spenders
+            for item in recent_spenders(now=metrics.now, within=HOUR)
         ],
     }
     yield {
@@ -168,7 +195,7 @@ def _workers(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
                 _("Processed"): _format_count(stats.get("ran")),
                 _("Started"): format_relative(node.started_at, metrics.now),
             }
-            yield link(node.incarnation, worker_jobs_url(worker)), cells
+            yield link(node.incarnation, _link_url(running_jobs_link(worker))), cells
 
 
 def _format_count(value: JSON) -> str:
@@ -179,30 +206,42 @@ def _format_count(value: JSON) -> str:
 def _schedules(request: HttpRequest, metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
     """Yield a table row for each schedule."""
     can_view = has_perm(request, "view_cron")
-    for item in metrics.schedules:
-        name = item.schedule.name
+    listed, last = metrics.schedules[:MAX_SCHEDULES], Q()
+    for schedule in listed:
+        if schedule.last_slot is not None:
+            last |= Q(cron_name=schedule.name, cron_slot=schedule.last_slot)
+    jobs = (
+        {job.cron_name: job for job in Job.objects.filter(last).only("state", "kind", "cron_name")}
+        if last
+        else {}
+    )
+    for schedule in listed:
+        name = schedule.name
         cells = {
-            _("Expression"): schedule_expression(item.schedule),
-            _("Next run"): _next_run(item, metrics.now),
-            _("Last run"): _last_run(item, metrics.now),
+            _("Expression"): schedule_expression(schedule),
+            _("Next run"): _next_run(schedule, metrics),
+            _("Last run"): _last_run(schedule, jobs.get(name), metrics.now),
         }
         yield link(name, page_url("cron_change", name) if can_view else ""), cells
 
 
-def _next_run(item: ScheduleMetrics, now: datetime) -> str:
-    schedule = item.schedule
+def _next_run(schedule: Schedule, metrics: Metrics) -> str:
     if schedule.problem is not None or schedule.paused:
         return schedule_badge(schedule)
     at = schedule.next_run
-    text = "" if at is None else time_tag(format_relative(at, now), at)
-    return text if item.missed is None else format_html("{} {}", text, tone_badge("bad", _("missed")))
+    text = "" if at is None else time_tag(format_relative(at, metrics.now), at)
+    return (
+        text
+        if schedule.name not in metrics.missed_runs
+        else format_html("{} {}", text, tone_badge("bad", _("missed")))
+    )
 
 
-def _last_run(item: ScheduleMetrics, now: datetime) -> str:
-    at = item.schedule.last_slot
+def _last_run(schedule: Schedule, last: Job | None, now: datetime) -> str:
+    at = schedule.last_slot
     if at is None:
         return _("never")
-    job = link(state_badge(item.job.state), page_url("job_change", item.job.pk)) if item.job else ""
+    job = link(state_badge(last.state), page_url("job_change", last.pk)) if last else ""
     return format_html("{} {}", time_tag(format_relative(at, now), at), job)
 
 
@@ -233,9 +272,11 @@ def _journal(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
     yield _("Available space"), filesizeformat(stats["room_bytes"])
 
 
-def _make_tiles(queues: Sequence[QueueMetrics], alerts: Sequence[Alert], *, now: datetime) -> list[Context]:
+def _make_tiles(
+    queues: Sequence[QueueMetrics], outcomes: RecentOutcomes, problems: Sequence[Problem], *, now: datetime
+) -> list[Context]:
     """Build the tiles, sorted by tone. Within a tone they keep their order, so refreshes are stable."""
-    levels = {alert.queue: alert.level for alert in reversed(alerts) if alert.queue is not None}
+    levels = {problem.queue: LEVEL_TONES[problem.level] for problem in reversed(problems)}
     # Translate the labels once, since there may be hundreds of tiles.
     labels = {
         "ready": str(JobState.READY.label),
@@ -249,15 +290,27 @@ def _make_tiles(queues: Sequence[QueueMetrics], alerts: Sequence[Alert], *, now:
     }
     base_url = jobs_url(queue="")
     tiles = [
-        _tile(queue, levels.get(queue.name), now, base_url + quote(queue.name), labels) for queue in queues
+        _tile(
+            queue,
+            outcomes.queues.get(queue.name) or QueueOutcomes(),
+            levels.get(queue.name),
+            now,
+            base_url + quote(queue.name),
+            labels,
+        )
+        for queue in queues
     ]
     return sorted(tiles, key=lambda tile: TONES.index(tile["tone"]))
 
 
 def _tile(
-    queue: QueueMetrics, level: str | None, now: datetime, url: str, labels: Mapping[str, str]
+    queue: QueueMetrics,
+    finished: QueueOutcomes,
+    level: str | None,
+    now: datetime,
+    url: str,
+    labels: Mapping[str, str],
 ) -> Context:
-    finished = queue.outcomes
     has_finished = any(finished.succeeded) or any(finished.failed)
     oldest = queue.stats.oldest_ready_at
     waited = format_duration(now - oldest) if oldest and queue.stats.ready else ""
@@ -269,8 +322,8 @@ def _tile(
         "badges": list(_badges(queue)),
         "cells": [] if queue.is_idle else list(_cells(queue, url, labels)),
         "longest_wait": _("Longest wait: %(duration)s") % {"duration": waited} if waited else "",
-        "chart": _chart(queue) if has_finished else None,
-        "finished": _describe_finished(queue) if has_finished else "",
+        "chart": _chart(finished) if has_finished else None,
+        "finished": _describe_finished(finished) if has_finished else "",
         "usages": [] if queue.is_idle else list(_usages(queue)),
     }
 
@@ -298,16 +351,16 @@ def _cells(queue: QueueMetrics, url: str, labels: Mapping[str, str]) -> Iterator
             yield {"label": label, "count": "0", "url": ""}
 
 
-def _chart(queue: QueueMetrics) -> SafeString:
-    pairs = list(zip(queue.outcomes.succeeded, queue.outcomes.failed, strict=True))
+def _chart(outcomes: QueueOutcomes) -> SafeString:
+    pairs = list(zip(outcomes.succeeded, outcomes.failed, strict=True))
     finished = [succeeded + failed for succeeded, failed in pairs]
     ratios = [failed / (succeeded + failed) if failed else 0.0 for succeeded, failed in pairs]
     return render_bars(finished, ratios=ratios)
 
 
-def _describe_finished(queue: QueueMetrics) -> str:
-    failed = sum(queue.outcomes.failed)
-    finished = failed + sum(queue.outcomes.succeeded)
+def _describe_finished(outcomes: QueueOutcomes) -> str:
+    failed = sum(outcomes.failed)
+    finished = failed + sum(outcomes.succeeded)
     text = ngettext("%(count)s finished", "%(count)s finished", finished) % {"count": format_number(finished)}
     if not failed:
         return text

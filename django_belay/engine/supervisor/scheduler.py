@@ -348,6 +348,26 @@ def record_edit(storage: Storage, entry: CronRow, now: datetime) -> None:
         _write_timings(storage, {**record.entries, entry.name: (_timing(entry), now)}, record.written_at)
 
 
+def find_missed_slots(
+    storage: Storage, entries: Iterable[tuple[CronRow, datetime | None]], until: datetime
+) -> dict[str, datetime]:
+    """Return the latest slot up to ``until`` of each valid schedule, given with its last slot, if it was not fired.
+
+    Slots from before a schedule had its current timing were not missed.
+    """
+    record, missed = _read_timings(storage), {}
+    for entry, last in entries:
+        timing, since = (record.entries if record else {}).get(entry.name, (None, None))
+        if timing != _timing(entry):  # No scheduler has recorded this timing, so the last slot must fit it.
+            since = last if last is not None and _has_slot(entry, last) else None
+        if since is None and entry.updated_at is None:
+            continue
+        slot = next(parse_schedule(entry.expression, entry.timezone).until(until), None)
+        if slot is not None and all(at is None or slot > at for at in (since, last, entry.updated_at)):
+            missed[entry.name] = slot
+    return missed
+
+
 def _timing(entry: CronRow) -> JSON:
     return [entry.expression, entry.timezone or "UTC", entry.catch_up or "latest", entry.paused]
 

@@ -11,6 +11,7 @@ from django_belay.engine.liveness import get_worker_status
 from django_belay.failures import stats_with_retrying
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
+from django_belay.problems import find_problems
 
 COLUMNS = (
     "queue",
@@ -28,9 +29,9 @@ COLUMNS = (
 
 class Command(output.PrintingCommand):
     help = (
-        "Shows job counts by queue and state, recently seen worker processes, and storage statistics. A "
-        "worker process is reported as stuck if it is alive but has stopped polling for jobs. In JSON, the "
-        "scheduled count includes the retrying jobs."
+        "Shows current problems, job counts by queue and state, recently seen worker processes, and storage "
+        "statistics. A worker process is reported as stuck if it is alive but has stopped polling for jobs. "
+        "In JSON, the scheduled count includes the retrying jobs."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -45,9 +46,11 @@ class Command(output.PrintingCommand):
         storage, now = storage_for_client().storage, conf.clock().now()
         nodes = [(node, get_worker_status(node, now=now)) for node in storage.list_nodes()]
         stats = storage.stats()
+        problems = [item for item in find_problems() if not names or item.queue in (None, *names)]
         is_journal = conf.get().journal is not None
         if self.format == "json":
             data = {
+                "problems": [problem.as_dict() for problem in problems],
                 "queues": queues,
                 "nodes": [{**dataclasses.asdict(node), "standing": status} for node, status in nodes],
                 "journal": stats if is_journal else None,
@@ -58,6 +61,9 @@ class Command(output.PrintingCommand):
             for queue in queues:
                 self.stdout.write(output.dump(queue))
         else:
+            for problem in problems:
+                self.stdout.write(f"{problem.level.capitalize()}: {problem.text}")
+            self.stdout.write("" if problems else "No problems detected.\n\n")
             rows = [[_format_cell(queue, name) for name in COLUMNS] for queue in queues]
             if rows:
                 output.write_table(self.stdout, [name.replace("_", " ") for name in COLUMNS], rows)

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.admin.overview import alerts
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.exceptions import JournalFull
+from django_belay.problems import rules
 from django_belay.storage.base import CronRow, JobFilter, NewStep, Storage
 from django_belay.storage.journal.format.segment import HEADER_BYTES
 from django_belay.storage.journal.rpc import connection, maintenance
@@ -195,6 +195,6 @@ def test_split_insert_reports_the_jobs_that_were_enqueued(
 @each_budget
 def test_overview_reports_a_nearly_full_budget(tmp_path: Path, clock: SimClock, option: str) -> None:
     with serve(tmp_path, clock, **{option: 2 * LIMIT}) as store:
-        assert option not in str(list(alerts._journal(store.stats())))
+        assert option not in str(list(rules._journal(store.stats())))
         fill(store, clock)
-        assert f"that {option} allows" in str(list(alerts._journal(store.stats())))
+        assert f"that {option} allows" in str(list(rules._journal(store.stats())))

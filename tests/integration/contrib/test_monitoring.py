@@ -17,13 +17,15 @@ from django.utils import timezone
 from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
+from django_belay.contract.outcome import Failed
 from django_belay.contrib.health import health
 from django_belay.contrib.prometheus import BelayCollector, metrics
 from django_belay.exceptions import Unavailable
+from django_belay.problems import find_problems
 from django_belay.storage.base import NodeRow
 from django_belay.testing.clock import SimClock
 from tests.app import jobs
-from tests.integration.manual_worker import claim, storage
+from tests.integration.manual_worker import claim, run, storage
 from tests.integration.workers import StartWorker, eventually
 
 urlpatterns = [
@@ -68,12 +70,17 @@ def test_health_reports_problems() -> None:
     assert get_json("/health/") == (200, {"problems": [], "due": 0, "workers": {}})
     jobs.echo.enqueue(1)
     status, body = get_json("/health/")
-    assert (status, body["problems"]) == (503, ["no worker runs, and jobs are due: 1"])
-    write_heartbeat("n:1")
+    assert (status, body["problems"]) == (503, [problem.text for problem in find_problems()])
+    assert "no workers are running" in body["problems"][0]
+    write_heartbeat("n:1", facts={"queues": {"default": 1}})
     assert get_json("/health/") == (200, {"problems": [], "due": 1, "workers": {"working": 1}})
-    write_heartbeat("n:2", claimed_s_ago=60)
+    run(Failed(error={"error": "boom"}))
     status, body = get_json("/health/")
-    assert (status, body["problems"]) == (503, ["worker processes that live but claim nothing: 1"])
+    assert (status, body["problems"]) == (200, ["1 belay_testapp.echo job failed."])
+    jobs.send_receipt.enqueue(1)
+    status, body = get_json("/health/")
+    assert status == 503
+    assert body["problems"][0].startswith("Queue mail has 1 job due but no workers.")
 
 
 @pytest.mark.django_db
@@ -130,7 +137,10 @@ def test_unavailable_storage_is_reported(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(type(storage()), "queue_stats", fail)
     assert scrape() == {("belay_up",): 0}
-    assert get_json("/health/") == (503, {"problems": ["connection lost"]})
+    assert get_json("/health/") == (
+        503,
+        {"problems": ["The storage backend is unavailable: connection lost"]},
+    )
 
 
 def test_registering_collector_does_not_query_storage(monkeypatch: pytest.MonkeyPatch) -> None:

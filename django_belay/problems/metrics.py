@@ -1,46 +1,33 @@
-"""The data for the overview page, loaded in a fixed number of bounded queries."""
+"""The state of the queues, workers, schedules and storage, loaded in a fixed number of bounded queries."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from django.db.models import Q, Sum
+from django.db.models import Sum
 
 from django_belay import client, conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.timezones import to_aware
 from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
-from django_belay.contract.cron import parse_schedule
+from django_belay.contract.cron import CatchUp
 from django_belay.contract.job import JSON
 from django_belay.contract.slices import Slices
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
-from django_belay.failures import MAX_RETRYING, count_retrying
-from django_belay.inspection.last_error import LastError
-from django_belay.inspection.recent import (
-    QueueOutcomes,
-    RecentOutcomes,
-    Spend,
-    Spender,
-    recent_outcomes,
-    recent_spend,
-    recent_spenders,
-)
-from django_belay.models import Job, JobQuerySet, RateWindow
+from django_belay.engine.supervisor.scheduler import find_missed_slots
+from django_belay.failures import count_retrying, stored_jobs
+from django_belay.models import RateWindow
+from django_belay.problems.failing import FailingKind, find_failing_kinds
 from django_belay.queues import QueueInfo
-from django_belay.registry import registry
 from django_belay.schedules import Schedule
-from django_belay.storage.base import NodeRow, QueueStats
+from django_belay.storage.base import CronRow, NodeRow, QueueStats, Storage
 
-HOUR: Final = timedelta(hours=1)
 #: A run that is overdue by this much counts as missed. The scheduler polls every CRON_INTERVAL seconds.
 LATE_AFTER: Final = timedelta(minutes=2)
-#: Maximum number of schedules in the overview. The schedule list shows all of them.
-MAX_SCHEDULES: Final = 100
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -70,10 +57,7 @@ class QueueMetrics:
 
     Attributes:
         retrying: The number of scheduled jobs that wait for a retry.
-        outcomes: Counts of recently succeeded and failed jobs.
-        expected_failures: How many of those failed with an error that the task declares as expected.
-        expected_retries: How many of the retrying jobs asked for their retry.
-        slots: The combined concurrency of active workers, or ``None`` if no worker serves the queue.
+        slots: The combined concurrency of active workers, or ``None`` if none of them serves the queue.
         rate_spent: The rate limit units currently used, by the busiest key if the limit is per key.
     """
 
@@ -81,9 +65,6 @@ class QueueMetrics:
     stats: QueueStats
     info: QueueInfo
     retrying: int = 0
-    outcomes: QueueOutcomes = field(default_factory=QueueOutcomes)
-    expected_failures: int = 0
-    expected_retries: int = 0
     slots: int | None = None
     rate_spent: int = 0
 
@@ -96,19 +77,11 @@ class QueueMetrics:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class ScheduleMetrics:
-    """A schedule, its most recent job, and the time of its latest run if that run was missed."""
-
-    schedule: Schedule
-    job: Job | None = None
-    missed: datetime | None = None
-
-
-@dataclass(slots=True, kw_only=True, frozen=True)
 class Metrics:
-    """A snapshot of all overview data at ``now``.
+    """A snapshot at ``now``.
 
     Attributes:
+        missed_runs: The time of the latest run of each schedule that missed it, by name.
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
         elixir_queues: The queues that contain Elixir jobs.
         storage: Backend statistics from ``Storage.stats()``.
@@ -117,17 +90,16 @@ class Metrics:
     now: datetime
     queues: Sequence[QueueMetrics]
     workers: Sequence[Worker]
-    schedules: Sequence[ScheduleMetrics]
-    outcomes: RecentOutcomes
-    spend: Spend
-    spenders: Sequence[Spender]
+    schedules: Sequence[Schedule]
+    missed_runs: Mapping[str, datetime]
+    failing: Sequence[FailingKind]
     oldest_expired_lease: datetime | None
     storage: Mapping[str, JSON]
     elixir_queues: frozenset[str] = frozenset()
 
 
 def read_metrics() -> Metrics:
-    """Load the overview data.
+    """Load the current state.
 
     Raises:
         StorageError: The storage backend is unavailable.
@@ -136,43 +108,30 @@ def read_metrics() -> Metrics:
     now = conf.clock().now()
     storage = storage_for_client().storage
     workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in storage.list_nodes()]
-    outcomes = recent_outcomes(now=now, within=_reporting_window())
+    listed = schedules.list()
     return Metrics(
         now=now,
-        queues=_queues(workers, outcomes, now),
+        queues=_queues(workers, now),
         workers=workers,
-        schedules=_schedules(now),
-        outcomes=outcomes,
-        spend=recent_spend(now=now, hours=24),
-        spenders=recent_spenders(now=now, within=HOUR),
+        schedules=listed,
+        missed_runs=_missed_runs(storage, listed, now),
+        failing=find_failing_kinds(),
         oldest_expired_lease=_oldest_expired_lease(now),
         storage=storage.stats(),
         elixir_queues=find_elixir_queues(),
     )
 
 
-def _reporting_window() -> timedelta:
-    """Return the reporting window, which is one hour or the retention period if that is shorter."""
-    retention = conf.get().retention
-    return min(
-        HOUR, *(max(retention.get(state) or HOUR, timedelta(minutes=1)) for state in ("succeeded", "failed"))
-    )
-
-
 def _oldest_expired_lease(now: datetime) -> datetime | None:
-    oldest = Job.objects.running().filter(lease_until__lte=now).order_by("lease_until")
+    oldest = stored_jobs().running().filter(lease_until__lte=now).order_by("lease_until")
     expiry: datetime | None = oldest.values_list("lease_until", flat=True).first()
     return expiry and to_aware(expiry)  # Without USE_TZ, model fields hold local times.
 
 
-def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) -> list[QueueMetrics]:
+def _queues(workers: Sequence[Worker], now: datetime) -> list[QueueMetrics]:
     stats = {item.queue: item for item in client.stats()}
     infos = {item.name: item for item in queues.list()}
     spent, retrying = _rates_spent(infos, now), count_retrying()
-    expected_failures = _count_expected(
-        Job.objects.failed().filter(finished_at__gt=now - _reporting_window())
-    )
-    expected_retries = _count_expected(Job.objects.retrying(now))
     slots: dict[str, int] = {}
     for worker in workers:
         if worker.status == "working":
@@ -184,22 +143,11 @@ def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) 
             stats=stats.get(name) or QueueStats(queue=name),
             info=infos.get(name) or QueueInfo(name=name),
             retrying=retrying[name],
-            outcomes=outcomes.queues.get(name) or QueueOutcomes(),
-            expected_failures=expected_failures[name],
-            expected_retries=expected_retries[name],
             slots=slots.get(name),
             rate_spent=spent.get(name, 0),
         )
-        for name in sorted({*stats, *infos, *outcomes.queues})
+        for name in sorted({*stats, *infos})
     ]
-
-
-def _count_expected(jobs: JobQuerySet) -> Counter[str]:
-    """Count by queue the jobs whose last error is expected. Only extensions mark errors as such."""
-    if not registry.extensions:
-        return Counter()
-    expected = jobs.alias(flag=LastError("errors", part="expected")).exclude(flag="")
-    return Counter(expected.order_by().values_list("queue", flat=True)[:MAX_RETRYING])
 
 
 def _rates_spent(infos: Mapping[str, QueueInfo], now: datetime) -> dict[str, int]:
@@ -248,28 +196,24 @@ def _spent(rate: Rate, bucket: str, counts: Mapping[tuple[str, int], int], now: 
     return units_spent(rate, used, now=now)
 
 
-def _schedules(now: datetime) -> list[ScheduleMetrics]:
-    listed = schedules.list()[:MAX_SCHEDULES]
-    last = Q()
-    for schedule in listed:
-        if schedule.last_slot is not None:
-            last |= Q(cron_name=schedule.name, cron_slot=schedule.last_slot)
-    jobs = Job.objects.filter(last).only("state", "kind", "cron_name") if last else ()
-    by_name = {job.cron_name: job for job in jobs}
-    return [
-        ScheduleMetrics(schedule=item, job=by_name.get(item.name), missed=_missed(item, now))
-        for item in listed
-    ]
-
-
-def _missed(schedule: Schedule, now: datetime) -> datetime | None:
-    """Return the time of the latest scheduled run if it is overdue, otherwise ``None``."""
-    known = [at for at in (schedule.last_slot, schedule.updated_at) if at is not None]
+def _missed_runs(storage: Storage, listed: Sequence[Schedule], now: datetime) -> dict[str, datetime]:
     # The last run of an external schedule is unknown once its job has been pruned.
-    if schedule.is_external or schedule.paused or schedule.problem is not None or not known:
-        return None
-    if not schedule.has_expression:
-        return None
-    slots = parse_schedule(schedule.expression, schedule.timezone).until(now - LATE_AFTER)
-    newest = next(slots, None)
-    return newest if newest is not None and newest > max(known) else None
+    active = [
+        (_to_timing(item), item.last_slot)
+        for item in listed
+        if item.has_expression and not (item.is_external or item.paused or item.problem)
+    ]
+    return find_missed_slots(storage, active, now - LATE_AFTER) if active else {}
+
+
+def _to_timing(item: Schedule) -> CronRow:
+    return CronRow(
+        name=item.name,
+        expression=item.expression,
+        kind=item.kind,
+        input=None,
+        opts=None,
+        timezone=item.timezone,
+        catch_up=cast(CatchUp, item.catch_up),
+        updated_at=item.updated_at,
+    )

@@ -1,0 +1,46 @@
+"""The description of a problem."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Literal
+
+Level = Literal["error", "warning"]
+
+
+@dataclass(slots=True, frozen=True)
+class Link:
+    """An admin page, such as ``queue_change``, with its URL arguments and the permission that it needs."""
+
+    label: str
+    page: str
+    args: tuple[str, ...] = ()
+    query: Mapping[str, str] = field(default_factory=dict)
+    permission: str = "view_job"
+
+
+@dataclass(slots=True, frozen=True)
+class Problem:
+    """Something that needs an operator's attention. It never contains arguments, results or error messages.
+
+    Attributes:
+        key: Identifies the problem for as long as it lasts, such as ``"failing:shop.payout"``.
+        level: ``"error"`` if jobs are not being processed, and otherwise ``"warning"``.
+        text: A description in the active language.
+        links: The admin pages that show more.
+        queue: The queue that is affected, if there is only one.
+        last_failure: When the latest of the failed jobs failed, if the problem is about those.
+    """
+
+    key: str
+    level: Level
+    text: str
+    links: tuple[Link, ...] = ()
+    queue: str | None = None
+    last_failure: datetime | None = None
+
+    def as_dict(self) -> dict[str, str | None]:
+        """Return the key, level, text and queue."""
+        return {"key": self.key, "level": self.level, "text": self.text, "queue": self.queue}

@@ -1,0 +1,71 @@
+"""Find the kinds of jobs that have failed or keep failing."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Final
+
+from django.db.models import Count, Max, Min
+
+from django_belay._api.timezones import to_aware
+from django_belay.failures import stored_jobs
+from django_belay.fields import EARLIEST
+from django_belay.inspection.last_error import IsUnresolved
+from django_belay.registry import registry
+
+#: Retries are normal. They are a problem once a job has failed this often, or this many jobs of a kind retry.
+MIN_ATTEMPTS: Final = 3
+MIN_RETRYING: Final = 10
+#: The number of retrying jobs to read.
+MAX_RETRYING: Final = 10_000
+
+
+@dataclass(slots=True)
+class FailingKind:
+    """The failures of one kind that are neither dismissed nor expected.
+
+    Attributes:
+        retrying: The number of unfinished jobs that have failed an attempt.
+        attempts: The most attempts that one of those has failed.
+        has_more: Whether only some of the retrying jobs were read.
+    """
+
+    kind: str
+    failed: int = 0
+    last_failure: datetime | None = None
+    retrying: int = 0
+    attempts: int = 0
+    has_more: bool = False
+    queues: set[str] = field(default_factory=set)
+
+
+def find_failing_kinds() -> list[FailingKind]:
+    """Return the kinds that need attention, those with the most failures first."""
+    jobs = stored_jobs().order_by()
+    failed = (
+        jobs.unresolved()
+        .values_list("kind")
+        .annotate(jobs=Count("*"), last=Max("finished_at"), low=Min("queue"), high=Max("queue"))
+    )
+    kinds = {
+        kind: FailingKind(kind, count, last and to_aware(last), queues=set(queues))
+        for kind, count, last, *queues in failed
+    }
+    if registry.extensions:  # Only they mark errors as expected, and reading the errors is slow.
+        jobs = jobs.filter(IsUnresolved("errors"))
+    # Jobs that are due or running count too, or the problem would end whenever they are tried again.
+    waiting = list(jobs.retrying(EARLIEST).values_list("kind", "queue", "attempt")[:MAX_RETRYING])
+    running = jobs.running().filter(attempt__gt=MIN_ATTEMPTS).values_list("kind", "queue", "attempt")
+    for kind, queue, attempt in (*waiting, *running):
+        item = kinds.get(kind) or kinds.setdefault(kind, FailingKind(kind))
+        item.retrying += 1
+        item.attempts = max(item.attempts, attempt)
+        item.has_more = len(waiting) == MAX_RETRYING
+        item.queues.add(queue)
+    failing = [
+        item
+        for item in kinds.values()
+        if item.failed or item.attempts >= MIN_ATTEMPTS or item.retrying >= MIN_RETRYING
+    ]
+    return sorted(failing, key=lambda item: (-item.failed - item.retrying, item.kind))

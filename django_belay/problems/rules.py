@@ -1,0 +1,343 @@
+"""The rules that decide what counts as a problem."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, timedelta
+from typing import Any, Final
+
+from django.db import DatabaseError
+from django.template.defaultfilters import filesizeformat
+from django.utils import formats
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_belay import conf
+from django_belay._api.formatting import DisplayCount, format_duration, format_number, format_seconds
+from django_belay.contract.printable import printable
+from django_belay.engine.supervisor.scheduler import MAX_CLOCK_SKEW
+from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
+from django_belay.exceptions import BelayError
+from django_belay.problems.base import Level, Link, Problem
+from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
+from django_belay.schedules import Schedule
+
+#: A due job that has waited this long is a problem.
+LONG_WAIT: Final = timedelta(minutes=5)
+#: How long to report a missed run that the workers will not make up for.
+SKIPPED_RUN_AGE: Final = timedelta(days=1)
+MAX_DEAD_ROWS: Final = 50_000
+MAX_DEAD_ROW_RATIO: Final = 0.2
+LOW_SPACE_BYTES: Final = 256 * 2**20
+HIGH_BUDGET_SHARE: Final = 0.9
+INDEX_LAG_S: Final = 5.0
+SLOW_WRITE_S: Final = 1.0
+MAX_NAME: Final = 200
+
+
+def find_problems() -> list[Problem]:
+    """Return the current problems, errors first. An unavailable storage backend is returned as a problem."""
+    return examine()[1]
+
+
+def examine() -> tuple[Metrics | None, list[Problem]]:
+    """Return the current state, or ``None`` if the storage backend is unavailable, and its problems."""
+    try:
+        metrics = read_metrics()
+    except (BelayError, DatabaseError) as error:
+        return None, [describe_outage(error)]
+    rules = (_workers, _sweeper, _failing, _queues, _schedules, _storage)
+    problems = [problem for rule in rules for problem in rule(metrics)]
+    return metrics, sorted(problems, key=lambda problem: problem.level != "error")
+
+
+def describe_outage(error: Exception) -> Problem:
+    """Return the problem for an error that kept the storage backend from being read."""
+    text = _("The storage backend is unavailable: %(error)s") % {
+        "error": printable(" ".join(str(error).split()))
+    }
+    return Problem("storage", "error", text)
+
+
+def _name(text: str) -> str:
+    """Return stored text in a form that is safe to show on one line."""
+    return printable(text if len(text) <= MAX_NAME else f"{text[:MAX_NAME]}…")
+
+
+def _has_workers(metrics: Metrics, *statuses: str) -> bool:
+    return any(worker.status in statuses for worker in metrics.workers)
+
+
+def _workers(metrics: Metrics) -> Iterator[Problem]:
+    ready = sum(queue.stats.ready for queue in metrics.queues if not _is_left_to_elixir(queue, metrics))
+    if ready and not _has_workers(metrics, "working", "stuck"):
+        text = ngettext(
+            "%(count)s job is due, but no workers are running. Start one with manage.py belay_worker.",
+            "%(count)s jobs are due, but no workers are running. Start one with manage.py belay_worker.",
+            ready,
+        )
+        yield Problem("no-workers", "error", text % {"count": format_number(ready)}, (_due_jobs_link(),))
+    for worker in metrics.workers:
+        if worker.status == "stuck":
+            yield _stuck(worker, metrics)
+        elif worker.status == "working" and worker.stats.get("stuck"):
+            yield _blocked_threads(worker)
+
+
+def _stuck(worker: Worker, metrics: Metrics) -> Problem:
+    text = _(
+        "Worker %(worker)s is running but has not claimed jobs for %(duration)s. Restart it. Other workers "
+        "will take over its jobs when their leases expire."
+    )
+    since = worker.node.claimed_at or worker.node.started_at
+    message = text % {
+        "worker": _name(worker.node.incarnation),
+        "duration": format_duration(metrics.now - since),
+    }
+    return Problem(f"stuck:{worker.node.incarnation}", "error", message, (running_jobs_link(worker),))
+
+
+def _blocked_threads(worker: Worker) -> Problem:
+    count = worker.stats["stuck"]
+    text = ngettext(
+        "%(count)s job on worker %(worker)s timed out but is still blocking a thread.",
+        "%(count)s jobs on worker %(worker)s timed out but are still blocking threads.",
+        count if type(count) is int else 2,
+    )
+    message = text % {"count": count, "worker": _name(worker.node.incarnation)}
+    return Problem(f"blocked:{worker.node.incarnation}", "warning", message, (running_jobs_link(worker),))
+
+
+def running_jobs_link(worker: Worker) -> Link:
+    """Return the link to the jobs that a worker process is running."""
+    query = {"state": "running", "leased_by__startswith": f"{worker.node.incarnation}:"}
+    return Link(_("View running jobs"), "job_changelist", query=query)
+
+
+def _sweeper(metrics: Metrics) -> Iterator[Problem]:
+    if metrics.oldest_expired_lease is None:
+        return
+    lag = metrics.now - metrics.oldest_expired_lease
+    if lag < timedelta(seconds=max(30.0, 4 * conf.get().sweep_interval_s)):
+        return
+    text = _(
+        "A lease expired %(duration)s ago and its job has not been reclaimed. Check that a worker or "
+        "manage.py belay_sweeper is running and that its clock is correct."
+    )
+    query = {"state": "running", "lease_until__lte": metrics.now.isoformat(timespec="seconds")}
+    link = Link(_("View jobs with expired leases"), "job_changelist", query=query)
+    yield Problem("expired-leases", "error", text % {"duration": format_duration(lag)}, (link,))
+
+
+def _failing(metrics: Metrics) -> Iterator[Problem]:
+    for item in metrics.failing:
+        failed = ngettext("%(count)s %(kind)s job failed.", "%(count)s %(kind)s jobs failed.", item.failed)
+        retrying = ngettext(
+            "%(count)s %(kind)s job is retrying after errors.",
+            "%(count)s %(kind)s jobs are retrying after errors.",
+            item.retrying,
+        )
+        more = DisplayCount(item.retrying, has_more=item.has_more)
+        message = " ".join(
+            text % {"count": count, "kind": _name(item.kind)}
+            for text, count in ((failed, DisplayCount(item.failed)), (retrying, more))
+            if count
+        )
+        link = Link(_("View failures"), "failure_changelist", query={"kind": item.kind})
+        queue = min(item.queues) if len(item.queues) == 1 else None
+        yield Problem(f"failing:{item.kind}", "warning", message, (link,), queue, item.last_failure)
+
+
+def _queues(metrics: Metrics) -> Iterator[Problem]:
+    for queue in metrics.queues:
+        yield from _shared_with_elixir(queue, metrics)
+        if queue.stats.ready and not _is_left_to_elixir(queue, metrics):
+            yield from _waiting(queue, metrics)
+
+
+def _is_python_queue(queue: QueueMetrics) -> bool:
+    return queue.info.in_settings or queue.slots is not None
+
+
+def _is_left_to_elixir(queue: QueueMetrics, metrics: Metrics) -> bool:
+    return queue.name in metrics.elixir_queues and not _is_python_queue(queue)
+
+
+def _shared_with_elixir(queue: QueueMetrics, metrics: Metrics) -> Iterator[Problem]:
+    if not metrics.elixir_queues or not _is_python_queue(queue):
+        return
+    info = queue.info
+    is_only_paused = not info.opts and (info.is_paused or info.paused_nodes)
+    if queue.name in metrics.elixir_queues:
+        text = _(
+            "Queue %(queue)s contains Elixir jobs but is also a queue of this project. Give each SDK its own "
+            "queues, and start workers with --queue."
+        )
+    elif info.opts is not None and not is_only_paused:
+        text = _(
+            "Queue %(queue)s has runtime limits, so Elixir nodes also serve it and fail its Python jobs. "
+            "Reset the queue to its settings."
+        )
+    else:
+        return
+    message = text % {"queue": _name(queue.name)}
+    yield Problem(f"elixir:{queue.name}", "warning", message, (_queue_link(queue),), queue.name)
+
+
+def _waiting(queue: QueueMetrics, metrics: Metrics) -> Iterator[Problem]:
+    level: Level = "warning"
+    waited = metrics.now - (queue.stats.oldest_ready_at or metrics.now)
+    if queue.info.is_paused:
+        key = "paused"
+        text = ngettext(
+            "Queue %(queue)s is paused and has %(count)s job due.",
+            "Queue %(queue)s is paused and has %(count)s jobs due.",
+            queue.stats.ready,
+        )
+    elif queue.slots is not None and waited >= LONG_WAIT:
+        key, text = "backlog", _explain_backlog(queue)
+    elif queue.slots is None and _is_unserved(queue, metrics):
+        key, level = "unserved", "error"
+        text = ngettext(
+            'Queue %(queue)s has %(count)s job due but no workers. Add the queue to BELAY["QUEUES"] or '
+            "start a worker with --queue.",
+            'Queue %(queue)s has %(count)s jobs due but no workers. Add the queue to BELAY["QUEUES"] or '
+            "start a worker with --queue.",
+            queue.stats.ready,
+        )
+    else:
+        return
+    message = text % {
+        "queue": _name(queue.name),
+        "count": format_number(queue.stats.ready),
+        "duration": format_duration(waited),
+    }
+    links = (_due_jobs_link(queue=queue.name), _queue_link(queue))
+    yield Problem(f"{key}:{queue.name}", level, message, links, queue.name)
+
+
+def _is_unserved(queue: QueueMetrics, metrics: Metrics) -> bool:
+    """Return whether a queue's lack of workers is not already reported as no workers or a stuck worker."""
+    return _has_workers(metrics, "working", "stuck") and not any(
+        worker.status == "stuck" and queue.name in worker.limits for worker in metrics.workers
+    )
+
+
+def _due_jobs_link(**filters: str) -> Link:
+    return Link(_("View due jobs"), "job_changelist", query={"state": "ready", **filters})
+
+
+def _queue_link(queue: QueueMetrics) -> Link:
+    return Link(_("View queue"), "queue_change", (queue.name,), permission="view_queue")
+
+
+def _explain_backlog(queue: QueueMetrics) -> str:
+    limits, running = queue.info.effective.limits, queue.stats.running
+    if limits.global_limit is not None and limits.partition is None and running >= limits.global_limit:
+        return _(
+            "Jobs in queue %(queue)s have waited up to %(duration)s because the global concurrency limit "
+            "has been reached."
+        )
+    if limits.rate is not None and queue.rate_spent + limits.rate.estimate > limits.rate.allowed:
+        return _(
+            "Jobs in queue %(queue)s have waited up to %(duration)s because the rate limit has been reached."
+        )
+    if queue.slots is not None and running >= queue.slots:
+        return _(
+            "Jobs in queue %(queue)s have waited up to %(duration)s because all worker slots are busy. Add "
+            "a worker or increase the concurrency."
+        )
+    if limits.partition is not None:
+        return _(
+            "Jobs in queue %(queue)s have waited up to %(duration)s behind other jobs with the same "
+            "partition key."
+        )
+    return _(
+        "Jobs in queue %(queue)s have waited up to %(duration)s although workers have free slots. Check the "
+        "worker logs."
+    )
+
+
+def _schedules(metrics: Metrics) -> Iterator[Problem]:
+    for schedule in metrics.schedules:
+        if not schedule.paused and (found := _judge_schedule(schedule, metrics)):
+            level, text = found
+            at = metrics.missed_runs.get(schedule.name) or schedule.last_slot
+            message = text % {
+                "name": _name(schedule.name),
+                "kind": _name(schedule.kind),
+                "at": formats.date_format(at.astimezone(UTC), "DATETIME_FORMAT") if at else "",
+            }
+            link = Link(_("View schedule"), "cron_change", (schedule.name,), permission="view_cron")
+            yield Problem(f"schedule:{schedule.name}", level, message, (link,))
+
+
+def _judge_schedule(schedule: Schedule, metrics: Metrics) -> tuple[Level, str] | None:
+    if schedule.problem is not None:  # The reason is left out, because it can quote the job's input.
+        return "error", _("Schedule %(name)s cannot run because it is invalid.")
+    if schedule.last_slot is not None and schedule.last_slot > metrics.now + MAX_CLOCK_SKEW:
+        return "error", _("Schedule %(name)s will not run until %(at)s UTC, because a clock was set ahead.")
+    if (missed := metrics.missed_runs.get(schedule.name)) is not None:
+        # Another framework's scheduler may pass over a run on purpose.
+        is_skipped = schedule.catch_up == "none" or schedule.last_slot is None or schedule.scheduler
+        if not (is_skipped and _has_workers(metrics, "working")):
+            return "error", _(
+                "Schedule %(name)s missed its run at %(at)s UTC. Check that a worker is running."
+            )
+        if metrics.now - missed < SKIPPED_RUN_AGE:
+            return "warning", _("Schedule %(name)s did not run at %(at)s UTC.")
+    if not (schedule.is_registered or schedule.is_external):
+        return "warning", _(
+            "Schedule %(name)s enqueues %(kind)s, which is not registered in this project. Check that "
+            "another worker can run it."
+        )
+    return None
+
+
+def _storage(metrics: Metrics) -> Iterator[Problem]:
+    stats: dict[str, Any] = dict(metrics.storage)
+    yield from _journal(stats) if "generation" in stats else _postgres(stats)
+
+
+def _postgres(stats: dict[str, Any]) -> Iterator[Problem]:
+    age_s = stats["transaction_s"]
+    if age_s is not None and age_s > OLD_TRANSACTION_S:
+        text = _(
+            "A transaction from %(application)s has been open for %(duration)s, so dead rows are "
+            "accumulating and slowing down claims. To end it, run SELECT pg_terminate_backend(%(pid)s)."
+        )
+        message = text % {
+            "application": _name(stats["transaction_application"] or "") or _("an unnamed client"),
+            "duration": format_seconds(age_s),
+            "pid": stats["transaction_pid"],
+        }
+        yield Problem("long-transaction", "warning", message)
+    if stats["dead_rows"] > max(MAX_DEAD_ROWS, MAX_DEAD_ROW_RATIO * stats["rows"]):
+        text = _(
+            "The belay_jobs table has %(count)s dead rows, which slow down claims. Run VACUUM belay_jobs to "
+            "remove them."
+        )
+        yield Problem("dead-rows", "warning", text % {"count": format_number(stats["dead_rows"])})
+
+
+def _journal(stats: dict[str, Any]) -> Iterator[Problem]:
+    if stats["room_bytes"] < LOW_SPACE_BYTES:
+        text = _("The journal will reject writes after another %(size)s. Free up disk space.")
+        yield Problem("disk-space", "error", text % {"size": filesizeformat(stats["room_bytes"])})
+    for option, usage in stats.get("budgets", {}).items():  # An older owner doesn't report budgets.
+        if usage["used"] >= HIGH_BUDGET_SHARE * usage["limit"]:
+            text = _(
+                "The journal uses %(used)s of the %(limit)s that %(option)s allows, and rejects new jobs at "
+                "that limit."
+            )
+            sizes = {name: filesizeformat(size) for name, size in usage.items()}
+            yield Problem(option, "error", text % {"option": option, **sizes})
+    if stats["index_lag_s"] is None:
+        text = _("The journal index is not being updated, so the admin may show outdated data.")
+        yield Problem("index", "warning", text)
+    elif stats["index_lag_s"] > INDEX_LAG_S:
+        text = _("The admin is %(duration)s behind the journal because the journal owner is busy.")
+        yield Problem("index", "warning", text % {"duration": format_seconds(stats["index_lag_s"])})
+    if (stats["last_write_s"] or 0) > SLOW_WRITE_S:
+        text = _("The last journal write took %(duration)s. The disk may be slow.")
+        yield Problem("slow-disk", "warning", text % {"duration": format_seconds(stats["last_write_s"])})
