@@ -6,12 +6,14 @@ from typing import Any, Final
 
 from django.db.models import Exists, OuterRef, Q, QuerySet, TextField, Value
 from django.db.models.functions import Concat, Substr
+from django.http import HttpRequest
 
 from django_belay import conf
 from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.step_history import FAILED
 from django_belay.models import Step
 
+from .base import has_perm
 from .formatting import DisplayCount
 from .job_query import IdRange, JobListQuerySet, ScanResult
 
@@ -19,6 +21,11 @@ from .job_query import IdRange, JobListQuerySet, ScanResult
 MAX_SCANS: Final = 3
 #: Counting stops at this number of jobs.
 MAX_COUNTED: Final = 100
+
+
+def can_answer(request: HttpRequest) -> bool:
+    """Return whether the user may answer requests, and therefore also reuse or force a decision."""
+    return has_perm(request, "signal_job") and has_perm(request, "view_job_payload")
 
 
 def unanswered_requests() -> QuerySet[Any]:

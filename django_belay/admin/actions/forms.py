@@ -127,7 +127,10 @@ class _SignalNameForm(ActionForm):
         raise NotImplementedError
 
     def clean_name(self) -> str:
+        """Remove surrounding whitespace, unless the jobs use a name that has it."""
         name: str = self.cleaned_data["name"]
+        if name not in self.fields["name"].widget.suggestions and not (name := clean(name)):
+            raise forms.ValidationError(self.fields["name"].error_messages["required"], code="required")
         try:
             check_signal_key("name", name)
         except EnqueueError as error:
@@ -140,6 +143,25 @@ class _SignalNameForm(ActionForm):
         """Return whether the form accepts this reserved signal name."""
         return False
 
+    @cached_property
+    def _ids(self) -> Sequence[int]:
+        """The newest of the selected jobs, and the newest of those that are waiting."""
+        waiting = self.jobs.filter_groups(Q(state="awaiting"), lambda group: group.state == "awaiting")
+        return list(
+            {pk for jobs in (self.jobs, waiting) for pk in jobs.scan(IdRange(), MAX_SCANNED_JOBS).ids}
+        )
+
+    @cached_property
+    def _approvals(self) -> set[str]:
+        return set(unanswered_requests().filter(job_id__in=self._ids).values_list("call", flat=True))
+
+    def clean(self) -> None:
+        """Leave approvals to the inbox, because only it validates answers and records who gave them."""
+        name = self.cleaned_data.get("name", "")
+        if name in self._approvals or is_raw_answer(name, self.cleaned_data.get("payload")):
+            inbox = link(gettext("Open the approvals page."), page_url("approval_changelist"))
+            self.add_error("name", format_html("{} {}", gettext("This is an approval request."), inbox))
+
 
 class SignalForm(_SignalNameForm, PayloadForm):
     """A form for sending a signal. It suggests the signals that the jobs are waiting for."""
@@ -147,30 +169,14 @@ class SignalForm(_SignalNameForm, PayloadForm):
     empty_help_text = _("None of the selected jobs is waiting for a signal.")
     field_order = ("name", "payload")
 
-    @cached_property
-    def _waiting_ids(self) -> Sequence[int]:
-        waiting = self.jobs.filter_groups(Q(state="awaiting"), lambda group: group.state == "awaiting")
-        return waiting.scan(IdRange(), MAX_SCANNED_JOBS).ids
-
-    @cached_property
-    def _approvals(self) -> set[str]:
-        return set(unanswered_requests().filter(job_id__in=self._waiting_ids).values_list("call", flat=True))
-
     def names(self) -> Mapping[str, int]:
-        waits = dict(Job.objects.filter(pk__in=self._waiting_ids).values_list("pk", "await_name"))
+        waits = dict(Job.objects.filter(pk__in=self._ids, state="awaiting").values_list("pk", "await_name"))
         counts = Counter(filter(None, waits.values()))
         scopes = [job_scope(pk) for pk, name in waits.items() if name == ANY_SIGNAL]
         lists = Signal.objects.filter(scope__in=scopes, name=WAIT_LIST).values_list("payload", flat=True)
         counts.update(name for payload in lists.iterator(chunk_size=100) for name in payload)
         ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
         return {name: jobs for name, jobs in ranked if name not in self._approvals and not is_reserved(name)}
-
-    def clean(self) -> None:
-        """Reject answers to approvals, because only the inbox validates them and records who gave them."""
-        name = self.cleaned_data.get("name", "")
-        if name in self._approvals or is_raw_answer(name, self.cleaned_data.get("payload")):
-            inbox = link(gettext("Open the approvals page."), page_url("approval_changelist"))
-            self.add_error("name", format_html("{} {}", gettext("This is an approval request."), inbox))
 
 
 class ClearSignalForm(_SignalNameForm):
@@ -179,9 +185,8 @@ class ClearSignalForm(_SignalNameForm):
     empty_help_text = _("None of the selected jobs has a signal.")
 
     def names(self) -> Mapping[str, int]:
-        ids = self.jobs.scan(IdRange(), MAX_SCANNED_JOBS).ids
         counts = (
-            Signal.objects.filter(scope__in=[job_scope(pk) for pk in ids])
+            Signal.objects.filter(scope__in=[job_scope(pk) for pk in self._ids])
             .order_by()
             .values_list("name")
             .annotate(jobs=Count("scope"))

@@ -1,23 +1,27 @@
-"""The actions that run a job again: retry, retry with a higher budget, and fork."""
+"""The actions that run a job early or again: run now, retry, retry with a higher budget, and fork."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote
 
 from django import forms
 from django.http import Http404
+from django.utils.html import format_html
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from django_belay import client
+from django_belay import approvals, client
 from django_belay._api.fork import prepare_fork
+from django_belay.admin.approval_query import can_answer
 from django_belay.admin.formatting import format_dollars, format_number, format_tokens
 from django_belay.admin.job_query import IdRange
 from django_belay.admin.payload import sanitize
 from django_belay.admin.typed_fields import ParsedField
+from django_belay.admin.urls import link, page_url
 from django_belay.contract.actions import Retry
 from django_belay.contract.fork import list_points
 from django_belay.contract.job import Job as JobRow
@@ -29,10 +33,16 @@ from django_belay.failures import find_cancelled_dependents, find_workflows, rep
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
 
+from .decisions import count_undecided, find_decided_predecessor
 from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm, ActionParams
 
 #: Maximum number of workflows that the confirmation page searches for cancelled dependents.
 MAX_WORKFLOWS: Final = 20
+
+
+class RunNowForm(ActionForm):
+    def clean(self) -> dict[str, Any]:
+        return {"can_answer": can_answer(self.request)}
 
 
 class RetryForm(ActionForm):
@@ -124,20 +134,27 @@ class RetryBudgetForm(_BudgetForm, RetryForm):
 
 
 class ForkForm(_BudgetForm):
-    """A form for the fork point and the fork's budget. The button in the timeline preselects the step."""
+    """A form for the fork point and the fork's budget. The button in the timeline preselects the step.
+
+    Attributes:
+        refusal: Why the user may not fork the job from any step, or an empty string.
+    """
 
     step = forms.ChoiceField(label=_("Run again from"), required=False)
 
     field_order = ("step", "usd", "tokens")
+    refusal = ""
 
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
-        points = list_points(self.job, client.get_steps(self.job.id))
-        self.fields["step"].choices = [  # type: ignore[attr-defined]
-            *((name, sanitize(name)) for name in points),
-            ("", _("After the last recorded step")),
-        ]
+        steps = client.get_steps(self.job.id)
+        points = {**list_points(self.job, steps), "": len(steps)}
         self.initial["step"] = unquote(self.request.POST.get("step", ""))
+        if not can_answer(self.request):
+            points = self._omit_decided(points, count_undecided(steps))
+        self.fields["step"].choices = [  # type: ignore[attr-defined]
+            (name, sanitize(name) or _("After the last recorded step")) for name in points
+        ]
         if self.job.budget_usd_micros is not None:
             self.initial["usd"] = format_amount(to_dollars(self.job.budget_usd_micros))
         self.initial["tokens"] = self.job.budget_tokens
@@ -145,11 +162,32 @@ class ForkForm(_BudgetForm):
             self.fields[name].required = False
             self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
 
+    def _omit_decided(self, points: dict[str, int], undecided: int) -> dict[str, int]:
+        """Return the points from which a fork reuses no approval's decision, and explain any omissions."""
+        allowed = {name: kept for name, kept in points.items() if kept <= undecided}
+        if job_id := find_decided_predecessor(self.job):
+            text = gettext(
+                "This job may depend on an approval in job {}, which a fork would not ask for again. Only "
+                "someone who may answer approvals can fork it."
+            )
+            self.refusal = format_html(text, link(job_id, page_url("job_change", job_id)))
+        elif allowed != points:
+            self.fields["step"].help_text = _(
+                "A fork from a later step could reuse an approval’s decision, which requires permission to "
+                "answer approvals. A fork from one of these steps asks again."
+            )
+            if self.initial["step"] not in allowed:
+                self.initial["step"] = max(allowed, key=allowed.__getitem__, default="")
+            self.fields["step"].required = True
+        return allowed
+
     def offers_all_limits(self, job: JobRow) -> bool:
         return bool(get_ancestors(job))
 
     def clean(self) -> dict[str, Any]:
         data = self.cleaned_data
+        if self.refusal:
+            raise forms.ValidationError(self.refusal)
         if not self.errors:
             try:
                 prepare_fork(self.job.id, data["step"] or None, _to_budget(data))
@@ -161,6 +199,14 @@ class ForkForm(_BudgetForm):
 def _to_budget(params: ActionParams) -> Budget | None:
     budget = Budget(usd=params.get("usd"), tokens=params.get("tokens"))
     return None if budget == Budget() else budget
+
+
+def run_now(job_id: int, params: ActionParams) -> object:
+    """Make a job due. That would decide a pending approval, by making it time out."""
+    if not params.get("can_answer") and approvals.pending(job_id):
+        reason = gettext("Making an approval request time out requires permission to answer approvals.")
+        return Controlled(job_id=job_id, state=None, reason=reason)
+    return client.reschedule(job_id, timedelta(0))
 
 
 def retry(ids: Sequence[int], params: ActionParams) -> list[Controlled]:

@@ -34,7 +34,7 @@ class Command(output.PrintingCommand):
         message_parser = actions.add_parser("message", help="Queue a message for ctx.receive().")
         message_parser.add_argument("target", metavar="JOB", help="A job ID or a unique key.")
         add_payload(message_parser)
-        message_parser.add_argument("--key", help="An idempotency key.")
+        message_parser.add_argument("--key", type=arguments.name, help="An idempotency key.")
         for action in (send_parser, list_parser, clear_parser, message_parser):
             output.add_format(action)
 
