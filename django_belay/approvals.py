@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django.forms import BaseForm, FileField
+from django.forms import BaseForm, FileField, Form
 
 from django_belay import conf
 from django_belay._api import control, form_data
@@ -96,6 +96,7 @@ class PendingApproval:
         requested_at: When the job made the request.
         deadline: When the request times out, or ``None``.
         form_name: The dotted name of the form class, or ``None``.
+        initial: The values that the form is prefilled with.
     """
 
     job_id: int
@@ -104,11 +105,16 @@ class PendingApproval:
     requested_at: datetime | None
     deadline: datetime | None
     form_name: str | None
+    initial: dict[str, Any] = field(default_factory=dict, hash=False)
 
     @property
     def form(self) -> type[BaseForm] | None:
         """The form class, if any. Raises ``ConfigurationError`` if this process has not loaded it."""
         return None if self.form_name is None else form_data.find_form(self.form_name)
+
+    def get_form(self, data: Mapping[str, Any] | None = None) -> BaseForm:
+        """Return the prefilled form, bound to ``data`` if that is given. Without a form, it has no fields."""
+        return form_data.build(self.form or Form, self.initial, data)
 
 
 def request(
@@ -116,6 +122,7 @@ def request(
     *,
     timeout: float | timedelta | None = None,
     form: type[BaseForm] | None = None,
+    initial: Mapping[str, Any] | None = None,
     name: str = "approval",
 ) -> Decision:
     """Suspend the running job until a person answers or the timeout expires, and return the decision.
@@ -124,12 +131,13 @@ def request(
         prompt: The text to show. Like a step's argument, it must be the same in every run of the job.
         timeout: Seconds or a timedelta, measured from when the job first reaches this call.
         form: A form class that the person must fill in to approve. It cannot have file fields.
+        initial: Values to prefill the form with, by field name. Those of the job's first run are kept.
         name: The name in the step history.
     """
 
     @step(name=name)
     def ask(prompt: str) -> Any:
-        request = _Request(prompt, timeout, form)
+        request = _Request(prompt, timeout, form, initial)
         request.start()
         while request.answer is None:
             request.accept(request.attempt.wait(request.create_wait))
@@ -143,14 +151,15 @@ def arequest(
     *,
     timeout: float | timedelta | None = None,
     form: type[BaseForm] | None = None,
+    initial: Mapping[str, Any] | None = None,
     name: str = "approval",
 ) -> Coroutine[Any, Any, Decision]:
     """Async variant of ``request()``."""
 
     @step(name=name)
     async def ask(prompt: str) -> Any:
-        request = _Request(prompt, timeout, form)
-        await request.attempt.call_durable(request.start)
+        request = _Request(prompt, timeout, form, initial)
+        await request.attempt.call_durable(request.start, in_job_thread=bool(initial))
         while request.answer is None:
             payload = await request.attempt.wait_async(request.create_wait)
             await request.attempt.call_durable(partial(request.accept, payload), in_job_thread=bool(form))
@@ -166,9 +175,16 @@ def arequest(
 class _Request:
     """The records of one request, which is made inside its own step."""
 
-    def __init__(self, prompt: str, timeout: float | timedelta | None, form: type[BaseForm] | None) -> None:
+    def __init__(
+        self,
+        prompt: str,
+        timeout: float | timedelta | None,
+        form: type[BaseForm] | None,
+        initial: Mapping[str, Any] | None,
+    ) -> None:
+        self._initial = initial or {}
         self._prompt, self._timeout, self._form = prompt, as_timeout(timeout), form
-        if form is not None:
+        if form is not None or initial:
             _check_form(form)
         self.attempt, self._call = require_attempt(), current_step().name
         self._frame = self.attempt.calls.frame
@@ -178,7 +194,11 @@ class _Request:
     def start(self) -> None:
         until = None if self._timeout is None else iso(self.attempt.services.clock.now() + self._timeout)
         form = self._form and form_data.form_name(self._form)
-        recorded = self._record(REQUEST, {"prompt": self._prompt, "until": until, "form": form})
+        record: JSON = {"prompt": self._prompt, "until": until, "form": form}
+        if self._form and self._initial:
+            record["initial"] = form_data.encode_initial(self._form, self._initial)
+        recorded = self._record(REQUEST, record)
+        self._initial = _read_initial(recorded)
         self._deadline = parse_utc_timestamp(recorded["until"])
 
     def create_wait(self) -> _AnswerWait:
@@ -195,7 +215,7 @@ class _Request:
             answer = {**_new_answer(False, "", "", {}), "timed_out": True}
         # An earlier run has rejected the signal if it started another wait.
         if answer is None and payload != _WAKE_UP and not any(steps.history.unused(self._call)):
-            answer = _read_signal(self.attempt.run.job, payload, self._form)
+            answer = _read_signal(self.attempt.run.job, payload, self._form, self._initial)
         if answer is not None:
             steps.skip(self._call)
             self.answer = self._record(ANSWER, answer)
@@ -235,11 +255,15 @@ def _find_answer(attempt: Attempt, call: str) -> Step | None:
 def _check_form(form: object) -> None:
     if not (isinstance(form, type) and issubclass(form, BaseForm)):
         raise ConfigurationError(f"form must be a Django form class, got {form!r:.60}.")
-    if any(isinstance(field, FileField) for field in getattr(form, "base_fields", {}).values()):
+    if any(isinstance(item, FileField) for item in getattr(form, "base_fields", {}).values()):
         raise ConfigurationError(f"{form.__name__} has a file field, which an approval cannot store.")
 
 
-def _read_signal(job: Job, payload: JSON, form: type[BaseForm] | None) -> JSON:
+def _read_initial(record: JSON) -> dict[str, Any]:
+    return dict(form_data.decode(record.get("initial", {})))
+
+
+def _read_signal(job: Job, payload: JSON, form: type[BaseForm] | None, initial: Mapping[str, Any]) -> JSON:
     """Return the answer in a raw signal, or ``None`` if it is invalid."""
     problem = 'expected {"approved": true or false, "by": a name}'
     match {"comment": "", "data": None, **payload} if isinstance(payload, dict) else None:
@@ -250,7 +274,7 @@ def _read_signal(job: Job, payload: JSON, form: type[BaseForm] | None) -> JSON:
             "data": dict() | None as data,
         } if by:
             try:
-                cleaned = form_data.clean(form, data or {}) if form and (approved or data) else {}
+                cleaned = form_data.clean(form, initial, data or {}) if form and (approved or data) else {}
                 return _new_answer(approved, by, comment, cleaned)
             # Form fields expect strings, and some raise the other exceptions for other JSON types.
             except (InvalidAnswer, AttributeError, TypeError):
@@ -309,6 +333,7 @@ def _list_pending(job: Job, steps: Sequence[Step]) -> list[PendingApproval]:
                     requested_at=record.inserted_at,
                     deadline=deadline,
                     form_name=value["form"],
+                    initial=_read_initial(value),
                 )
             )
     return found
@@ -376,7 +401,8 @@ def _answer(
             f"job {job_id} has several pending requests. Choose from {ids}.", path="request_id"
         )
     call, requests = matches[0].id, open_requests(steps)
-    cleaned = form_data.clean(form, data) if data is not None and (form := matches[0].form) else {}
+    form = None if data is None else matches[0].form
+    cleaned = form_data.clean(form, matches[0].initial, data or {}) if form else {}
     control.check_payload(answer := _new_answer(approved, by, comment, cleaned))
     value = envelope.encode({**envelope.decode(requests[call].value), "value": answer})
 

@@ -1,4 +1,4 @@
-"""Store a reference to a Django form, and its cleaned data, as JSON."""
+"""Store a reference to a Django form, its initial values and its cleaned data, as JSON."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from uuid import UUID
 
 from django.apps import apps
 from django.db.models import Model, QuerySet
-from django.forms import BaseForm
+from django.forms import BaseForm, ModelChoiceField
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.json_encoding import parse_duration
+from django_belay.contract.parsing import hint_for
 from django_belay.exceptions import ConfigurationError, InvalidAnswer
 
 
@@ -56,9 +57,28 @@ def find_form(name: str) -> type[BaseForm]:
     )
 
 
-def clean(form: type[BaseForm], data: Mapping[str, Any]) -> JSON:
+def build(
+    form: type[BaseForm], initial: Mapping[str, Any], data: Mapping[str, Any] | None = None
+) -> BaseForm:
+    """Create a form. One that is never prefilled does not have to accept ``initial``."""
+    return form(data=data, initial=dict(initial)) if initial else form(data=data)
+
+
+def encode_initial(form: type[BaseForm], initial: Mapping[str, Any]) -> JSON:
+    """Return initial values as JSON data. Model choices are stored by key, so showing them needs no row."""
+    fields = build(form, initial).fields
+    if unknown := next((name for name in initial if name not in fields), None):
+        raise ConfigurationError(f"{form.__name__} has no field {unknown!r}. {hint_for(unknown, fields)}")
+    values = {
+        name: field.prepare_value(value) if isinstance(field := fields[name], ModelChoiceField) else value
+        for name, value in initial.items()
+    }
+    return envelope.decode(envelope.encode(_encode(values)))
+
+
+def clean(form: type[BaseForm], initial: Mapping[str, Any], data: Mapping[str, Any]) -> JSON:
     """Return a form's cleaned data as JSON data, or raise ``InvalidAnswer``."""
-    if not (bound := form(data=data)).is_valid():
+    if not (bound := build(form, initial, data)).is_valid():
         raise InvalidAnswer(bound)
     return envelope.decode(envelope.encode(_encode(bound.cleaned_data)))
 
@@ -76,7 +96,7 @@ def _encode(value: Any) -> Any:
 
 
 def decode(data: JSON) -> Any:
-    """Restore the Python types in a result of ``clean()``."""
+    """Restore the Python types in a result of ``clean()`` or ``encode_initial()``."""
     if isinstance(data, list):
         return [decode(item) for item in data]
     if not isinstance(data, dict):

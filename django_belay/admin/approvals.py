@@ -30,7 +30,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import JobFilter
 
-from .approval_query import find_waiting
+from .approval_query import can_answer, find_waiting
 from .base import PageAdmin, has_perm
 from .formatting import format_timestamp, get_now
 from .history import log_changes
@@ -75,7 +75,7 @@ class ApprovalAdmin(PageAdmin):
         return self._render(request, find_waiting(after=after, limit=JOBS_PER_PAGE))
 
     def _answer(self, request: HttpRequest) -> HttpResponse:
-        if not _can_answer(request):
+        if not can_answer(request):
             raise PermissionDenied
         answer, decision = AnswerForm(request.POST), request.POST.get("belay-decision")
         if answer.errors.keys() - {"comment"} or decision not in ("approve", "reject"):
@@ -120,7 +120,7 @@ class ApprovalAdmin(PageAdmin):
             _("Approvals"),
             approvals=list(_build_cards(request, jobs.ids, answer)),
             with_payloads=has_perm(request, "view_job_payload"),
-            can_answer=_can_answer(request),
+            can_answer=can_answer(request),
             next_url=page_url("approval_changelist", after=after) if after else "",
             first_url=page_url("approval_changelist") if request.GET or answer else "",
         )
@@ -133,10 +133,6 @@ def _check_same_request(data: dict[str, Any]) -> None:
             raise ApprovalNotPending(
                 f"Request {approval.id!r} of job {approval.job_id} has changed since this page was loaded."
             )
-
-
-def _can_answer(request: HttpRequest) -> bool:
-    return has_perm(request, "signal_job") and has_perm(request, "view_job_payload")
 
 
 def _build_cards(
@@ -155,7 +151,7 @@ def _build_cards(
         }
         if has_perm(request, "view_job_payload"):
             card |= {"prompt": sanitize(approval.prompt), "arguments": format_arguments(job.kind, job.input)}
-        if _can_answer(request):
+        if can_answer(request):
             is_submitted = answer is not None and answer.cleaned_data["request"] == approval.id
             card |= _build_forms(approval, answer if is_submitted else None, f"id_{number}_%s")
         yield card
@@ -166,10 +162,9 @@ def _build_forms(
 ) -> dict[str, Any]:
     """Return a request's forms. ``auto_id`` keeps their element IDs unique on the page."""
     try:
-        form_class, problem = approval.form, ""
+        shown, problem = [approval.get_form(answer.data if answer else None)], ""
     except ConfigurationError as error:
-        form_class, problem = None, str(error)
-    shown: list[forms.BaseForm] = [form_class(data=answer.data if answer else None)] if form_class else []
+        shown, problem = [], str(error)
     initial = {"job": approval.job_id, "request": approval.id, "requested_at": str(approval.requested_at)}
     shown.append(answer or AnswerForm(initial=initial))
     for form in shown:

@@ -13,7 +13,7 @@ from typing import Final
 from django_belay.contract.job import JSON, Step
 from django_belay.contract.step_history import FAILED, read_header
 
-#: A request's ``prompt``, its deadline (``until``) and the name of its ``form``.
+#: A request's ``prompt``, its deadline (``until``), the name of its ``form`` and any ``initial`` values.
 REQUEST: Final = "$approval:"
 #: The fields of the decision. The sender records it, or the job does after a timeout or a raw signal.
 ANSWER: Final = "$answer:"

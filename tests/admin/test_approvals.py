@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from io import StringIO
 from typing import Any
 
 import pytest
 from django import forms
 from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import Group
+from django.core.management import call_command
 from django.test import Client
 from django.urls import reverse
 
@@ -40,6 +46,32 @@ def refund(order_id: int) -> list[Any]:
 @job(kind="inbox.several", max_attempts=1)
 async def several(ctx: Any) -> None:
     await asyncio.gather(ctx.wait_signal("go"), approvals.arequest("First?"), approvals.arequest("Second?"))
+
+
+class PrefilledForm(forms.Form):
+    amount = forms.DecimalField(initial=1)
+    limit = forms.IntegerField(disabled=True)
+    day = forms.DateField()
+    at = forms.SplitDateTimeField()
+    notify = forms.BooleanField(required=False)
+    team = forms.ModelChoiceField(Group.objects.all(), to_field_name="name")
+    copies = forms.ModelMultipleChoiceField(Group.objects.all())
+
+
+PREFILLED = {
+    "amount": Decimal("9.90"),
+    "limit": 500,
+    "day": date(2026, 5, 1),
+    "at": datetime(2026, 5, 1, 12, tzinfo=UTC),
+    "notify": True,
+}
+decided: list[dict[str, Any]] = []
+
+
+@job(kind="inbox.prefilled", max_attempts=1)
+async def prefilled(**extra: Any) -> None:
+    initial = {**PREFILLED, "team": await Group.objects.afirst(), "copies": Group.objects.all(), **extra}
+    decided[:] = [(await approvals.arequest("Refund?", form=PrefilledForm, initial=initial)).data]
 
 
 def start(*order_ids: int) -> list[int]:
@@ -188,3 +220,43 @@ def test_signal_form_cannot_answer_a_later_request(admin_client: Client) -> None
     page = act(admin_client, "signal", run=signed_state(page), name="approval#1", payload=answer)
     assert "This is an approval request." in page.content.decode()
     assert client.signals(job_id) == []
+
+
+@pytest.fixture
+def prefilled_id() -> int:
+    Group.objects.create(name="finance")
+    job_id = prefilled.enqueue().id
+    drain()
+    wait_for_index()
+    return job_id
+
+
+def test_prefilled_form_is_shown_as_payload(admin_client: Client, viewer: Client, prefilled_id: int) -> None:
+    group = Group.objects.get()
+    [request] = approvals.pending(prefilled_id)
+    assert request.initial == {**PREFILLED, "team": "finance", "copies": [group.pk]}
+    html = admin_client.get(URL).content.decode()
+    for text in ('"9.90"', '"2026-05-01"', '"finance" selected', f'"{group.pk}" selected'):
+        assert f"value={text}" in html
+    for url in (URL, reverse("admin:belay_job_change", args=[prefilled_id])):
+        assert b"9.90" not in viewer.get(url).content
+    group.delete()
+    assert admin_client.get(URL).status_code == 200
+
+
+def test_command_lists_and_submits_prefilled_values(prefilled_id: int) -> None:
+    call_command("belay_approvals", "list", stdout=(table := StringIO()))
+    call_command("belay_approvals", "list", "--format=jsonl", stdout=(out := StringIO()))
+    assert "amount=9.90" in table.getvalue()
+    assert json.loads(out.getvalue())["initial"]["day"] == "2026-05-01"
+    fields = ["--field=amount=5", "--field=limit=9"]
+    call_command("belay_approvals", "approve", prefilled_id, "--by=Ada", *fields, stdout=out)
+    drain()
+    group = Group.objects.get()
+    assert decided == [{**PREFILLED, "amount": 5, "team": group, "copies": [group]}]
+
+
+def test_misspelled_initial_value_fails_the_job() -> None:
+    job_id = prefilled.enqueue(amont=1).id
+    drain()
+    assert "Did you mean 'amount'?" in str(client.get_row(job_id).errors)

@@ -1,11 +1,11 @@
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
-from django.forms import BaseForm, BooleanField, Field, Form, MultiValueField
+from django.forms import BaseForm, BooleanField, Field, MultiValueField, MultiWidget
 from django.http import QueryDict
 
 from django_belay import approvals
@@ -14,8 +14,9 @@ from django_belay.exceptions import ConfigurationError
 from django_belay.management import arguments, output
 
 
-def _parse_fields(texts: Sequence[str], form: type[BaseForm]) -> QueryDict:
+def _parse_fields(texts: Sequence[str], approval: approvals.PendingApproval) -> QueryDict:
     """Return form data. A form would ignore an unknown name or a repeated value, and read "no" as true."""
+    form = approval.get_form()
     data, fields = QueryDict(mutable=True), _get_fields(form)
     for text in texts:
         name, separator, value = map(clean, text.partition("="))
@@ -31,19 +32,36 @@ def _parse_fields(texts: Sequence[str], form: type[BaseForm]) -> QueryDict:
         if isinstance(field, BooleanField) and value:
             value = str(arguments.parse(f"field {name!r}", parse_boolean, value)).lower()
         data.appendlist(name, value if getattr(field, "strip", True) else text.partition("=")[2])
+    for name, value in _list_prefilled(form, approval.initial):
+        data.setlistdefault(name, value if isinstance(value, list) else [value])
     return data
 
 
-def _get_fields(form: type[BaseForm]) -> dict[str, Field]:
-    return {bound.html_name: bound.field for bound in form()}
+def _list_prefilled(form: BaseForm, names: Collection[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each prefilled input, as a browser would submit it."""
+    for bound in (bound for bound in form if bound.name in names):
+        if isinstance(widget := bound.field.widget, MultiWidget):
+            parts = zip(widget.widgets_names, widget.decompress(bound.value()), strict=False)
+            yield from ((bound.html_name + suffix, part) for suffix, part in parts)
+        else:
+            yield bound.html_name, bound.value()
+
+
+def _get_fields(form: BaseForm) -> dict[str, Field]:
+    return {bound.html_name: bound.field for bound in form}
 
 
 def _get_field_names(approval: approvals.PendingApproval) -> list[str] | None:
     """Return the names that ``--field`` accepts, or ``None`` if this process has not loaded the form."""
     try:
-        return list(_get_fields(approval.form or Form))
+        return list(_get_fields(approval.get_form()))
     except ConfigurationError:
         return None
+
+
+def _describe_fields(approval: approvals.PendingApproval) -> str | None:
+    names, initial = _get_field_names(approval) or (), approval.initial
+    return ", ".join(f"{name}={initial[name]}" if name in initial else name for name in names) or None
 
 
 class Command(output.PrintingCommand):
@@ -70,7 +88,7 @@ class Command(output.PrintingCommand):
                 "--field",
                 action="append",
                 metavar="NAME=VALUE",
-                help="A value for the form. Can be repeated.",
+                help="A value for the form, which replaces a prefilled one. Can be repeated.",
             )
 
     def _list(self, options: dict[str, Any]) -> None:
@@ -81,7 +99,7 @@ class Command(output.PrintingCommand):
             columns=("job", "request", "deadline", "form", "fields", "prompt"),
             row=lambda item: (
                 item.job_id, item.id, item.deadline, item.form_name,
-                ", ".join(_get_field_names(item) or ()) or None, item.prompt,
+                _describe_fields(item), item.prompt,
             ),
         )  # fmt: skip
 
@@ -98,7 +116,9 @@ class Command(output.PrintingCommand):
         requests = [item for item in approvals.pending(options["id"]) if request_id in (None, item.id)]
         # Answer only the request whose form was read, even if the job has made another one since.
         if len(requests) == 1:
-            request_id, data = requests[0].id, _parse_fields(options["field"] or (), requests[0].form or Form)
+            request_id = requests[0].id
+            if options["field"] or answer is approvals.approve:
+                data = _parse_fields(options["field"] or (), requests[0])
         elif options["field"]:
             which = "several pending requests" if requests else "no pending approval request"
             name = "" if request_id is None else f" {request_id!r}"
