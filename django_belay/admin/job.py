@@ -6,8 +6,11 @@ from .actions.views import JobActionsAdmin
 from .base import BelayModelAdmin
 from .changelist.views import JobListAdmin
 from .detail.views import JobDetailAdmin
+from .enqueue import JobEnqueueAdmin
 from .graph.views import JobGraphAdmin
 
 
-class JobAdmin(JobActionsAdmin, JobDetailAdmin, JobGraphAdmin, JobListAdmin, BelayModelAdmin):
-    """Admin for jobs, combining the actions, detail page, graphs and changelist."""
+class JobAdmin(
+    JobActionsAdmin, JobDetailAdmin, JobEnqueueAdmin, JobGraphAdmin, JobListAdmin, BelayModelAdmin
+):
+    """Admin for jobs, combining the actions, detail page, add page, graphs and changelist."""

@@ -43,7 +43,7 @@ def test_payload_lookups_require_payload_permission(viewer: Client, admin_client
     assert admin_client.get(listing).status_code == 200
 
 
-def test_jobs_cannot_be_added_edited_or_deleted(admin_client: Client) -> None:
+def test_jobs_cannot_be_edited_or_deleted(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     assert (
         admin_client.post(reverse("admin:belay_job_change", args=[job.id]), {"state": "failed"}).status_code
@@ -53,7 +53,6 @@ def test_jobs_cannot_be_added_edited_or_deleted(admin_client: Client) -> None:
         admin_client.post(reverse("admin:belay_job_delete", args=[job.id]), {"post": "yes"}).status_code
         == 403
     )
-    assert admin_client.get(reverse("admin:belay_job_add")).status_code == 403
     assert job.refresh().state == "ready"
 
 

@@ -169,6 +169,13 @@ class InputCodec:
             for name, codec in self.compile().by_name.items()
         )
 
+    def resolve_parameters(self) -> list[inspect.Parameter]:
+        """Return the named parameters with their annotations evaluated."""
+        return [
+            p if p.annotation is p.empty else p.replace(annotation=require_annotation(self._function, p))
+            for p in map(self._signature.parameters.__getitem__, self.parameters)
+        ]
+
     def _encode(self, arguments: Mapping[str, Any], path: str) -> dict[str, Any]:
         return self._convert(arguments, path, decode=False)
 
@@ -267,6 +274,10 @@ class ModelInputCodec(InputCodec):
 
     def describe_arguments(self) -> str:
         return ", ".join(name if name in self.required else f"{name} (optional)" for name in self.parameters)
+
+    def resolve_parameters(self) -> list[inspect.Parameter]:
+        fields = model_fields(self._function)
+        return [p.replace(annotation=fields[p.name].annotation) for p in super().resolve_parameters()]
 
     def _encode(self, arguments: Mapping[str, Any], path: str) -> dict[str, Any]:
         try:
