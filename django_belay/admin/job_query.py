@@ -74,6 +74,7 @@ class QueryPlan:
         group_filter: The same predicates as a ``Q`` object.
         has_retrying: Whether retrying jobs match although their groups do not. They have their own index.
         is_selective: Whether an index narrows the result to a few jobs, regardless of other filters.
+        is_by_identifier: Whether a search matched an identifier, so that no text was searched.
         has_unindexed: Whether any filter has no index.
         since, until: Bounds on ``inserted_at``, if known.
     """
@@ -82,6 +83,7 @@ class QueryPlan:
     group_filter: Q = _ALL
     has_retrying: bool = False
     is_selective: bool = False
+    is_by_identifier: bool = False
     has_unindexed: bool = False
     since: datetime | None = None
     until: datetime | None = None

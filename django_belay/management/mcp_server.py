@@ -22,6 +22,7 @@ from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
+from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import output
 from django_belay.storage.base import Controlled
@@ -123,12 +124,15 @@ class Tools:
         kind: str | None = None,
         exception: str | None = None,
         location: str | None = None,
+        search: str | None = None,
         before_id: JobId | None = None,
         limit: Annotated[int, Field(ge=1, le=MAX_ROWS)] = 50,
     ) -> str:
         """List jobs, newest first. For the next page, pass the last ID as before_id.
 
         To list a failure group, pass its kind, exception and location, and the state failed or retrying.
+        search finds text in the arguments, last error, kind or queue. As name=value, such as order_id=4711, it
+        matches an argument or a metadata value exactly.
         """
         jobs = failures.stored_jobs()
         if state == "retrying":
@@ -138,6 +142,9 @@ class Tools:
             if exception is None or location is None:
                 raise ToolError("Pass both exception and location, as returned by list_failures.")
             jobs = jobs.filter(failures.error_condition(exception, location))
+        if search is not None:
+            self.require("view_job_payload")
+            jobs = filter_terms(jobs, parse_terms(search))
         client.check_filter(client.JobFilter(queue=queue, kind=kind))  # Validates the names.
         filters = {"state": state, "queue": queue, "kind": kind, "pk__lt": before_id}
         jobs = jobs.filter(**{name: value for name, value in filters.items() if value is not None})

@@ -157,9 +157,34 @@ def test_filters_and_search(get_list: GetList, sample_jobs: dict[str, int], quer
 
 
 def test_search_by_id_and_filter_by_parent(get_list: GetList, sample_jobs: dict[str, int]) -> None:
-    assert ids(get_list(f"?q={sample_jobs['old']}")) == [sample_jobs["old"]]
     assert ids(get_list(f"?q=%23{sample_jobs['old']}")) == [sample_jobs["old"]]
     assert ids(get_list(f"?parent={sample_jobs['waiting']}")) == [sample_jobs["child"]]
+
+
+def test_number_finds_arguments_and_offers_the_job(get_list: GetList, viewer: Client) -> None:
+    [number] = insert({})
+    [order, _] = insert({"input": {"order_id": number}}, {"input": {"$encrypted": f"AA{number}AA"}})
+    offer, rows = get_list(f"?q={number}").split('id="changelist-form"')
+    assert (ids(offer), ids(rows)) == ([number], [order])
+    assert f">Go to job {number}</a>" in offer
+    assert ids(get_list(f"?q={number}", browser=viewer)) == [number]
+    assert "Go to job" not in get_list(f"?q={order + 100}")
+
+
+@pytest.mark.parametrize("key", ["98765432", "order:7 b"])
+def test_unique_key_offers_a_search_of_arguments(get_list: GetList, viewer: Client, key: str) -> None:
+    keyed, mentioned = insert({"unique_key": key, "unique_mode": "always"}, {"input": {"order": key}})
+    query, offer = f"?{urlencode({'q': key})}", "Search arguments and errors instead"
+    assert ids(get_list(query)) == [keyed]
+    assert ids(get_list(link(get_list(query), offer))) == [mentioned]
+    assert link(get_list(query, browser=viewer), offer) is None
+
+
+def test_dismissed_job_is_marked(get_list: GetList) -> None:
+    insert({}, {})
+    run(Failed(error={"error": "no answer", "dismissed": True}), "mail")
+    run(Failed(error={"error": "no answer"}), "mail")
+    assert re.findall(r'field-standing"><span[^>]*>(\w+)', get_list()) == ["failed", "dismissed"]
 
 
 def test_invalid_filters_show_a_message(admin_client: Client) -> None:

@@ -13,6 +13,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Retried, Succeeded
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
+from tests.admin.themes import use_theme
 from tests.app import jobs
 from tests.browser.conftest import DISPLAYS, AdminTab
 from tests.integration.manual_worker import ack, claim, park, run, storage
@@ -91,6 +92,21 @@ def test_job_list_is_accessible(
         page = tab.open(f"/admin/belay/job/{query}")
         tab.assert_accessible()
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+@pytest.mark.parametrize("theme", ["django", "unfold"])
+def test_fifteen_jobs_fit_on_a_laptop_screen(open_tab: Callable[..., AdminTab], theme: str) -> None:
+    arguments = {"order_id": 4711, "address": "jane.doe@example.org", "note": "Leave it at the door. " * 3}
+    new_job = NewJob(kind="shop.notifications.tasks.send_order_confirmation", queue="mail", input=arguments)
+    storage().insert_jobs([new_job] * 16, now=timezone.now())
+    for claimed in claim("mail", take=16):
+        ack(claimed, Failed(error={"type": "smtplib.SMTPDataError", "error": "Try again later. " * 9}))
+    wait_for_index()
+    with use_theme(theme):
+        page = open_tab(viewport={"width": 1366, "height": 768}).open("/admin/belay/job/?state=failed")
+        row = page.locator("#result_list tbody tr").nth(14).bounding_box()
+        assert row["y"] + row["height"] <= 768
+        assert page.locator(".results").evaluate("table => table.scrollWidth <= table.clientWidth")
 
 
 def test_checkboxes_do_not_overlap_jobs_in_rtl_layout(

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from django.contrib import admin, messages
-from django.contrib.admin.views.main import ERROR_FLAG, PAGE_VAR, ChangeList
+from django.contrib.admin.views.main import ERROR_FLAG, PAGE_VAR, SEARCH_VAR, ChangeList
 from django.db.models import BooleanField, Case, ExpressionWrapper, F, QuerySet, TextField, When
 from django.db.models.functions import Cast, Length
 from django.db.models.lookups import LessThanOrEqual
@@ -33,15 +33,17 @@ from django_belay.admin.formatting import (
     is_infinite,
     job_badge,
     time_tag,
+    tone_badge,
 )
 from django_belay.admin.job_query import IdRange, JobListQuerySet, ScanResult
 from django_belay.admin.payload import MAX_BYTES, format_arguments, sanitize
-from django_belay.admin.urls import link, page_url
+from django_belay.admin.urls import link, page_url, parse_digits
 from django_belay.inspection.last_error import LastError
+from django_belay.inspection.search import ERROR_KEYS
 from django_belay.models import Job, retrying_condition
 
 from .filters import FILTERS
-from .search import ERROR_KEYS, search
+from .search import search
 
 #: Counting stops at this number of jobs.
 MAX_COUNTED: Final = 1_000
@@ -77,10 +79,13 @@ class JobChangeList(FilterOnlyChangeList):
         count: The number of matching jobs. Set only on the first page.
         newer, older: The query strings of the adjacent pages, or empty if there is no such page.
         end: The last job ID examined, if the scan limit was reached.
+        numbered_job: The job whose ID is the search text. The list shows the jobs that contain that number.
+        text_search: The query string that searches for the text, if the list shows the jobs that it identifies.
     """
 
     count: DisplayCount | None = None
-    newer = older = ""
+    newer = older = text_search = ""
+    numbered_job: Job | None = None
     end: int | None = None
 
     def get_results(self, request: HttpRequest) -> None:
@@ -99,6 +104,15 @@ class JobChangeList(FilterOnlyChangeList):
         self.show_full_result_count = False
         self.show_admin_actions = bool(ids)
         self.can_show_all = self.multi_page = False
+        if has_perm(request, "view_job_payload"):
+            self._offer_other_meanings(self.query.strip())
+
+    def _offer_other_meanings(self, text: str) -> None:
+        if (job_id := parse_digits(text)) is not None:
+            self.numbered_job = Job.objects.filter(pk=job_id).only("id").first()
+        if self.queryset.plan.is_by_identifier:
+            quoted = text.replace("\\", "\\\\").replace('"', '\\"')
+            self.text_search = self.get_query_string({SEARCH_VAR: f'"{quoted}"'})
 
     def _first_page(self, size: int) -> Sequence[int]:
         result = self.queryset.scan(IdRange(), max(MAX_COUNTED, size))
@@ -212,6 +226,7 @@ class JobListAdmin(BelayModelAdmin):
         """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
         jobs = Job.objects.filter(pk__in=ids).only(*LIST_FIELDS)
         jobs = jobs.annotate(is_retrying=ExpressionWrapper(retrying_condition(), BooleanField()))
+        jobs = jobs.annotate(dismissed=Case(When(state="failed", then=LastError("errors", part="dismissed"))))
         if has_perm(request, "view_job_payload"):
             is_small = LessThanOrEqual(Length(Cast("input", TextField())), MAX_BYTES)
             jobs = jobs.annotate(small_input=Case(When(is_small, then=F("input"))))
@@ -225,15 +240,21 @@ class JobListAdmin(BelayModelAdmin):
 
     @admin.display(description=_("state"))
     def standing(self, job: Job) -> SafeString:
+        if getattr(job, "dismissed", None):
+            return tone_badge("still", gettext("dismissed"))
         return job_badge(job)
 
     @admin.display(description=_("kind and queue"))
     def what(self, job: Job) -> SafeString:
         """Display the job's kind, queue, origin (workflow, parent or schedule), arguments and last error."""
         queue, origin = sanitize(job.queue), _origin(job)
-        subtitle = format_html("{} · {}", queue, origin) if origin else queue
         return format_html(
-            "{}{}{}", _two_lines(sanitize(job.kind), subtitle), _arguments(job), _last_error(job)
+            '<span class="belay-clip"><bdi title="{kind}">{kind}</bdi> {arguments}</span> '
+            '<span class="belay-clip"><span class="quiet">{source}</span> {error}</span>',
+            kind=sanitize(job.kind),
+            arguments=_arguments(job),
+            source=format_html("{} · {}", queue, origin) if origin else queue,
+            error=_last_error(job),
         )
 
     @admin.display(description=pgettext_lazy("of a job", "attempt"))
@@ -281,7 +302,9 @@ def _arguments(job: Any) -> SafeString | str:
         return ""
     value = job.small_input
     text = gettext("Input too large to show here.") if value is None else format_arguments(job.kind, value)
-    return format_html('<span class="belay-arguments" dir="auto">{}</span>', text) if text else ""
+    return (
+        format_html('<span class="belay-arguments" dir="auto" title="{0}">{0}</span>', text) if text else ""
+    )
 
 
 def _last_error(job: Any) -> SafeString | str:

@@ -19,6 +19,7 @@ from django_belay.contract.state import STATES
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.handles import JobHandle
+from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.management.output import PrintingCommand
@@ -30,6 +31,8 @@ MAX_EVENTS = 10_000
 PAGE = 500
 #: Not a stored state, so only the models can select it.
 RETRYING = "retrying"
+#: The model lookups for the arguments of ``client.list_jobs()`` that are not field names.
+LOOKUPS = {"states": "state__in", "since": "inserted_at__gte"}
 SUBCOMMANDS = {action.name.removesuffix("_payload"): action for action in ACTIONS}
 #: How to parse a flag, by the annotation of the action's field.
 FLAG_TYPES: dict[str, dict[str, Any]] = {
@@ -273,7 +276,7 @@ def _change_by_filter(
         states = action.states | {"ready"} if has_retrying and isinstance(action, Retry) else action.states
         yield from (_preview(handle, states) for handle in matches)
         return
-    if len(filters) == 1 and not has_retrying:
+    if len(filters) == 1 and not _needs_models(filters[0]):
         results = bulk.apply(action, bulk.where(**filters[0]), limit=options["limit"])
     elif not (ids := [handle.id for handle in matches]):
         return
@@ -312,20 +315,27 @@ def _add_filters(parser: CommandParser) -> None:
         metavar="WHEN",
         help="Only jobs enqueued since a date or ISO 8601 timestamp, or within a duration (90m, 2h, 7d).",
     )
+    parser.add_argument(
+        "--search",
+        metavar="TEXT",
+        help="Only jobs with this text in their arguments, last error, kind or queue. "
+        "name=value matches an argument or a metadata value exactly.",
+    )
 
 
 def _get_filters(err: OutputWrapper, options: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the arguments of ``client.list_jobs()`` for each group of jobs. No job is in two groups."""
+    """Return the arguments of ``client.list_jobs()`` and search terms for each of some disjoint groups of jobs."""
     queues, kinds = arguments.get_queues(options["queue"]), arguments.get_kinds(options["kind"])
     arguments.warn_unknown_queues(err, queues)
     for kind in kinds:
         if kind not in registry and not client.list_jobs(kind=kind, limit=1):
             known = [definition.kind for definition in registry]
             arguments.warn_unknown(err, f"Unknown job kind {kind!r}.", kind, known)
-    since = options["since"]
+    since, text = options["since"], options["search"]
     shared = {
         "workflow_id": options["workflow"],
         "since": None if since is None else arguments.get_timestamp("--since", since, past=True),
+        "terms": None if text is None else arguments.parse("--search", parse_terms, str(text)),
     }
     any_value: Sequence[str | None] = [None]
     groups = (
@@ -350,15 +360,17 @@ def _is_retrying(criteria: Mapping[str, Any]) -> bool:
     return criteria.get("states") == [RETRYING]
 
 
+def _needs_models(criteria: Mapping[str, Any]) -> bool:
+    return "terms" in criteria or _is_retrying(criteria)
+
+
 def _find(
     filters: Sequence[Mapping[str, Any]], *, limit: int | None, before_id: int | None = None
 ) -> Iterator[JobHandle]:
     """Iterate over the jobs that match any of the filters, newest first."""
     size = min(PAGE, limit or PAGE)
     groups = (
-        _find_retrying(criteria, before_id)
-        if _is_retrying(criteria)
-        else _find_stored(criteria, before_id, size)
+        (_find_in_models if _needs_models(criteria) else _find_stored)(criteria, before_id, size)
         for criteria in filters
     )
     return islice(heapq.merge(*groups, key=lambda handle: -handle.id), limit)
@@ -372,11 +384,17 @@ def _find_stored(criteria: Mapping[str, Any], before_id: int | None, size: int) 
         before_id = page[-1].id
 
 
-def _find_retrying(criteria: Mapping[str, Any], before_id: int | None) -> Iterator[JobHandle]:
+def _find_in_models(criteria: Mapping[str, Any], before_id: int | None, size: int) -> Iterator[JobHandle]:
     wait_for_index()
-    ids = failures.stored_jobs().retrying().order_by("-id").values_list("id", flat=True)
-    while page := list((ids if before_id is None else ids.filter(id__lt=before_id))[:PAGE]):
-        yield from client.list_jobs(**{**criteria, "states": ["ready"]}, ids=page, limit=PAGE)
+    jobs = filter_terms(failures.stored_jobs(), criteria.get("terms", ()))
+    stored = {name: value for name, value in criteria.items() if name != "terms"}
+    if _is_retrying(criteria):
+        jobs, stored["states"] = jobs.retrying(), ["ready"]
+    client.check_filter(client.JobFilter(**stored))
+    jobs = jobs.filter(**{LOOKUPS.get(name, name): value for name, value in stored.items()})
+    ids = jobs.order_by("-id").values_list("id", flat=True)
+    while page := list((ids if before_id is None else ids.filter(id__lt=before_id))[:size]):
+        yield from client.list_jobs(**stored, ids=page, limit=size)
         before_id = page[-1]
 
 

@@ -75,6 +75,16 @@ def test_reads_stats_failures_and_jobs() -> None:
     assert (found["input"], found["errors"][0]["error"]) == ({"value": "private input"}, "private message")
 
 
+def test_search_requires_the_payload_permission() -> None:
+    user = create_user("view_job", "view_job_payload")
+    failed, retrying = make_failures()
+    for search, job_id in (("INPUT", failed), ("value=2", retrying)):
+        assert [row["id"] for row in call("list_jobs", search=search)["jobs"]] == [job_id]
+    assert "The search is empty." in call("list_jobs", search=" ")
+    user.user_permissions.remove(Permission.objects.get(codename="view_job_payload"))
+    assert "belay.view_job_payload" in call("list_jobs", search="input")
+
+
 def test_reads_workflow() -> None:
     create_user("view_job")
     flow = Workflow("order")
