@@ -19,7 +19,7 @@ from django.db.models import F, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
 from django_belay._compat.django import CopyOnChainMixin
-from django_belay.models import Job, JobQuerySet, retrying_condition
+from django_belay.models import UNRESOLVED, Job, JobQuerySet, retrying_condition
 
 #: Maximum number of consecutive jobs examined by one scan.
 SCAN_LIMIT: Final = 100_000
@@ -73,6 +73,7 @@ class QueryPlan:
         groups: Predicates on state, queue and kind.
         group_filter: The same predicates as a ``Q`` object.
         has_retrying: Whether retrying jobs match although their groups do not. They have their own index.
+        has_unresolved: The same for unresolved failures.
         is_selective: Whether an index narrows the result to a few jobs, regardless of other filters.
         is_by_identifier: Whether a search matched an identifier, so that no text was searched.
         has_unindexed: Whether any filter has no index.
@@ -82,6 +83,7 @@ class QueryPlan:
     groups: tuple[Callable[[Group], bool], ...] = ()
     group_filter: Q = _ALL
     has_retrying: bool = False
+    has_unresolved: bool = False
     is_selective: bool = False
     is_by_identifier: bool = False
     has_unindexed: bool = False
@@ -163,6 +165,13 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         queryset.plan = replace(queryset.plan, has_retrying=True)
         return queryset
 
+    def filter_unresolved(self, *, or_retrying: bool = False) -> Self:
+        """Filter by unresolved failures, and optionally by retrying jobs."""
+        condition = UNRESOLVED | retrying_condition() if or_retrying else UNRESOLVED
+        queryset = self.filter_groups(condition, lambda group: False)
+        queryset.plan = replace(queryset.plan, has_unresolved=True, has_retrying=or_retrying)
+        return queryset
+
     def filter_selective(self, condition: Q) -> Self:
         """Filter by an indexed condition that matches few jobs."""
         queryset = super().filter(condition)
@@ -233,6 +242,8 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         )
         running = _sorted_ids(jobs.filter(state="running"), id_range, limit)
         ids = {job_id for (job_id,) in rows} | set(running)
+        if self.plan.has_unresolved:
+            ids.update(_sorted_ids(jobs.filter(UNRESOLVED), id_range, limit))
         if self.plan.has_retrying:
             ids.update(_ids_in_range(jobs.filter(state="ready", attempt__gt=0), id_range)[:limit])
         return sorted(ids, reverse=not id_range.ascending)[:limit]

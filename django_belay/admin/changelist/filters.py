@@ -100,6 +100,7 @@ class StateFilter(ChoiceFilter):
             ("scheduled", pgettext_lazy("jobs", "scheduled")),
             ("retrying", pgettext_lazy("jobs", "retrying")),
             ("failing", pgettext_lazy("jobs", "failed or retrying")),
+            ("unresolved", pgettext_lazy("jobs", "failed, not dismissed")),
             ("unfinished", pgettext_lazy("jobs", "unfinished")),
         ]
 
@@ -111,6 +112,8 @@ class StateFilter(ChoiceFilter):
         if value == "scheduled":
             ready = jobs.filter_groups(Q(state="ready"), lambda group: group.state == "ready")
             return ready.filter(~retrying_condition(), ready_at__gt=conf.clock().now())
+        if value == "unresolved":
+            return jobs.filter_unresolved()
         if value in ("retrying", "failing"):
             return jobs.filter_retrying(or_states=["failed"] if value == "failing" else [])
         return jobs.filter_groups(Q(state=value), lambda group: group.state == value)

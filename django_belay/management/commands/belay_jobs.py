@@ -43,7 +43,7 @@ FLAG_TYPES: dict[str, dict[str, Any]] = {
 
 
 class Command(PrintingCommand):
-    help = "Lists, shows, retries, forks, cancels, reschedules, moves, freezes, unfreezes and erases jobs."
+    help = "Lists, shows, retries, dismisses, forks, cancels, reschedules, moves, freezes, unfreezes and erases jobs."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
