@@ -104,3 +104,18 @@ def decode(data: JSON) -> Any:
     for tag in data.keys() & _TAGS:
         return _DECODERS[_TAGS[tag]](decode(data[tag]))
     return {key: decode(item) for key, item in data.items()}
+
+
+def to_plain(data: JSON) -> JSON:
+    """Return a result of ``clean()`` without its type tags, for display. A model instance becomes a name."""
+    match data:
+        case list():
+            return [to_plain(item) for item in data]
+        case {"$Model": [label, _database, pk]}:
+            return f"{label} {to_plain(pk)}"
+        case {"$dict": list(items)}:
+            return {key: to_plain(item) for key, item in items}
+        case dict():
+            tags = data.keys() & _TAGS
+            return data[tags.pop()] if tags else {key: to_plain(item) for key, item in data.items()}
+    return data

@@ -30,6 +30,7 @@ from django_belay.registry import JobDefinition, Unique, registry
 from .actions.forms import JSONTextField
 from .argument_fields import OMITTED, TIME_HELP, ArgumentField, parse_time
 from .base import BelayModelAdmin, has_perm
+from .formatting import get_now
 from .history import log_changes
 from .payload import sanitize
 from .typed_fields import ParsedField
@@ -156,7 +157,8 @@ class JobEnqueueAdmin(BelayModelAdmin):
         elif job.duplicate and definition.options.unique:
             text = gettext("No job was enqueued because job %(id)s has the same unique key.")
         else:
-            log_changes(request, [Job(pk=job_id, kind=definition.kind)], lambda: gettext("Enqueued by hand."))
+            row = Job(pk=job_id, kind=definition.kind)
+            log_changes(request, [row], lambda: gettext("Enqueued by hand."), at=get_now())
             text = (
                 gettext("This job is debounced, so the call was merged into job %(id)s, which was waiting.")
                 if job.duplicate

@@ -86,7 +86,7 @@ class CancelForm(ActionForm):
         label=_("Reason"),
         required=False,
         max_length=MAX_TEXT,
-        help_text=_("Recorded in the job’s errors and history."),
+        help_text=_("Stored with the job. Only users who can view payloads see it."),
         widget=forms.TextInput(attrs={"class": "vTextField"}),
     )
 
