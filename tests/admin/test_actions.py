@@ -169,7 +169,7 @@ def test_cancel_records_reason(admin_client: Client) -> None:
     wait_for_index()
     assert run_action(admin_client, "cancel", job.id, reason="wrong import") == ["1 job was cancelled."]
     assert belay.get_row(job.id).errors[-1]["reason"] == "wrong import"  # type: ignore[index, call-overload]
-    assert history(job.id) == ["Cancelled. Reason: wrong import"]
+    assert history(job.id) == ["Cancelled."]
 
 
 def test_history_lookup_skips_older_log_entries(admin_client: Client, admin_user: Any) -> None:

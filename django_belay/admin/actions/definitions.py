@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
@@ -125,10 +124,6 @@ def _clear(job_id: int, name: str) -> Controlled:
     )
 
 
-def _cancel_log_message(params: ActionParams) -> str:
-    return gettext("Cancelled. Reason: %(reason)s") % params if params["reason"] else gettext("Cancelled.")
-
-
 def _move_log_message(params: ActionParams) -> str:
     if params["priority"] is None:
         return gettext("Moved to queue %(queue)s.") % params
@@ -245,8 +240,9 @@ _ALL: Final = (
         },
         title=ngettext_lazy("Run %(count)s job now", "Run %(count)s jobs now", "count"),
         success_message=ngettext_lazy("%(count)s job is due now.", "%(count)s jobs are due now.", "count"),
-        perform=lambda ids, params: _for_each(ids, lambda job_id: client.reschedule(job_id, timedelta(0))),
+        perform=lambda ids, params: _for_each(ids, lambda job_id: repair.run_now(job_id, params)),
         log_message=lambda params: gettext("Rescheduled to run now."),
+        form=repair.RunNowForm,
     ),
     Action(
         name="cancel",
@@ -261,7 +257,7 @@ _ALL: Final = (
             "%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"
         ),
         perform=lambda ids, params: bulk.cancel(bulk.where(ids=ids), reason=params["reason"]),
-        log_message=_cancel_log_message,
+        log_message=lambda params: gettext("Cancelled."),
         form=CancelForm,
         note=_("Workflow jobs that depend on a cancelled job are also cancelled."),
         order="dependents first",
@@ -283,7 +279,7 @@ _ALL: Final = (
             "%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"
         ),
         perform=lambda ids, params: bulk.cancel(bulk.where(ids=ids), reason=params["reason"]),
-        log_message=_cancel_log_message,
+        log_message=lambda params: gettext("Cancelled."),
         form=CancelForm,
         note=_(
             "If this action is interrupted, run it again on the same jobs, even if they are already "
@@ -407,7 +403,10 @@ _ALL: Final = (
         permission=actions.Erase.permission,
         effects=_effects(
             actions.Erase.states,
-            _("The input, meta, result, step values, events, signals and error messages are overwritten."),
+            _(
+                "The input, meta, result, step values, events, signals, error messages and cancel reasons "
+                "are overwritten."
+            ),
         ),
         title=ngettext_lazy(
             "Erase the payload of %(count)s job", "Erase the payloads of %(count)s jobs", "count"
@@ -415,9 +414,10 @@ _ALL: Final = (
         success_message=ngettext_lazy(
             "The payload of %(count)s job was erased.", "The payloads of %(count)s jobs were erased.", "count"
         ),
-        perform=_apply(actions.Erase),
+        perform=lambda ids, params: bulk.erase_payload(bulk.where(ids=ids)),
         log_message=lambda params: gettext("Payload erased."),
         note=_("This cannot be undone. Backups and server logs are not affected."),
+        batch_size=100,
     ),
 )
 

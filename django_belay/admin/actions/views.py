@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
+from functools import partial
 from typing import Any
 
 from django.contrib import messages
@@ -22,7 +24,7 @@ from django.utils.translation import ngettext, ngettext_lazy
 
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
-from django_belay.admin.formatting import DisplayCount, state_badge
+from django_belay.admin.formatting import DisplayCount, get_now, state_badge
 from django_belay.admin.history import log_changes
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
@@ -207,7 +209,7 @@ class JobActionsAdmin(JobListAdmin):
             return self._render_result(request, action, run)
         problem = ""
         try:
-            has_remaining = advance(run, action, jobs, lambda done: _log(request, action, run, done))
+            has_remaining = advance(run, action, jobs, partial(_log, request, action, run, get_now()))
         except BelayError as error:
             has_remaining, problem = True, str(error)
         if has_remaining:
@@ -219,7 +221,7 @@ class JobActionsAdmin(JobListAdmin):
         assert action.page is not None
         assert run.ids is not None
         result = action.page(run.ids[0], has_perm(request, "view_job_payload"))
-        _log(request, action, run, [Job(pk=run.ids[0])])
+        _log(request, action, run, get_now(), [Job(pk=run.ids[0])])
         return self.render_page(request, action.name, str(action.label), back=_return_url(run), **result)
 
     def _render_progress(
@@ -349,8 +351,8 @@ def _format_ids(skipped: SkippedJobs) -> str:
     return ids if skipped.count <= len(skipped.ids) else _("%(ids)s and others") % {"ids": ids}
 
 
-def _log(request: HttpRequest, action: Action, run: ActionRun, done: list[Job]) -> None:
-    log_changes(request, _load_kinds(done), lambda: action.log_message(run.params or {}))
+def _log(request: HttpRequest, action: Action, run: ActionRun, at: datetime, done: list[Job]) -> None:
+    log_changes(request, _load_kinds(done), lambda: action.log_message(run.params or {}), at=at)
 
 
 def _load_kinds(jobs: list[Job]) -> list[Job]:
