@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 from django.db.models import Q
-from django.db.models.lookups import Exact, In
+from django.db.models.lookups import Exact
 
-from django_belay import bulk, client
+from django_belay import bulk, client, conf
 from django_belay._api.timezones import to_aware, to_project_time
 from django_belay.contract.actions import Retry
 from django_belay.contract.erasure import ERASED
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.wait_record import parse_utc_timestamp
-from django_belay.inspection.last_error import ErrorSummary, LastError
+from django_belay.inspection.last_error import ErrorSummary, FailureKey
 from django_belay.models import Job
 from django_belay.routers import BelayRouter
 from django_belay.storage.base import Controlled
@@ -30,7 +30,12 @@ __all__ = ["FailureGroup", "Failures", "count_retrying", "group_failures"]
 MAX_JOBS: Final = 2_000
 #: Counting stops at this number of retrying jobs in all queues.
 MAX_RETRYING: Final = 100_000
-#: The failures that the engine records without an exception.
+#: A search ignores further words.
+MAX_WORDS: Final = 20
+#: The longest period that a group's trend covers, and the number of parts into which it is divided.
+TREND_PERIOD: Final = timedelta(hours=24)
+TREND_SLOTS: Final = 24
+#: The failures that the engine records without an exception. ``FailureKey`` has the same list.
 ERROR_CODES: Final = ("budget_exceeded", "lease_expired")
 #: The reason that ``retry_now()`` gives for skipping an erased job.
 PAYLOAD_ERASED: Final = "the payload was erased"
@@ -49,9 +54,11 @@ class FailureGroup:
         location: The line of project code that raised the exception or called the code that did, if known.
         failed: The number of failed jobs.
         retrying: The number of jobs that wait for a retry.
+        dismissed: How many of the failed jobs are dismissed, if those are included.
         first_seen: When one of these jobs first failed with this exception.
         last_seen: When one of these jobs last failed.
-        sample_id: The ID of the job that failed last.
+        sample_id: The ID of the job that failed last, among those that match the search.
+        trend: How many of the jobs last failed in each of 24 equal parts of ``Failures.period``, oldest first.
     """
 
     kind: str
@@ -59,9 +66,11 @@ class FailureGroup:
     location: str
     failed: int = 0
     retrying: int = 0
+    dismissed: int = 0
     first_seen: datetime
     last_seen: datetime
     sample_id: int
+    trend: list[int] = field(default_factory=list)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -72,11 +81,13 @@ class Failures:
         groups: The groups, largest first.
         older: If only some failed jobs were read, the value of ``before`` that reads the next ones.
         more_retrying: Whether only some retrying jobs were read.
+        period: The time up to now, or up to ``before``, that trends cover: 24 hours, or less if ``older`` is later.
     """
 
     groups: list[FailureGroup] = field(default_factory=list)
     older: datetime | None = None
     more_retrying: bool = False
+    period: timedelta = TREND_PERIOD
 
 
 def group_failures(
@@ -85,58 +96,97 @@ def group_failures(
     kind: str | None = None,
     before: datetime | None = None,
     by_error: bool = True,
+    search: str = "",
+    include_dismissed: bool = False,
 ) -> Failures:
-    """Group the 2,000 jobs that failed last and the newest 2,000 retrying jobs.
+    """Group the 2,000 unresolved jobs that failed last and the newest 2,000 retrying jobs.
 
     Args:
         queue: Only jobs in this queue.
         kind: Only jobs of this kind.
         before: Only failed jobs that finished at or before this time.
         by_error: Whether to group by exception and location as well as by kind.
+        search: Only groups with a job that has each of these words, in any case, in its kind or, with
+            ``by_error``, in its exception, location or message. Kinds are also searched among older jobs.
+        include_dismissed: Whether to include dismissed and expected failures.
     """
     filters = {name: value for name, value in {"queue": queue, "kind": kind}.items() if value is not None}
     jobs = stored_jobs().filter(**filters).annotate(summary=ErrorSummary("errors"))
     jobs = jobs.values_list("pk", "kind", "state", "finished_at", "inserted_at", "summary")
+    newest = (jobs.failed() if include_dismissed else jobs.unresolved()).order_by("-finished_at")
     finished = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=to_project_time(before))
-    failed = list(jobs.failed().filter(finished).order_by("-finished_at")[: MAX_JOBS + 1])
+    failed = list(newest.filter(finished)[: MAX_JOBS + 1])
     retrying = list(jobs.retrying().order_by("-pk")[: MAX_JOBS + 1]) if before is None else []
+    rows, words = failed[:MAX_JOBS] + retrying[:MAX_JOBS], search.casefold().split()[:MAX_WORDS]
+    older = failed[MAX_JOBS][3] if len(failed) > MAX_JOBS else None
+    if older and words:
+        in_kind = (Q(kind__icontains=word) for word in words)
+        rows += newest.filter(*in_kind, finished_at__lte=older)[:MAX_JOBS]
 
-    groups: dict[tuple[str, str, str], FailureGroup] = {}
-    for job_id, job_kind, state, finished_at, inserted_at, summary in failed[:MAX_JOBS] + retrying[:MAX_JOBS]:
-        error_type, message, location, at, first_type, first_at = orjson.loads(summary)
-        exception = error_type or (message if message in ERROR_CODES else "")
-        key = (job_kind, str(exception), str(location or "")) if by_error else (job_kind, "", "")
-        last = parse_utc_timestamp(at) or to_aware(finished_at or inserted_at)
-        assert last is not None
-        first = (parse_utc_timestamp(first_at) if first_type == error_type else None) or last
-        if (group := groups.get(key)) is None:
-            group = groups[key] = FailureGroup(
-                kind=key[0],
-                exception=key[1],
-                location=key[2],
-                first_seen=first,
-                last_seen=last,
-                sample_id=job_id,
-            )
-        group.failed += state == "failed"
-        group.retrying += state != "failed"
-        group.first_seen = min(group.first_seen, first)
-        if last > group.last_seen:
-            group.last_seen, group.sample_id = last, job_id
-    return Failures(
-        groups=sorted(groups.values(), key=lambda group: -group.failed - group.retrying),
-        older=to_aware(failed[MAX_JOBS][3]) if len(failed) > MAX_JOBS else None,
-        more_retrying=len(retrying) > MAX_JOBS,
+    by_cause: defaultdict[tuple[str, str, str], list[_Failure]] = defaultdict(list)
+    for row in {row[0]: row for row in rows}.values():
+        failure = _read_failure(row, by_error=by_error)
+        by_cause[failure.cause].append(failure)
+    older, end = older and to_aware(older), (before and to_aware(before)) or conf.clock().now()
+    # The trend must not show a time whose failures were not read as a time without failures.
+    period = min(TREND_PERIOD, max(end - older, timedelta(seconds=1))) if older else TREND_PERIOD
+    groups = [
+        _build_group(members, matches, end, period)
+        for members in by_cause.values()
+        if (matches := [member for member in members if all(word in member.text for word in words)])
+    ]
+    groups.sort(key=lambda group: (group.failed + group.retrying, group.last_seen), reverse=True)
+    return Failures(groups=groups, older=older, more_retrying=len(retrying) > MAX_JOBS, period=period)
+
+
+class _Failure(NamedTuple):
+    """The last error of one job. ``text`` is what a search may match."""
+
+    job_id: int
+    cause: tuple[str, str, str]
+    text: str
+    is_final: bool
+    is_dismissed: bool
+    first: datetime
+    last: datetime
+
+
+def _read_failure(row: tuple[Any, ...], *, by_error: bool) -> _Failure:
+    job_id, kind, state, finished_at, inserted_at, summary = row
+    error_type, message, location, at, dismissed, first_type, first_at = orjson.loads(summary)
+    exception = error_type or (message if message in ERROR_CODES else "")
+    cause = (kind, str(exception), str(location or "")) if by_error else (kind, "", "")
+    text = " ".join((*cause, str(message or ""))) if by_error else kind
+    last = parse_utc_timestamp(at) or to_aware(finished_at or inserted_at)
+    assert last is not None
+    first = (parse_utc_timestamp(first_at) if first_type == error_type else None) or last
+    is_final = state == "failed"
+    return _Failure(job_id, cause, text.casefold(), is_final, is_final and dismissed is True, first, last)
+
+
+def _build_group(
+    members: Sequence[_Failure], matches: Sequence[_Failure], end: datetime, period: timedelta
+) -> FailureGroup:
+    kind, exception, location = members[0].cause
+    # A worker's clock may be slightly ahead, so a future time counts as the present.
+    ages = Counter(int(max(end - member.last, timedelta(0)) / period * TREND_SLOTS) for member in members)
+    return FailureGroup(
+        kind=kind,
+        exception=exception,
+        location=location,
+        failed=sum(member.is_final for member in members),
+        retrying=sum(not member.is_final for member in members),
+        dismissed=sum(member.is_dismissed for member in members),
+        first_seen=min(member.first for member in members),
+        last_seen=max(member.last for member in members),
+        sample_id=max(matches, key=lambda member: member.last).job_id,
+        trend=[ages[age] for age in reversed(range(TREND_SLOTS))],
     )
 
 
 def error_condition(exception: str, location: str) -> Q:
     """Return the condition that selects the jobs with the exception and location of a ``FailureGroup``."""
-    error_type, message = LastError("errors", part="type"), LastError("errors", part="error")
-    if exception in ERROR_CODES:
-        return Q(Exact(error_type, ""), Exact(message, exception))
-    condition = Q(Exact(error_type, exception), Exact(LastError("errors", part="location"), location))
-    return condition if exception else condition & ~Q(In(message, ERROR_CODES))
+    return Q(Exact(FailureKey("errors"), f"{exception}@{location}"))
 
 
 def stored_jobs() -> Any:

@@ -48,17 +48,34 @@ class IsUnresolved(_ErrorsFunc):
     output_field = BooleanField()
 
 
+class FailureKey(_ErrorsFunc):
+    """The text ``exception@location`` of the job's ``FailureGroup``."""
+
+    postgresql = (
+        "(SELECT concat(COALESCE(NULLIF(e ->> 'type', ''), "
+        "CASE WHEN e ->> 'error' IN ('budget_exceeded', 'lease_expired') THEN e ->> 'error' END), "
+        "'@', e ->> 'location') FROM (SELECT %(expressions)s -> -1 OFFSET 0) AS l (e))"
+    )
+    sqlite = (
+        "(SELECT COALESCE(NULLIF(t, ''), CASE WHEN m IN ('budget_exceeded', 'lease_expired') THEN m END, '') "
+        "|| '@' || COALESCE(l, '') FROM "
+        "(SELECT json_extract(%(expressions)s, '$[#-1].type') AS t, json_extract(%(expressions)s, '$[#-1].error') "
+        "AS m, json_extract(%(expressions)s, '$[#-1].location') AS l))"
+    )
+
+
 class ErrorSummary(_ErrorsFunc):
-    """A JSON array of the last error's type, message, location and time, and the first one's type and time.
+    """A JSON array of the last error's type, message, location, time and mark, and the first one's type and time.
 
     The column holds a traceback per attempt, and PostgreSQL decompresses it again for each reference.
     """
 
     postgresql = (
         "(SELECT json_build_array(e #> '{1,type}', e #> '{1,error}', e #> '{1,location}', e #> '{1,at}', "
-        "e #> '{0,type}', e #> '{0,at}')::text FROM jsonb_path_query_array(%(expressions)s, '$[0,last]') AS e)"
+        "e #> '{1,dismissed}', e #> '{0,type}', e #> '{0,at}')::text "
+        "FROM jsonb_path_query_array(%(expressions)s, '$[0,last]') AS e)"
     )
     sqlite = (
         "json_extract(%(expressions)s, '$[#-1].type', '$[#-1].error', '$[#-1].location', '$[#-1].at', "
-        "'$[0].type', '$[0].at')"
+        "'$[#-1].dismissed', '$[0].type', '$[0].at')"
     )

@@ -160,7 +160,7 @@ def test_confirmation_query_count_is_bounded(
     ids = [make_failed_job() for _ in range(12)]
     wait_for_index()
     act(admin_client, "retry", ids=ids[0])
-    with django_assert_max_num_queries(9):
+    with django_assert_max_num_queries(10):
         act(admin_client, "retry", ids=ids)
 
 
@@ -181,9 +181,7 @@ def test_history_lookup_skips_older_log_entries(admin_client: Client, admin_user
     since = Job.objects.get(pk=job.id).inserted_at
     assert entries_since(LogEntry.objects.all(), since).count() < 20
     for page in ("change", "history"):
-        assert "wrong import" in page_text(
-            admin_client.get(reverse(f"admin:belay_job_{page}", args=[job.id]))
-        )
+        assert "Cancelled." in page_text(admin_client.get(reverse(f"admin:belay_job_{page}", args=[job.id])))
 
 
 def test_cancelling_running_job_requests_cancellation(admin_client: Client) -> None:

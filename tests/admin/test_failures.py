@@ -22,13 +22,14 @@ from prometheus_client import CollectorRegistry
 
 from django_belay import client as belay
 from django_belay import failures, job
+from django_belay.admin.actions import scope
 from django_belay.contract.outcome import Failed, Retried, iso
 from django_belay.contrib.prometheus import BelayCollector
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.testing import drain
 from tests.admin.helpers import act, confirm, insert, page_text, user_with
-from tests.integration.manual_worker import run
+from tests.integration.manual_worker import ack, claim, run
 
 pytestmark = pytest.mark.django_db
 
@@ -67,7 +68,22 @@ def jobs_url(query: str) -> str:
 
 
 def group_queries(page: Any) -> list[str]:
-    return [unescape(query) for query in re.findall(r'name="query" value="(.*?)"', page.content.decode())]
+    return [unescape(query) for query in re.findall(r'name="group" value="(.*?)"', page.content.decode())]
+
+
+def act_on_groups(browser: Client, action: str, *groups: str, query: str = "") -> Any:
+    return act(browser, action, group=groups, from_query=query, **{"from": "failures"})
+
+
+def criteria(page: Any) -> list[str]:
+    return list(page.context["criteria"])
+
+
+def fail_with(kind: str = "shop.pay", queue: str = "default", **error: Any) -> int:
+    job_id = insert(kind=kind, queue=queue)
+    ack(claim(queue=queue)[0], Failed(error={"type": "OSError", "error": "boom", **error}))
+    wait_for_index()
+    return job_id
 
 
 def test_retrying_excludes_scheduled_sleeping_and_due_jobs(admin_client: Client) -> None:
@@ -135,16 +151,15 @@ def test_each_group_selects_exactly_its_jobs(admin_client: Client) -> None:
     for error in ({"error": "lease_expired"}, {"error": "budget_exceeded"}, {"error": "** (RuntimeError)"}):
         expected.append({insert(kind="Shop.Worker")})
         run(Failed(error=error))
-    over_budget = expected.pop(-2)
     wait_for_index()
     page = admin_client.get(reverse(PAGE))
-    queries = [query for query in group_queries(page) if query.startswith("state=failing")]
-    assert sorted(sorted(listed(admin_client, jobs_url(query))) for query in queries) == list(
-        map(sorted, expected)
-    )
-    assert listed(admin_client, jobs_url("failure=budget_exceeded@")) == over_budget
+    queries = group_queries(page)
+    found = [sorted(listed(admin_client, jobs_url(f"state=failing&{query}"))) for query in queries]
+    assert sorted(found) == list(map(sorted, expected))
+    confirmations = [act_on_groups(admin_client, "retry", query) for query in queries]
+    assert [sorted(row[0] for row in each.context["preview"]) for each in confirmations] == found
+    assert sum("with a higher budget" in page_text(each) for each in confirmations) == 1
     for text in (
-        "with a higher budget",
         "Worker lost (lease expired)",
         "Other errors",
         "no address",
@@ -158,9 +173,9 @@ def test_each_group_selects_exactly_its_jobs(admin_client: Client) -> None:
 def test_retry_and_cancel_change_only_the_group(admin_client: Client) -> None:
     smtp = fail("smtp", 2) + fail("smtp", for_good=False)
     [failed], [retrying] = fail("key"), fail("key", for_good=False)
-    retry_smtp, _, _, cancel_key = group_queries(admin_client.get(reverse(PAGE)))
-    confirm(admin_client, "retry", act(admin_client, "retry", query=retry_smtp))
-    confirm(admin_client, "cancel", act(admin_client, "cancel", query=cancel_key), reason="")
+    retry_smtp, cancel_key = group_queries(admin_client.get(reverse(PAGE)))
+    confirm(admin_client, "retry", act_on_groups(admin_client, "retry", retry_smtp))
+    confirm(admin_client, "cancel", act_on_groups(admin_client, "cancel", cancel_key), reason="")
     assert {job.pk for job in Job.objects.ready()} == set(smtp)
     assert [belay.get(job_id).state for job_id in (failed, retrying)] == ["failed", "cancelled"]
     assert {int(entry.object_id) for entry in LogEntry.objects.all()} == {*smtp, retrying}
@@ -178,8 +193,18 @@ def test_errors_require_the_payload_permission(viewer: Client) -> None:
     fail("key")
     fail("smtp")
     page = viewer.get(reverse(PAGE))
-    assert "failures.send Failed 2" in page_text(page)
-    assert not re.search("KeyError|SMTP|test_failures|<form[^>]*/act/", page.content.decode())
+    assert "failures.send 2 0" in page_text(page)
+    assert not re.search("KeyError|SMTP|test_failures|/act/", page.content.decode())
+    for text, groups in (("KeyError", 0), ("email", 0), ("test_failures", 0), ("send", 1)):
+        assert len(viewer.get(reverse(PAGE), {"q": text}).context["groups"]) == groups
+    operator = user_with("view_job", "dismiss_job", name="operator")
+    [group] = group_queries(operator.get(reverse(PAGE)))
+    page = act_on_groups(operator, "dismiss", group)
+    assert criteria(page) == ["Jobs of kind failures.send, with any error."]
+    assert not re.search("KeyError|SMTP|email", page.content.decode())
+    assert act_on_groups(operator, "dismiss", f"{group}&failure=KeyError@").status_code == 403
+    assert act_on_groups(viewer, "dismiss", group).status_code == 403
+    assert confirm(operator, "dismiss", page) == ["2 jobs were dismissed."]
     assert viewer.get(jobs_url("failure=KeyError@")).status_code == 403
     assert user_with("view_queue").get(reverse(PAGE)).status_code == 403
 
@@ -189,7 +214,7 @@ def test_older_failures_are_on_the_next_page(admin_client: Client, monkeypatch: 
     fail("key")
     fail("smtp", 2)
     first = admin_client.get(reverse(PAGE))
-    assert "Failed 2+" in page_text(first)
+    assert "2+ 0" in page_text(first)
     assert "KeyError" not in page_text(first)
     older = re.search(r'href="([^"]*)" rel="next"', first.content.decode())
     assert older
@@ -201,10 +226,120 @@ def test_errors_are_escaped(admin_client: Client) -> None:
     insert(kind=bad)
     run(Failed(error=dict.fromkeys(("type", "error", "location", "traceback", "at"), bad)))
     wait_for_index()
-    for query in ({}, {"kind": bad}, {"queue": f"{bad}\0", "before": bad}):
+    for query in ({}, {"kind": bad}, {"q": bad, "dismissed": bad}, {"queue": f"{bad}\0", "before": bad}):
         page = admin_client.get(reverse(PAGE), query)
         assert page.status_code == 200
         assert b"<script>alert" not in page.content
+    [group] = group_queries(admin_client.get(reverse(PAGE)))
+    for page in (act_on_groups(admin_client, "retry", group), act(admin_client, "retry", query=f"q={bad}")):
+        assert "Retry 1 job" in page_text(page)
+        assert b"<script>alert" not in page.content
+
+
+def test_dismissed_and_expected_failures_leave_the_page(admin_client: Client) -> None:
+    first, second, kept = fail_with(), fail_with(type="KeyError"), fail_with(location="shop:1 in pay")
+    expected = fail_with(expected=True)
+    groups = [query for query in group_queries(admin_client.get(reverse(PAGE))) if "shop%3A1" not in query]
+    page = act_on_groups(admin_client, "dismiss", *groups)
+    assert confirm(admin_client, "dismiss", page) == ["2 jobs were dismissed."]
+    logged = LogEntry.objects.values_list("object_id", "change_message")
+    assert set(logged) == {(str(first), "Dismissed."), (str(second), "Dismissed.")}
+    assert {job.pk for job in Job.objects.failed() if job.is_dismissed} == {first, second}
+    [group] = admin_client.get(reverse(PAGE)).context["groups"]
+    assert listed(admin_client, group["failed_url"]) == {kept}
+    assert listed(admin_client, jobs_url("state=unresolved")) == {kept}
+    assert act_on_groups(admin_client, "retry", *groups).context["preview"] == []
+
+    everything = admin_client.get(reverse(PAGE), {"dismissed": 1}).context["groups"]
+    assert [(group["failed"], group["dismissed"]) for group in everything] == [(2, 1), (1, 0), (1, 1)]
+    confirm(admin_client, "retry", act_on_groups(admin_client, "retry", *groups, query="dismissed=1"))
+    assert {job.pk for job in Job.objects.ready() if not job.is_dismissed} == {first, second, expected}
+    ack(claim()[0], Failed(error={"error": "again"}))
+    wait_for_index()
+    assert Job.objects.unresolved().count() == 2
+
+
+def test_group_is_not_cut_off_when_counting_stops(
+    admin_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scope, "MAX_COUNTED_IN_GROUPS", 1)
+    for _ in range(3):
+        fail_with()
+    page = act_on_groups(admin_client, "dismiss", "kind=shop.pay&failure=OSError@")
+    assert "Dismiss 1+ job" in page_text(page)
+    assert confirm(admin_client, "dismiss", page) == ["3 jobs were dismissed."]
+
+
+def test_invalid_selections_change_nothing(admin_client: Client) -> None:
+    fail_with()
+    page = act_on_groups(admin_client, "dismiss", query="q=pay")
+    assert page.url == f"{reverse(PAGE)}?q=pay"
+    assert "Select at least one group" in page_text(admin_client.get(page.url))
+    assert act_on_groups(admin_client, "dismiss", "kind=%00").status_code == 400
+    assert act_on_groups(admin_client, "dismiss", *["kind=shop.pay"] * 51).status_code == 400
+    assert act_on_groups(admin_client, "dismiss", "").context["preview"] == []
+
+
+def test_search_selects_whole_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    oldest = fail_with("mail.send", type="KeyError")
+    order, latest = fail_with(error="No order 4711"), fail_with()
+    located = fail_with(location="shop.mail:7 in pay")
+
+    def search(text: str) -> list[tuple[int, int]]:
+        return [(group.sample_id, group.failed) for group in failures.group_failures(search=text).groups]
+
+    assert search("ORDER 4711") == [(order, 2)]
+    assert search("oserror") == [(latest, 2), (located, 1)]
+    assert search("keyerror 4711") == []
+    monkeypatch.setattr(failures, "MAX_JOBS", 2)
+    assert search("mail") == [(located, 1), (oldest, 1)]
+
+
+def test_trend_covers_only_the_time_whose_failures_were_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    for hours in (30, 23.5, 2.5, 2.5, -0.01):
+        fail_with(at=iso(timezone.now() - timedelta(hours=hours)))
+    found = failures.group_failures()
+    assert (found.period, found.groups[0].trend) == (timedelta(hours=24), [1, *[0] * 20, 2, 0, 1])
+    monkeypatch.setattr(failures, "MAX_JOBS", 2)
+    assert failures.group_failures().period < timedelta(hours=1)
+
+
+def test_confirmation_names_the_groups_and_the_queue(admin_client: Client) -> None:
+    fail_with(location="shop:1 in pay")
+    in_queue = fail_with(queue="mail", location="shop:1 in pay")
+    groups = ("kind=shop.pay&failure=OSError@shop:1+in+pay", "kind=shop.ship&failure=lease_expired@")
+    page = act_on_groups(admin_client, "retry", *groups, query="queue=mail")
+    assert criteria(page) == [
+        "Jobs of kind shop.pay whose last error is “OSError” at shop:1 in pay.",
+        "Jobs of kind shop.ship whose last error is “Worker lost (lease expired)”.",
+        "Only jobs in queue mail.",
+    ]
+    assert "Retry 1 job" in page_text(page)
+    assert f"shop.pay {in_queue} failed OSError: boom" in page_text(page)
+
+
+@pytest.mark.parametrize(
+    ("query", "lines"),
+    [
+        ("", ["No filter is set, so every job is selected."]),
+        (
+            "q=boom&state=failing&queue=default&workflow=&p=older-9",
+            ["Search: “boom”", "State: failed or retrying", "Queue: default"],
+        ),
+        ("failure=OSError@shop:1&attempt__gt=0", ["Failure: OSError shop:1", "attempt__gt = 0"]),
+        (
+            "finished_at__range__gte_0=2020-01-02&finished_at__range__gte_1=03:00"
+            "&finished_at__range__lte_0=2100-01-01&parent=7",
+            ["Finish time: from 2020-01-02 03:00 until 2100-01-01", "Parent: 7"],
+        ),
+    ],
+)
+def test_confirmation_names_the_filters(admin_client: Client, query: str, lines: list[str]) -> None:
+    job_id = fail_with()
+    page = act(admin_client, "retry", query=query)
+    assert criteria(page) == lines
+    assert all(line in page_text(page) for line in lines)
+    assert criteria(act(admin_client, "retry", ids=[job_id], query=query)) == []
 
 
 class ElsewhereRouter:

@@ -82,6 +82,7 @@ class ActionRun:
     Attributes:
         ids: The individually selected jobs, or ``None`` for all jobs that match ``query``.
         query: The changelist query string, or ``None`` if the action was started elsewhere.
+        groups: The selected failure groups, if any. ``query`` is then that of the failures page.
         back: The URL of the page from which the action was started.
         pinned_ids: The original matches of ``query``, if there were few. It may match other jobs later.
         max_id: The highest job ID when the action was requested. Newer jobs are excluded.
@@ -101,6 +102,7 @@ class ActionRun:
     action: str
     ids: list[int] | None = None
     query: str | None = None
+    groups: list[str] = field(default_factory=list)
     back: str = ""
     pinned_ids: list[int] | None = None
     max_id: int = 0

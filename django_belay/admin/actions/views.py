@@ -24,6 +24,7 @@ from django.utils.translation import ngettext, ngettext_lazy
 
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
+from django_belay.admin.error_display import get_error_message
 from django_belay.admin.formatting import DisplayCount, get_now, state_badge
 from django_belay.admin.history import log_changes
 from django_belay.admin.job_query import JobListQuerySet
@@ -34,7 +35,7 @@ from django_belay.exceptions import BelayError
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, JobState
 
-from . import scope
+from . import scope, selection
 from .definitions import ACTIONS, Action, Text
 from .forms import ActionForm
 from .progress import ActionRun, SkippedJobs, advance
@@ -143,13 +144,19 @@ class JobActionsAdmin(JobListAdmin):
         if "run" in request.POST:
             return self._continue_run(request, action)
         ids = _parse_ids(request.POST.getlist("ids")) or None
-        query = request.POST.get("query")
-        if ids is None and query is None:
-            raise BadRequest("Either 'ids' or 'query' is required.")
+        query, back = request.POST.get("query"), _origin_url(request.POST)
+        groups = [] if ids else request.POST.getlist("group")
+        if groups:
+            query = request.POST.get("from_query", "")
+        elif ids is None and query is None:
+            if request.POST.get("from") != "failures":
+                raise BadRequest("Either 'ids' or 'query' is required.")
+            self.message_user(request, _("Select at least one group first."), messages.WARNING)
+            return HttpResponseRedirect(back)
         if action.is_single and len(ids or ()) != 1:
             raise BadRequest("This action takes exactly one job ID.")
-        run = scope.create_run(action, ids=ids, query=query, back=_origin_url(request.POST))
-        return self.confirm(request, action, run)
+        run = scope.create_run(action, ids=ids, query=query, back=back)
+        return self.confirm(request, action, replace(run, groups=groups))
 
     def confirm(
         self, request: HttpRequest, action: Action, run: ActionRun, form: ActionForm | None = None
@@ -157,9 +164,10 @@ class JobActionsAdmin(JobListAdmin):
         """Display the confirmation page, with the job count and the action's effect for each state."""
         jobs = self._selected_jobs(request, run)
         to_change = scope.to_change(action, jobs)
-        changed = scope.count_by_state(to_change, run, limit=scope.MAX_COUNTED)
+        limit = scope.MAX_COUNTED_IN_GROUPS if run.groups else scope.MAX_COUNTED
+        changed = scope.count_by_state(to_change, run, limit=limit)
         skipped = scope.count_by_state(scope.to_skip(action, jobs), run, limit=scope.MAX_COUNTED_SKIPS)
-        is_truncated = changed.has_more and jobs.requires_scan
+        is_truncated = changed.has_more and jobs.requires_scan and not run.groups
         # Scanning the whole table could be slow, so limit the action to the jobs that were counted.
         run.cursor = changed.oldest - 1 if is_truncated else 0
         changed = replace(changed, has_more=changed.has_more and not is_truncated)
@@ -168,7 +176,6 @@ class JobActionsAdmin(JobListAdmin):
         run.pinned_ids = list(changed.newest) if can_pin else None
         for state, count in skipped.by_state.items():
             run.skip("wrong_state", state, count=count, has_more=skipped.has_more)
-        preview = Job.objects.filter(pk__in=changed.newest[:MAX_LISTED_JOBS]).only("pk", "kind", "state")
         context: dict[str, Any] = {
             "title": _title(action, run),
             "action": action,
@@ -179,9 +186,9 @@ class JobActionsAdmin(JobListAdmin):
             "impact": action.describe_impact(to_change) if action.describe_impact is not None else "",
             "effects": [*_effect_rows(changed, action.effects), *_effect_rows(skipped, {})],
             "heading": _("Selected jobs") if run.total <= MAX_LISTED_JOBS else _("Most recent selected jobs"),
-            "preview": [
-                (job.pk, sanitize(str(job)), state_badge(job.state)) for job in preview.order_by("-pk")
-            ],
+            "criteria": self._describe_selection(request, run),
+            "is_grouped": bool(run.groups),
+            "preview": list(_preview_rows(request, changed.newest[:MAX_LISTED_JOBS])),
             "back": _return_url(run),
         }
         return self.render_page(request, "confirm", **context)
@@ -259,10 +266,31 @@ class JobActionsAdmin(JobListAdmin):
         """Return the jobs that currently match the run's IDs or query string."""
         if run.ids is not None:
             return scope.select_by_ids(run.ids)
+        if run.groups:
+            return selection.select_groups(request, run.groups, run.query or "")
         try:
             return self.get_selection(request, run.query or "").queryset
         except IncorrectLookupParameters as error:
             raise BadRequest("'query' is not a valid changelist query string.") from error
+
+    def _describe_selection(self, request: HttpRequest, run: ActionRun) -> list[str]:
+        """Return the errors and filters that select the run's jobs, unless they were selected by ID."""
+        if run.ids is not None:
+            return []
+        if run.groups:
+            return list(
+                selection.describe_groups(run.groups, run.query or "", is_retry=run.action == "retry")
+            )
+        filters = selection.describe_filters(self.get_selection(request, run.query or ""))
+        return list(filters) or [_("No filter is set, so every job is selected.")]
+
+
+def _preview_rows(request: HttpRequest, ids: Sequence[int]) -> Iterator[tuple[int, str, str, str]]:
+    """Yield each job's ID, name, state badge and, if the user may view it, last error."""
+    errors = selection.load_last_errors(ids) if has_perm(request, "view_job_payload") else {}
+    for job in Job.objects.filter(pk__in=ids).only("pk", "kind", "state").order_by("-pk"):
+        message = get_error_message(errors.get(job.pk, {})) if job.state in ("failed", "ready") else None
+        yield job.pk, sanitize(str(job)), state_badge(job.state), message.line if message else ""
 
 
 def _parse_ids(texts: Sequence[str]) -> list[int]:

@@ -19,7 +19,7 @@ CREATE INDEX belay_jobs_retrying_idx ON belay_jobs (state) WHERE state = 'ready'
 CREATE INDEX belay_jobs_ended_idx ON belay_jobs (state, finished_at) WHERE finished_at IS NOT NULL
 
 -- The condition must match IsUnresolved in inspection/last_error.py.
-CREATE INDEX belay_jobs_unresolved_idx ON belay_jobs (state, finished_at)
+CREATE INDEX belay_jobs_unresolved_idx ON belay_jobs (state, finished_at, kind, queue)
   WHERE state = 'failed' AND json_type(errors, '$[#-1].dismissed') IS NOT 'true'
     AND json_type(errors, '$[#-1].expected') IS NOT 'true'
 
