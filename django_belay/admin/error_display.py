@@ -53,7 +53,7 @@ def describe_error(entry: dict[str, Any]) -> str:
         return _("Job cancelled")
     number = entry.get("attempt")
     if type(number) is not int:  # Other SDKs may store arbitrary text here.
-        return _("Failed")
+        return _("Erased.") if entry.get("error") == "$erased" else _("Failed")
     return format_html(_("Attempt {number} failed"), number=number)
 
 
@@ -66,7 +66,7 @@ def describe_exception(exception: str) -> str:
 def get_error_message(entry: dict[str, Any]) -> Payload | None:
     """Return the error's message as an expandable payload, or ``None`` if it has no message."""
     parts = [entry.get("type"), entry.get("error"), entry.get("detail"), entry.get("reason")]
-    texts = [str(part) for part in parts if part and str(part) not in _ENGINE_ERRORS]
+    texts = [str(part) for part in parts if part and str(part) not in (*_ENGINE_ERRORS, "$erased")]
     text = sanitize(": ".join(dict.fromkeys(texts)))
     if not text or type(entry.get(OMITTED)) is int:
         return None

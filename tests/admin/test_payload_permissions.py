@@ -6,17 +6,21 @@ import re
 from html import unescape
 
 import pytest
+from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.auth.models import User
+from django.core.management import call_command
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
 from django_belay import client as belay
-from django_belay.contract.outcome import Failed
+from django_belay.contract.outcome import Cancelled, Failed
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.models import Job, Signal
 from django_belay.storage.base import CronRow
-from tests.admin.helpers import user_with
+from tests.admin.helpers import run_action, user_with
 from tests.admin.test_changelist import insert
-from tests.integration.manual_worker import run, storage
+from tests.integration.manual_worker import ack, claim, run, storage
 
 pytestmark = pytest.mark.django_db
 
@@ -63,3 +67,55 @@ def test_full_signal_link_quotes_scope_and_name(admin_client: Client) -> None:
     match = re.search(r'href="([^"]*of=signal[^"]*)"', page)
     assert match
     assert admin_client.get(unescape(match[1])).content.decode() == "x" * 10_000
+
+
+def pages_showing(browser: Client, job_id: int, text: str) -> set[str]:
+    wait_for_index()
+    urls = {page: reverse(f"admin:belay_job_{page}", args=[job_id]) for page in ("change", "history", "tree")}
+    urls |= {"list": reverse("admin:belay_job_changelist"), "index": reverse("admin:index")}
+    return {page for page, url in urls.items() if text in browser.get(url).content.decode()}
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("action", ["cancel", "cancel_tree"])
+def test_cancel_reason_is_payload(
+    admin_client: Client, viewer: Client, action: str, is_running: bool
+) -> None:
+    job = belay.enqueue_job("belay_testapp.echo", {"value": 1})
+    running = claim()[0] if is_running else None
+    run_action(admin_client, action, job.id, reason="Jane is insolvent")
+    assert "change" in pages_showing(admin_client, job.id, "Jane")
+    assert not pages_showing(viewer, job.id, "Jane")
+    assert LogEntry.objects.get().change_message == "Cancelled."
+    if running:
+        ack(running, Cancelled(reason="cancel_requested"))
+    run_action(admin_client, "erase", job.id)
+    assert not pages_showing(admin_client, job.id, "Jane")
+    assert "Jane" not in str([*Job.objects.values(), *Signal.objects.values()])
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "Cancelled. Reason",
+        "Cancelled through MCP. Reason",
+        "Abgebrochen. Grund",
+        "Annulé. Motif ",
+        "Annulée. Motif\xa0",
+        "İptal edildi. Neden",
+    ],
+)
+def test_reason_that_a_released_version_logged(
+    admin_client: Client, admin_user: User, viewer: Client, start: str
+) -> None:
+    job, other = (belay.enqueue_job("belay_testapp.echo", {"value": 1}) for _ in range(2))
+    job.cancel()
+    wait_for_index()
+    LogEntry.objects.log_actions(admin_user.pk, Job.objects.all(), CHANGE, f"{start}: Jane is insolvent")
+    assert pages_showing(admin_client, job.id, "Jane") == {"change", "history"}
+    assert not pages_showing(viewer, job.id, "Jane")
+    call_command("belay_jobs", "erase", str(job.id))
+    assert dict(LogEntry.objects.values_list("object_id", "change_message")) == {
+        str(job.id): start.partition(".")[0] + ".",
+        str(other.id): f"{start}: Jane is insolvent",
+    }

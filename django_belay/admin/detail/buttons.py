@@ -11,6 +11,7 @@ from django.http import HttpRequest
 from django.utils.translation import gettext as _
 
 from django_belay.admin.actions.definitions import ACTIONS
+from django_belay.admin.approval_query import can_answer
 from django_belay.admin.base import has_perm
 from django_belay.admin.error_display import get_errors
 from django_belay.admin.urls import page_url
@@ -60,8 +61,12 @@ class JobButtons:
         job, action = self.job, ACTIONS[name]
         if job.state not in action.effects or not action.is_allowed(self.request):
             return False
+        if name == "dismiss":
+            return not job.is_dismissed
         if job.is_erased:
             return name == "cancel_tree"
+        if name == "run_now" and job.needs_approval:
+            return can_answer(self.request)
         can_retry = job.state in Retry.states
         if name == "retry_budget":
             has_budget = job.budget_usd_micros is not None or job.budget_tokens is not None
@@ -75,7 +80,7 @@ class JobButtons:
         if job.state == "failed" and _is_over_budget(job):
             return ("retry_budget",)
         if job.state in Retry.states:
-            return () if self._other_pages() else ("retry",)
+            return () if self._other_pages() else ("retry", "dismiss")
         if job.state == "awaiting":
             if job.await_name == MESSAGE_SIGNAL:
                 return ("cancel",)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
@@ -15,13 +15,14 @@ from django.db.models.functions import Cast, Length
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
 
+from django_belay._api import admin_log, form_data
 from django_belay.admin.history import entries_since
 from django_belay.admin.payload import MAX_BYTES, format_full_value
 from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
-from django_belay.contract.approval_record import REQUEST
+from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.names import STATE_SIGNAL, job_scope, read_scopes
+from django_belay.contract.names import STATE_SIGNAL, job_scope, read_scopes, without_until
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE
 from django_belay.contract.step_history import HIDDEN, plain_value
@@ -102,6 +103,7 @@ class HistoryPage:
         total: The number of steps on all pages.
         events: The latest events in this page's time range. ``older_events`` is true if there are more.
         awaited: The names of the signals that the job's await columns stand for.
+        approvals: The IDs of the approval requests that this page's steps and signals belong to.
     """
 
     steps: Sequence[dict[str, Any]] = ()
@@ -112,6 +114,7 @@ class HistoryPage:
     older_events: bool = False
     signals: Sequence[dict[str, Any]] = ()
     awaited: Sequence[str] = ()
+    approvals: frozenset[str] = frozenset()
     actions: Sequence[LogEntry] = ()
     children: ChildSummary = field(default_factory=ChildSummary)
 
@@ -124,11 +127,6 @@ class HistoryPage:
     def until(self) -> datetime | None:
         """The end of this page's time range, or ``None`` on the latest page."""
         return self.steps[-1]["inserted_at"] if self.back and self.steps else None
-
-    @property
-    def approvals(self) -> set[str]:
-        """The IDs of the approval requests on this page."""
-        return {row["name"].removeprefix(REQUEST) for row in self.steps if row["name"].startswith(REQUEST)}
 
     def covers(self, timestamp: datetime | None) -> bool:
         """Return whether ``timestamp`` is in this page's time range. ``None`` belongs to the latest page."""
@@ -151,13 +149,15 @@ def read_history_page(job: Job, *, back: int, with_payloads: bool) -> HistoryPag
         total=total,
     )
     events = list(_between(_events(job.pk, with_payloads), page)[: EVENTS_PER_PAGE + 1])
+    signals = _signals(job, with_payloads)
     return replace(
         page,
         events=events[:EVENTS_PER_PAGE][::-1],
         older_events=len(events) > EVENTS_PER_PAGE,
-        signals=_signals(job, with_payloads),
+        signals=signals,
         awaited=_awaited(job),
-        actions=_actions(job),
+        approvals=_approvals(job.pk, [row["name"] for row in (*page.steps, *signals)]),
+        actions=list(_actions(job, with_payloads)),
         children=_children(job.pk),
     )
 
@@ -218,11 +218,29 @@ def _between(events: Any, page: HistoryPage) -> Any:
 def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
     """Return the job's published value and the most recent signals in the scopes that it can read."""
     scopes = read_scopes(job.pk, job.workflow_id, job.await_scope)
-    rows = _with_payload(
-        Signal.objects.filter(scope__in=scopes).exclude(name__in=HIDDEN_SIGNALS), with_payloads
-    )
+    rows = Signal.objects.filter(scope__in=scopes).exclude(name__in=HIDDEN_SIGNALS)
     rows = rows.order_by(Case(When(name=STATE_SIGNAL, then=0), default=1), "-inserted_at")
-    return list(rows.values("scope", "name", "inserted_at", "size", "content")[:MAX_SIGNALS])
+    return read_signal_rows(rows, MAX_SIGNALS, with_payloads=with_payloads)
+
+
+def read_signal_rows(signals: QuerySet[Any], limit: int, *, with_payloads: bool) -> list[dict[str, Any]]:
+    """Load up to ``limit`` signals with their ``size``, and their ``content`` if it is small."""
+    rows = _with_payload(signals, with_payloads)
+    return list(rows.values("scope", "name", "inserted_at", "size", "content")[:limit])
+
+
+def _approvals(job_id: int, names: Sequence[str]) -> frozenset[str]:
+    """Return the approval requests that steps or signals with these names belong to."""
+    requests = {REQUEST + get_call(name) for name in names}
+    found = Step.objects.filter(job_id=job_id, name__in=requests).values_list("name", flat=True)
+    return frozenset(name.removeprefix(REQUEST) for name in found)
+
+
+def get_call(name: str) -> str:
+    """Return the ID of the approval request that a step would belong to."""
+    if name.startswith("$await:"):
+        return without_until(name).removeprefix("$await:").rpartition(":")[0]
+    return name.removeprefix(REQUEST).removeprefix(ANSWER)
 
 
 def _awaited(job: Job) -> Sequence[str]:
@@ -242,11 +260,14 @@ def _with_payload(rows: Any, allowed: bool) -> Any:
     return rows.annotate(size=size).annotate(content=content)
 
 
-def _actions(job: Job) -> Sequence[LogEntry]:
-    """Return the job's most recent admin log entries."""
+def _actions(job: Job, with_payloads: bool) -> Iterator[LogEntry]:
+    """Yield the job's most recent admin log entries."""
     entries = LogEntry.objects.filter(content_type=get_content_type_for_model(job), object_id=str(job.pk))
     rows = entries_since(entries, job.inserted_at).select_related("user")
-    return list(rows.order_by("-action_time")[:MAX_LOG_ENTRIES])
+    for entry in rows.order_by("-action_time", "-pk")[:MAX_LOG_ENTRIES]:
+        if not with_payloads:
+            entry.change_message = admin_log.remove_reason(entry.change_message)
+        yield entry
 
 
 def signal_key(scope: str, name: str) -> str:
@@ -276,6 +297,7 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
         value = envelope.decode_or_opaque(value)
     if source == "step":
         value = plain_value(name, value)
+        value = form_data.to_plain(value) if _approvals(job_id, [name]) else value
     return format_full_value(value.as_json() if isinstance(value, Opaque) else value)
 
 

@@ -13,11 +13,11 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
+from django_belay.admin.durations import format_elapsed
 from django_belay.admin.error_display import is_backing_off
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
-    format_duration,
     format_number,
     format_relative,
     format_time,
@@ -28,7 +28,7 @@ from django_belay.admin.formatting import (
 )
 from django_belay.admin.payload import format_name, sanitize
 from django_belay.admin.urls import JobUrls
-from django_belay.contract import fork
+from django_belay.contract import fork, messages
 from django_belay.contract.cleanup import Cancellation
 from django_belay.contract.debounce import current_key, is_debounced, is_next, next_key
 from django_belay.contract.messages import MESSAGE_SIGNAL
@@ -83,34 +83,39 @@ def read_dependencies(job: Job) -> Dependencies:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusSummary:
-    """A builder for the status messages on the job detail page, with one method per state."""
+    """A builder for the status messages on the job detail page, with one method per state.
+
+    ``obstacle`` describes the pause or limit of the queue that holds the job back, if any.
+    """
 
     job: Job
     history: HistoryPage
     now: datetime
-    queue_is_paused: bool = False
+    obstacle: str = ""
     dependencies: Dependencies = field(default_factory=Dependencies)
 
     def get_messages(self) -> list[str]:
         """Return the status messages, most important first."""
         if self.job.state not in STATES:
             return [_("Unknown state. It may have been set by another SDK.")]
-        messages = list(getattr(self, f"_{self.job.state}")())
+        sentences = list(getattr(self, f"_{self.job.state}")())
+        if self.obstacle:
+            sentences.insert(1, self.obstacle)
         if getattr(self.job, "is_erased", False):
-            messages.append(_("The payload was erased, so the job cannot run again."))
-        return messages
+            sentences.append(_("The payload was erased, so the job cannot run again."))
+        return sentences
 
     def _ready(self) -> Iterator[str]:
         due = self.job.ready_at or self.job.inserted_at
         if due > self.now:
             yield self._describe_delay(due)
+        elif self.obstacle:
+            yield format_html(_("Due since {when}."), when=format_timestamp(due, self.now))
         else:
             text = _("Due since {when}. Waiting for a worker on queue {queue}.")
             yield format_html(text, when=format_timestamp(due, self.now), queue=format_name(self.job.queue))
         if is_debounced(self.job.unique_key) and self.job.started_at is None:
             yield _("The job is debounced. Another call replaces its arguments and can postpone it.")
-        if self.queue_is_paused:
-            yield _("The queue is paused, so no jobs will start.")
 
     def _describe_delay(self, due: datetime) -> str:
         """Explain whether a job that is not yet due is backing off, sleeping, scheduled or snoozed."""
@@ -165,9 +170,7 @@ class StatusSummary:
             )
             yield format_html(text, name=name, when=format_timestamp(until, self.now))
         else:
-            text = _(
-                "The wait for signal {name} timed out at {when}. Waiting for a worker to resume the job."
-            )
+            text = _("The wait for signal {name} timed out at {when}. The job is due to resume.")
             yield format_html(text, name=name, when=format_timestamp(until, self.now))
         if job.await_scope and job.await_scope != job_scope(job.pk):
             yield format_html(_("Signal scope: {scope}."), scope=format_name(job.await_scope))
@@ -233,13 +236,13 @@ class StatusSummary:
 
     def _succeeded(self) -> Iterator[str]:
         job = self.job
-        if job.started_at is None or job.finished_at is None:
-            yield format_html(_("Succeeded at {when}."), when=self._finish_time())
+        if not (duration := format_elapsed(job, self.now)):
+            text = _("Succeeded at {when}.")
+        elif job.was_retried:  # type: ignore[attr-defined]
+            text = _("Succeeded at {when}, after a retry. Its last run took {duration}.")
         else:
             text = _("Succeeded at {when}, {duration} after it first started.")
-            yield format_html(
-                text, when=self._finish_time(), duration=format_duration(job.finished_at - job.started_at)
-            )
+        yield format_html(text, when=self._finish_time(), duration=duration)
 
     def _failed(self) -> Iterator[str]:
         text = ngettext(
@@ -248,6 +251,8 @@ class StatusSummary:
             self.job.attempt,
         )
         yield format_html(text, when=self._finish_time(), count=self.job.attempt)
+        if self.job.is_dismissed:
+            yield _("The failure was dismissed, so it no longer counts as a problem.")
 
     def _cancelled(self) -> Iterator[str]:
         yield format_html(_("Cancelled at {when}."), when=self._finish_time())
@@ -300,6 +305,8 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
     match None if "meta" in job.get_deferred_fields() else job.meta:
         case {fork.ORIGIN_KEY: {"job": int(origin)}}:
             rows.append((_("Forked from"), link(str(origin), "job_change", origin)))
+        case {messages.PREVIOUS_KEY: {"job": int(previous)}}:
+            rows.append((_("Continuation of"), link(str(previous), "job_change", previous)))
     if cancellation := Cancellation.handled_by(job.kind, job.unique_key):
         rows.append((_("Cleanup of"), link(str(cancellation.job_id), "job_change", cancellation.job_id)))
     elif job.state == "cancelled" and job.started_at is not None:

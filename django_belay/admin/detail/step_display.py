@@ -10,6 +10,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_belay._api import form_data
 from django_belay.admin.formatting import format_number, format_time, format_timestamp, parse_timestamp
 from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
@@ -178,7 +179,7 @@ def _answer(name: str, value: Any, now: datetime) -> StepDescription | None:
             template, tone = _("Request {name} was rejected"), "bad"
         case _:
             return None
-    details = {key: value[key] for key in ("by", "comment", "data") if value.get(key)}
+    details = {key: form_data.to_plain(value[key]) for key in ("by", "comment", "data") if value.get(key)}
     return StepDescription(
         text=format_html(template, name=format_name(name)), tone=tone, value=details or NO_VALUE
     )

@@ -6,16 +6,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final
 
+from django.conf import settings
 from django.template.defaultfilters import filesizeformat
+from django.utils import translation
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import gettext_noop, ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
 from django_belay.admin.formatting import (
+    DisplayCount,
     format_cost,
     format_duration,
     format_number,
@@ -25,8 +29,10 @@ from django_belay.admin.formatting import (
 )
 from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
+from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.fork import failed_steps, get_point
 from django_belay.contract.names import (
+    CANCEL_SIGNAL,
     CHILDREN_SIGNAL,
     STATE_SIGNAL,
     STEER_SIGNAL,
@@ -34,16 +40,25 @@ from django_belay.contract.names import (
     job_scope,
     spawn_key_prefix,
 )
+from django_belay.contract.settlement import DOOMED
 from django_belay.contract.step_history import unwrap
 from django_belay.models import Job
 
-from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, read_events, signal_key
+from .messages import read_replies, read_unread
+from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, get_call, read_events, signal_key
 from .step_display import NO_VALUE, StepDescription, describe_internal_step, describe_unfinished_wait
 
 #: This many consecutive events or more are collapsed into one entry.
 MIN_COLLAPSED: Final = 4
 #: Shorter gaps between entries are not labeled.
 MIN_GAP: Final = timedelta(minutes=1)
+
+#: The admin log messages that the timeline recognizes.
+_RETRIED: Final = (gettext_noop("Retried."), "Retried through MCP.")
+_ANSWERED: Final = (
+    gettext_noop("Approved request %(request)s of job %(job)s."),
+    gettext_noop("Rejected request %(request)s of job %(job)s."),
+)
 
 Decode = Callable[[Any], Any]
 
@@ -55,6 +70,7 @@ class TimelineEntry:
     Attributes:
         key: An identifier that is stable across refreshes.
         at: The timestamp, or ``None`` if none was recorded.
+        position: For an entry without a timestamp, the time at which to list it.
         tone: The color, one of ``good``, ``bad``, ``wait``, ``run`` and ``still``.
         details: The formatted duration and cost.
         trace: The traceback of an error.
@@ -67,6 +83,7 @@ class TimelineEntry:
 
     key: str
     at: datetime | None
+    position: datetime | None = None
     tone: str
     text: str
     details: Sequence[str] = ()
@@ -92,17 +109,17 @@ class Timeline:
     def build(self) -> tuple[list[TimelineEntry], dict[str, Any]]:
         """Return the entries and the pagination context for a page of steps.
 
-        The entries are in time order. One without a timestamp follows the previous one of its type.
+        The entries are in time order. One without a timestamp or position follows the previous one of its type.
         """
         streams = (
-            self._start(), self._signals(), self._steps(), self._events(), self._unlinked_children(),
-            self._errors(), self._actions(), self._finish(),
+            self._start(), self._signals(), self._steps(), self._replies(), self._events(),
+            self._unlinked_children(), self._errors(), self._actions(), self._finish(),
         )  # fmt: skip
         dated: list[tuple[datetime, TimelineEntry]] = []
         for stream in streams:
             last = self.history.since or self.job.inserted_at
             for entry in stream:
-                last = entry.at or last
+                last = entry.at or entry.position or last
                 dated.append((last, entry))
         dated.sort(key=lambda pair: pair[0])
         return _add_times(_collapse_events(entry for _at, entry in dated), self.now), self._step_pages()
@@ -114,6 +131,13 @@ class Timeline:
         older = self.urls.job(self.job.pk, events=page[0]["seq"]) if len(rows) > len(page) else None
         pages = {"steps": self.urls.job(self.job.pk), "older_events": older}
         return _add_times(map(self._event, page), self.now), pages
+
+    def build_unread(self) -> tuple[str, list[TimelineEntry]]:
+        """Return a heading and the entries for the messages that the job has not received."""
+        rows, has_more = read_unread(self.job) if self.with_payloads else ((), False)
+        heading = ngettext("%(count)s unread message", "%(count)s unread messages", len(rows))
+        entries = (self._signal(row, "", itemgetter("payload")) for row in rows)
+        return heading % {"count": DisplayCount(len(rows), has_more=has_more)}, _add_times(entries, self.now)
 
     def _step_pages(self) -> dict[str, Any]:
         total, back = self.history.total, self.history.back
@@ -148,14 +172,14 @@ class Timeline:
         yield TimelineEntry(key="finished", at=job.finished_at, tone=tone, text=text)
 
     def _errors(self) -> Iterator[TimelineEntry]:
-        """Yield failed attempts and cancellations. The last entry's time defaults to ``finished_at``."""
+        """Yield failed attempts and cancellations."""
         errors, failed = get_errors(self.job), failed_steps(self.job)  # type: ignore[arg-type]
-        for index, entry in enumerate(errors, 1):
-            at = parse_timestamp(entry.get("at")) or (self.job.finished_at if index == len(errors) else None)
-            if self.history.covers(at):
+        for index, (entry, (at, position)) in enumerate(zip(errors, self._date_errors(), strict=True), 1):
+            if self.history.covers(position):
                 yield TimelineEntry(
                     key=f"error-{index}",
                     at=at,
+                    position=position,
                     tone="bad" if "error" in entry else "still",
                     text=describe_error(entry),
                     payload=get_error_message(entry) if self.with_payloads else None,
@@ -163,20 +187,50 @@ class Timeline:
                     fork_point=next(reversed(failed), None) if index == len(errors) else None,
                 )
 
+    def _date_errors(self) -> list[tuple[datetime | None, datetime | None]]:
+        """Return the timestamp and the position of each error.
+
+        A cancellation has no timestamp unless it finished the job, so it is listed before the next retry. If
+        that retry was not logged, the time at which the job last became due stands in for it.
+        """
+        job, dates = self.job, list[tuple[datetime | None, datetime | None]]()
+        retries = [entry.action_time for entry in self._find_logged(_RETRIED)]
+        for entry in reversed(get_errors(job)):
+            is_final = not dates and job.state in ("failed", "cancelled")
+            position = at = parse_timestamp(entry.get("at")) or (job.finished_at if is_final else None)
+            if at is None and "reason" in entry:
+                limit = min((later for _at, later in dates if later is not None), default=None)
+                known = retries or ([] if entry["reason"] == DOOMED else [job.ready_at or job.inserted_at])
+                position = max((time for time in known if limit is None or time < limit), default=None)
+            dates.append((at, position))
+        return dates[::-1]
+
+    def _find_logged(self, templates: Sequence[str], **params: object) -> list[Any]:
+        """Return the admin log entries that have one of these messages, in English or the site's language."""
+        with translation.override(settings.LANGUAGE_CODE):
+            texts = {text % params for template in templates for text in (template, _(template))}
+        return [entry for entry in self.history.actions if entry.change_message in texts]
+
+    def _find_answers(self, calls: Iterable[str]) -> list[Any]:
+        """Return the admin log entries for the answers to these approval requests."""
+        if self.job.is_erased:  # type: ignore[attr-defined]
+            return []  # The steps no longer say what the answers were.
+        return [
+            entry for call in calls for entry in self._find_logged(_ANSWERED, request=call, job=self.job.pk)
+        ]
+
     def _steps(self) -> Iterator[TimelineEntry]:
         """Yield the steps. A step has no duration if a wait or failure makes its start time unknown."""
         before = self.history.before
         working_since = self.job.started_at if before is None else before["inserted_at"]
         if before is not None and is_reserved(before["name"]):
             working_since = None
-        failures = [
-            at for entry in get_errors(self.job) if (at := parse_timestamp(entry.get("at"))) is not None
-        ]
-        approvals = self.history.approvals
-        approval_waits = tuple(f"$await:{name}:" for name in approvals)
+        failures = [position for _at, position in self._date_errors() if position is not None]
         for row in self.history.steps:
             at = row["inserted_at"]
-            if row["name"] in approvals or row["name"].startswith(approval_waits):
+            if get_call(row["name"]) in self.history.approvals and not row["name"].startswith(
+                (REQUEST, ANSWER)
+            ):
                 working_since = at  # The request and its answer have entries of their own.
                 continue
             if is_reserved(row["name"]):
@@ -191,7 +245,7 @@ class Timeline:
                 working_since = description.until if description.parks else at
                 continue
             is_known = working_since and at and working_since <= at
-            is_known = is_known and not any(working_since < failure < at for failure in failures)
+            is_known = is_known and not any(working_since <= failure < at for failure in failures)
             yield self._step(row, at - working_since if is_known else None)
             working_since = at
 
@@ -201,11 +255,12 @@ class Timeline:
         payload = build_payload(description.value, url=url) if is_shown else None
         if self.with_payloads and description.error:
             payload = get_error_message(description.error)
+        logged = self._find_answers([get_call(row["name"])]) if row["name"].startswith(ANSWER) else ()
         return TimelineEntry(
             key=f"step-{row['seq']}-{row['name']}",
             at=row["inserted_at"],
             tone=description.tone,
-            text=description.text,
+            text=_attribute(logged[0], description.text) if logged else description.text,
             details=tuple(filter(None, (format_cost(row["usd_micros"]), format_tokens(row["tokens"])))),
             payload=payload,
             jobs=self._spawned(description.spawned),
@@ -247,6 +302,10 @@ class Timeline:
             if row["name"] in hidden or not self.history.covers(row["inserted_at"]):
                 continue
             name = format_name(row["name"])
+            if row["name"] == CANCEL_SIGNAL:
+                reason = get_error_message(row["content"]) if isinstance(row["content"], dict) else None
+                yield replace(self._signal(row, _("Cancellation requested")), payload=reason)
+                continue
             if row["name"] == STEER_SIGNAL:
                 text: str = _("Received steering payload")
             elif row["scope"] == job_scope(self.job.pk):
@@ -254,13 +313,20 @@ class Timeline:
             else:
                 template = _("Received signal {name} in scope {scope}")
                 text = format_html(template, name=name, scope=sanitize(row["scope"]))
-            yield TimelineEntry(
-                key=f"signal-{row['scope']}-{row['name']}",
-                at=row["inserted_at"],
-                tone="wait",
-                text=text,
-                payload=self._payload(row, "signal", signal_key(row["scope"], row["name"])),
-            )
+            yield self._signal(row, text)
+
+    def _replies(self) -> Iterator[TimelineEntry]:
+        for row in read_replies(self.job, self.history) if self.with_payloads else ():
+            yield self._signal(row, _("Replied to a message"), itemgetter("reply"))
+
+    def _signal(self, row: dict[str, Any], text: str, decode: Decode | None = None) -> TimelineEntry:
+        return TimelineEntry(
+            key=f"signal-{row['scope']}-{row['name']}",
+            at=row["inserted_at"],
+            tone="wait",
+            text=text,
+            payload=self._payload(row, "signal", signal_key(row["scope"], row["name"]), decode),
+        )
 
     def _spawned(self, name: str | None) -> Sequence[str]:
         if name is None:
@@ -283,11 +349,11 @@ class Timeline:
             yield TimelineEntry(key="children", at=children.first_at, tone="still", text=text, jobs=links)
 
     def _actions(self) -> Iterator[TimelineEntry]:
-        for entry in self.history.actions:
-            if self.history.covers(entry.action_time):
-                text = format_html(
-                    "{}: {}", format_name(entry.user.get_username()), sanitize(entry.get_change_message())
-                )
+        """Yield the admin log entries, except those of answers, which are shown with their steps."""
+        answers = self._find_answers(self.history.approvals)
+        for entry in reversed(self.history.actions):
+            if self.history.covers(entry.action_time) and entry not in answers:
+                text = _attribute(entry, sanitize(entry.get_change_message()))
                 yield TimelineEntry(key=f"action-{entry.pk}", at=entry.action_time, tone="wait", text=text)
 
     def _payload(
@@ -296,6 +362,11 @@ class Timeline:
         if not self.with_payloads:
             return None
         return build_row_payload(row, self.urls.value(self.job.pk, source, name), decode)
+
+
+def _attribute(entry: Any, text: str) -> str:
+    """Put the name of an admin log entry's user in front of ``text``."""
+    return format_html("{}: {}", format_name(entry.user.get_username()), text)
 
 
 def build_row_payload(row: dict[str, Any], url: str, decode: Decode | None = None) -> Payload | None:

@@ -16,13 +16,13 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 
-from django_belay import queues
-from django_belay._api import control
+from django_belay._api import admin_log, control
 from django_belay._compat.django import redirect_for_missing_object
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
+from django_belay.admin.durations import WAS_RETRIED
 from django_belay.admin.error_display import summarize_last_error
 from django_belay.admin.formatting import get_now, job_badge
 from django_belay.admin.history import entries_since
@@ -30,12 +30,13 @@ from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
 from django_belay.admin.urls import JobUrls, parse_digits
 from django_belay.contract.erasure import ERASED
-from django_belay.contract.messages import CONTINUED
+from django_belay.contract.messages import CONTINUATION_KEYS, CONTINUED
 from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.exceptions import BelayError
 from django_belay.models import Job, retrying_condition
 
 from .buttons import JobButtons
+from .limits import describe_obstacle
 from .queries import (
     PAYLOADS,
     HistoryPage,
@@ -89,6 +90,14 @@ class JobDetailAdmin(JobListAdmin):
             **(extra_context or {}),
         )
 
+    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
+        """Hide the cancel reasons that earlier versions logged, unless the user may view payloads."""
+        response = super().history_view(request, object_id, extra_context)
+        if isinstance(response, TemplateResponse) and not has_perm(request, "view_job_payload"):
+            for entry in (response.context_data or {})["action_list"]:
+                entry.change_message = admin_log.remove_reason(entry.change_message)
+        return response
+
     def get_paginator(self, request: HttpRequest, queryset: Any, *args: Any, **kwargs: Any) -> Any:
         """Limit the history view to entries since the job was inserted, to avoid scanning the whole log."""
         if queryset.model is LogEntry:
@@ -135,7 +144,7 @@ class JobDetailAdmin(JobListAdmin):
         history = read_history_page(job, back=back or 0, with_payloads=with_payloads)
         dependencies = read_dependencies(job)
         status = StatusSummary(
-            job=job, history=history, now=now, queue_is_paused=_is_paused(job), dependencies=dependencies
+            job=job, history=history, now=now, obstacle=describe_obstacle(job, now), dependencies=dependencies
         )
         timeline = Timeline(job=job, history=history, now=now, with_payloads=with_payloads, urls=urls)
         entries, pages = timeline.build() if before is None else timeline.build_events(before)
@@ -156,6 +165,7 @@ class JobDetailAdmin(JobListAdmin):
             "summary": get_summary(job, history.children, now, urls),
             "with_payloads": with_payloads,
             "payloads": _payloads(job, history, urls) if with_payloads else (),
+            "unread": timeline.build_unread(),
             "entries": entries,
             "pages": pages,
             "columns": list(get_columns(job)),
@@ -172,6 +182,7 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     has_request = Exists(unanswered_requests().filter(job_id=OuterRef("pk")))
     queryset = queryset.annotate(
         is_erased=Q(input=ERASED),
+        was_retried=WAS_RETRIED,
         is_retrying=retrying_condition(),
         needs_approval=Q(has_request, ~Q(ready_at__lte=get_now()), state="awaiting"),
     )
@@ -188,10 +199,20 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
 def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, Payload]]:
     payloads = []
     row = {"size": job.result_size, "content": job.result_content}
-    result = build_row_payload(row, urls.value(job.pk, "result"), decode)
-    if result is not None:
-        payloads.append((_("Result"), result))
-    if published := _published(job, history, urls):
+    published = None
+    if bytes(job.result_content or b"") == CONTINUED:
+        with suppress(BelayError):  # The continuation is gone or the storage backend is unavailable.
+            latest = control.follow(control.get_row(job.pk))
+            payloads.append(
+                (_("Latest continuation"), Payload(note=urls.link(str(latest.id), "job_change", latest.id)))
+            )
+            if (value := control.get_published(latest.id)) is not None:
+                published = build_payload(value, url=urls.job(latest.id))
+    else:
+        published = _published(job, history, urls)
+        if result := build_row_payload(row, urls.value(job.pk, "result"), decode):
+            payloads.append((_("Result"), result))
+    if published:
         payloads.append((_("Published value"), published))
     url = urls.value(job.pk, "input")
     if (call := get_arguments(job.kind, job.input)) is not None:
@@ -200,31 +221,19 @@ def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, 
         payloads.append((_("Stored message"), Payload(url=url)))
     else:
         payloads.append((_("Input"), build_payload(job.input, url=url)))
-    if job.meta != {}:
-        payloads.append((_("Meta"), build_payload(job.meta, url=urls.value(job.pk, "meta"))))
+    meta = job.meta
+    if isinstance(meta, dict):  # A continuation's own keys are shown elsewhere on the page.
+        meta = {key: value for key, value in meta.items() if key not in CONTINUATION_KEYS}
+    if meta != {}:
+        payloads.append((_("Meta"), build_payload(meta, url=urls.value(job.pk, "meta"))))
     return payloads
 
 
 def _published(job: Any, history: HistoryPage, urls: JobUrls) -> Payload | None:
-    """Return the value that ``handle.published()`` returns."""
-    if bytes(job.result_content or b"") == CONTINUED:
-        with suppress(BelayError):  # The continuation is gone or the storage backend is unavailable.
-            latest = control.follow(control.get_row(job.pk))
-            if (value := control.get_published(latest.id)) is not None:
-                return build_payload(value, url=urls.job(latest.id))
-        return None
+    """Return the value that the job published or inherited."""
     for row in history.signals:
         if (row["scope"], row["name"]) == (job_scope(job.pk), STATE_SIGNAL):
             return build_row_payload(row, urls.value(job.pk, "signal", signal_key(row["scope"], row["name"])))
     if isinstance(job.meta, dict) and STATE_SIGNAL in job.meta:
         return build_payload(job.meta[STATE_SIGNAL], url=urls.value(job.pk, "meta"))
     return None
-
-
-def _is_paused(job: Job) -> bool:
-    if job.state != "ready":
-        return False
-    try:
-        return queues.get(job.queue).is_paused
-    except BelayError:  # The queue name is invalid or the storage backend is unavailable.
-        return False

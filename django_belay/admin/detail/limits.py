@@ -1,0 +1,67 @@
+"""Why a queue does not let a job start."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from django.db.models import F
+from django.db.models.fields.json import KeyTransform
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+
+from django_belay import client, conf, queues
+from django_belay.admin.payload import format_name
+from django_belay.contract.admission import Limits, WindowUsage, units_spent, window_start
+from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
+from django_belay.contract.slices import Slices
+from django_belay.exceptions import BelayError
+from django_belay.models import Job, RateWindow
+
+
+def describe_obstacle(job: Job, now: datetime) -> str:
+    """Return a sentence about the pause or limit that holds a job back, or an empty string."""
+    is_due = job.state == "ready" if job.ready_at is None else job.ready_at <= now
+    if not (job.state == "ready" or (job.state == "awaiting" and is_due)):
+        return ""
+    try:
+        info, name = queues.get(job.queue), format_name(job.queue)
+        if info.is_paused:
+            return _("The queue is paused, so no jobs will start.")
+        if is_due and _is_at_concurrency_limit(job, info.effective, now):
+            return format_html(_("Queue {queue} has reached its concurrency limit."), queue=name)
+        if is_due and _is_at_rate_limit(job, info.effective.limits):
+            return format_html(_("Queue {queue} has reached its rate limit."), queue=name)
+    except BelayError:  # The queue name is invalid or the storage backend is unavailable.
+        pass
+    return ""
+
+
+def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> bool:
+    limit, partition = options.limits.global_limit, options.limits.partition
+    running = Job.objects.running().filter(queue=job.queue, lease_until__gt=now).order_by()
+    if partition is None:
+        return limit is not None and running.count() >= limit
+    values = running.values_list(KeyTransform(partition.key, F(partition.column)), flat=True)
+    keys = [partition.get_key({partition.key: value}) for value in values[:MAX_LIMIT]]
+    own = partition.get_key(getattr(client.get_row(job.pk), partition.column))
+    return keys.count(own) >= (limit or (options.limit[1] if options.limit else MAX_LIMIT))
+
+
+def _is_at_rate_limit(job: Job, limits: Limits) -> bool:
+    if (rate := limits.rate) is None:
+        return False
+    now = conf.clock().now()
+    if rate.strict:
+        slices, key = Slices(rate, job.queue, now), limits.get_rate_key(client.get_row(job.pk))
+        spent = slices.count_unsliced(_read_counts) + slices.count_sliced(_read_counts, key)
+    else:
+        start = window_start(now, rate.period_s)
+        counts = _read_counts(rate.bucket(job.queue), start - rate.period_s, start)
+        used = WindowUsage(current=counts.get(start, 0), previous=counts.get(start - rate.period_s, 0))
+        spent = units_spent(rate, used, now=now)
+    return max(spent, 0) + max(rate.estimate, 1) > rate.allowed
+
+
+def _read_counts(bucket: str, first: int, last: int) -> dict[int, int]:
+    windows = RateWindow.objects.filter(bucket=bucket, window_start__range=(first, last))
+    return dict(windows.values_list("window_start", "count"))
