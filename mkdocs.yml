@@ -42,6 +42,7 @@ nav:
       - how-to/history.md
       - how-to/admin-themes.md
       - how-to/mcp.md
+      - how-to/alerts.md
       - how-to/monitoring.md
       - how-to/postgresql.md
       - how-to/elixir.md
@@ -70,6 +71,7 @@ nav:
       - reference/errors.md
       - reference/signals.md
       - reference/checks.md
+      - reference/problems.md
       - reference/platforms.md
       - reference/store-v2.md
       - reference/conformance.md

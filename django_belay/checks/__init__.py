@@ -53,6 +53,7 @@ def check_belay(**_: Any) -> list[checks.CheckMessage]:
         messages += _check_journal(config.journal, is_default=config.is_default_journal)
     messages += _check_sqlite_transactions(config)
     messages += _check_dotted_paths(config)
+    messages += _check_alerts(config.alerts)
     for definition in registry:
         messages += _check_job(definition, config)
     messages += _check_steps()
@@ -230,6 +231,8 @@ def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
     paths += [("META", path) for path in config.meta_paths]
     if config.clock_path is not None:
         paths.append(("CLOCK", config.clock_path))
+    if config.alerts is not None and config.alerts.handler_path is not None:
+        paths.append(("ALERTS", config.alerts.handler_path))
     for key, path in paths:
         try:
             value = conf.import_callable(key, path)
@@ -244,6 +247,21 @@ def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
                 "Set it to False to make call_next() wait for the job.",
                 id="belay.W025",
             )
+
+
+def _check_alerts(alerts: conf.AlertSettings | None) -> Iterator[checks.CheckMessage]:
+    if alerts is not None and alerts.handler_path is None and not settings.ADMINS:
+        yield checks.Warning(
+            'BELAY["ALERTS"] is on, but nobody gets the alerts because ADMINS is empty.',
+            hint='Set ADMINS, or BELAY["ALERTS"]["HANDLER"].',
+            id="belay.W031",
+        )
+    if alerts is not None and alerts.site_url is None:
+        yield checks.Warning(
+            "The links in alerts have no host, because ALLOWED_HOSTS does not name one.",
+            hint='Set BELAY["ALERTS"]["SITE_URL"] to an address such as "https://shop.example.org".',
+            id="belay.W032",
+        )
 
 
 def _check_steps() -> Iterator[checks.CheckMessage]:

@@ -20,6 +20,8 @@ from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
 from django_belay.conf import _default_journal
+from django_belay.conf._alerts import AlertSettings as AlertSettings
+from django_belay.conf._alerts import read_alerts
 from django_belay.conf._celery import (
     MAX_JOURNAL_MESSAGE_BYTES,
     MAX_MESSAGE_BYTES,
@@ -129,9 +131,10 @@ class Settings(BaseSettings):
     crons: Mapping[str, CronRow]
     autodiscover_tasks: bool
     celery: CelerySettings | None
+    alerts: AlertSettings | None
 
 
-KEYS = ("STORAGE", "QUEUES", "CRONS", "CELERY", *get_keys(BaseSettings))
+KEYS = ("STORAGE", "QUEUES", "CRONS", "CELERY", "ALERTS", *get_keys(BaseSettings))
 
 
 @lru_cache(maxsize=1)
@@ -254,9 +257,14 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         max_timeout_grace_s=math.inf if "SHUTDOWN_GRACE" in root.values else BaseSettings().shutdown_grace_s,
         autodiscover_tasks="AUTODISCOVER" not in root.values,
         celery=celery,
+        alerts=read_alerts(root),
         **root.read(BaseSettings, **defaults),
     )
     _check_intervals(root, config)
+    if config.alerts and config.journal and config.journal.profile == "strict":
+        root.reject(
+            "ALERTS", 'needs signals, which the "strict" profile lacks', "Use the health view instead."
+        )
     return config, root.problems
 
 

@@ -15,6 +15,7 @@ STATE_SIGNAL: Final = "$state"
 #: The reason given for cancelling a running job, which its ``errors`` cannot hold. Only this SDK writes it.
 CANCEL_SIGNAL: Final = "$cancel"
 #: Signal scopes in which this package keeps its own records. No job waits on them.
+ALERTS_SCOPE: Final = "$alerts"
 CRON_SCOPE: Final = "$cron"
 ON_FAILURE_SCOPE: Final = "$on_failure"
 #: The prefix of the steps that record the worker for each attempt of a Django task. The job's row does not.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
+from django_belay.problems.alerts import Alert
 from django_belay.problems.base import Problem
 from django_belay.problems.rules import find_problems
 
-__all__ = ["Problem", "find_problems"]
+__all__ = ["Alert", "Problem", "find_problems"]

@@ -31,7 +31,7 @@ class Problem:
         text: A description in the active language.
         links: The admin pages that show more.
         queue: The queue that is affected, if there is only one.
-        last_failure: When the latest of the failed jobs failed, if the problem is about those.
+        last_failure: When a job last failed, if the problem is about failing jobs.
     """
 
     key: str

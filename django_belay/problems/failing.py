@@ -39,6 +39,11 @@ class FailingKind:
     has_more: bool = False
     queues: set[str] = field(default_factory=set)
 
+    @property
+    def keeps_retrying(self) -> bool:
+        """Whether the retries alone are a problem."""
+        return self.attempts >= MIN_ATTEMPTS or self.retrying >= MIN_RETRYING
+
 
 def find_failing_kinds() -> list[FailingKind]:
     """Return the kinds that need attention, those with the most failures first."""
@@ -63,9 +68,5 @@ def find_failing_kinds() -> list[FailingKind]:
         item.attempts = max(item.attempts, attempt)
         item.has_more = len(waiting) == MAX_RETRYING
         item.queues.add(queue)
-    failing = [
-        item
-        for item in kinds.values()
-        if item.failed or item.attempts >= MIN_ATTEMPTS or item.retrying >= MIN_RETRYING
-    ]
+    failing = [item for item in kinds.values() if item.failed or item.keeps_retrying]
     return sorted(failing, key=lambda item: (-item.failed - item.retrying, item.kind))

@@ -14,6 +14,7 @@ from django.utils.translation import ngettext
 
 from django_belay import conf
 from django_belay._api.formatting import DisplayCount, format_duration, format_number, format_seconds
+from django_belay.contract.cron import MAX_AGE
 from django_belay.contract.printable import printable
 from django_belay.engine.supervisor.scheduler import MAX_CLOCK_SKEW
 from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
@@ -144,8 +145,9 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
             if count
         )
         link = Link(_("View failures"), "failure_changelist", query={"kind": item.kind})
+        last_failure = metrics.now if item.keeps_retrying else item.last_failure
         queue = min(item.queues) if len(item.queues) == 1 else None
-        yield Problem(f"failing:{item.kind}", "warning", message, (link,), queue, item.last_failure)
+        yield Problem(f"failing:{item.kind}", "warning", message, (link,), queue, last_failure)
 
 
 def _queues(metrics: Metrics) -> Iterator[Problem]:
@@ -278,8 +280,12 @@ def _judge_schedule(schedule: Schedule, metrics: Metrics) -> tuple[Level, str] |
     if schedule.last_slot is not None and schedule.last_slot > metrics.now + MAX_CLOCK_SKEW:
         return "error", _("Schedule %(name)s will not run until %(at)s UTC, because a clock was set ahead.")
     if (missed := metrics.missed_runs.get(schedule.name)) is not None:
-        # Another framework's scheduler may pass over a run on purpose.
-        is_skipped = schedule.catch_up == "none" or schedule.last_slot is None or schedule.scheduler
+        is_skipped = (
+            schedule.catch_up == "none"
+            or schedule.last_slot is None
+            or metrics.now - missed > MAX_AGE
+            or schedule.scheduler is not None  # Another framework may pass over a run on purpose.
+        )
         if not (is_skipped and _has_workers(metrics, "working")):
             return "error", _(
                 "Schedule %(name)s missed its run at %(at)s UTC. Check that a worker is running."

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-import uuid
 from contextlib import suppress
 
 from celery import Celery, signals
@@ -19,14 +18,13 @@ from django_belay.contrib.celery.beat_history import History
 from django_belay.contrib.celery.beat_scheduler import DefaultScheduler, HostedMixin
 from django_belay.contrib.celery.worker import show_logs
 from django_belay.engine.loop import Loop
+from django_belay.engine.supervisor.role import Role
 from django_belay.engine.supervisor.scheduler import MAX_CLOCK_SKEW
 from django_belay.engine.telemetry import cron_log
-from django_belay.exceptions import ConfigurationError, Unavailable
+from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import Storage
 
 HOST_SIGNAL = "beat host"
-#: The time for the claims of workers that start together to arrive. The last one wins.
-CLAIM_S = 0.2
 #: How often a waiting worker checks the host's lease, and how old the host's view of pauses can be.
 POLL_S = 1.0
 STOP_S = 3.0
@@ -55,8 +53,7 @@ class BeatHost:
     def __init__(self, app: Celery, storage: Storage) -> None:
         self._app = app
         self._storage = storage
-        self._id = uuid.uuid4().hex
-        self._ttl = conf.worker_options().lease_ttl / 3
+        self._role = Role(storage, CRON_SCOPE, HOST_SIGNAL, ttl=conf.get().lease_ttl / 3)
         self._stopping = threading.Event()
         self._has_checked_rows = False
         self._loop = Loop("celery-beat", self._run, interval_s=POLL_S, log=cron_log)
@@ -76,12 +73,14 @@ class BeatHost:
             self._report_rows()
             if beat.find_scheduler(self._app) is None and not beat.get_entries(self._app):
                 self._loop.stop()
-            elif self._renew() and not self._stopping.wait(CLAIM_S) and self._renew():
+                return
+            self._check_clock()
+            if self._role.claim(self._stopping):
                 self._host()
         finally:
             connections.close_all()
             if self._stopping.is_set():
-                self._release()
+                self._role.release()
 
     def _report_rows(self) -> None:
         """Log what ``check`` finds only if it may read the database."""
@@ -100,10 +99,11 @@ class BeatHost:
         cron_log.info("This worker now runs Celery's scheduler.")
         try:
             tick_at = read_at = renewed_at = time.monotonic()
-            renewal_s = self._ttl.total_seconds() / 3
+            renewal_s = self._role.ttl.total_seconds() / 3
             while not self._stopping.wait(min(tick_at, renewed_at + renewal_s) - time.monotonic()):
                 if (now := time.monotonic()) >= renewed_at + renewal_s:
-                    if not self._renew():
+                    self._check_clock()
+                    if not self._role.renew():
                         return
                     renewed_at = now
                 if now >= read_at + POLL_S:
@@ -122,19 +122,8 @@ class BeatHost:
         finally:
             scheduler.close()
 
-    def _renew(self) -> bool:
-        """Take or extend the lease, unless another worker holds it."""
-        lease, now = self._storage.find_signal([CRON_SCOPE], HOST_SIGNAL), self._storage.read_clock()
-        if lease and lease.payload != self._id and lease.inserted_at and now - lease.inserted_at < self._ttl:
-            return False
+    def _check_clock(self) -> None:
+        """Refuse to host with a clock set ahead. A run recorded in the future would suspend its schedule."""
+        now = self._storage.read_clock()
         if time.time() - now.timestamp() > MAX_CLOCK_SKEW.total_seconds():
-            # A run that is recorded in the future would suspend its schedule until then.
             raise ConfigurationError("Celery's scheduler does not run on a machine whose clock is set ahead.")
-        self._storage.write_signal(CRON_SCOPE, HOST_SIGNAL, self._id, now=now)
-        return True
-
-    def _release(self) -> None:
-        with suppress(Unavailable):  # The lease expires anyway.
-            lease = self._storage.find_signal([CRON_SCOPE], HOST_SIGNAL)
-            if lease is not None and lease.payload == self._id:
-                self._storage.clear_signal(CRON_SCOPE, HOST_SIGNAL)

@@ -18,6 +18,7 @@ from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import sweeper_log
 from django_belay.exceptions import SchemaError, Unavailable
 from django_belay.management import arguments, output
+from django_belay.problems.alerts import watch_problems
 from django_belay.registry import registry
 
 
@@ -29,7 +30,9 @@ class Command(output.PrintingCommand):
     requires_system_checks = ["belay"]
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--loop", action="store_true", help="Keep sweeping until SIGTERM or Ctrl-C.")
+        parser.add_argument(
+            "--loop", action="store_true", help="Keep sweeping until SIGTERM or Ctrl-C, and send alerts."
+        )
         parser.add_argument(
             "--interval",
             type=arguments.seconds,
@@ -59,7 +62,8 @@ class Command(output.PrintingCommand):
         )
         try:
             if flags["loop"]:
-                self._loop(sweeper, interval_s)
+                with watch_problems(storage):
+                    self._loop(sweeper, interval_s)
                 return
             storage.check_schema()
             changed = sweeper.run_once()

@@ -26,6 +26,7 @@ from django_belay.management.output import command_errors
 from django_belay.management.processes.hooks import supervisor_hooks
 from django_belay.management.processes.worker import Overrides
 from django_belay.management.worker_logging import configure_logging
+from django_belay.problems.alerts import watch_problems
 from django_belay.registry import registry
 
 MIB = 1024 * 1024
@@ -162,7 +163,7 @@ def supervise(overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[s
     configure_logging(overrides.verbosity)
     sentry.report_worker_errors()
     options = overrides.apply(conf.worker_options())
-    with db.storage_for_supervisor() as storage:
+    with db.storage_for_supervisor() as storage, watch_problems(storage):
         services = Services(
             storage=storage,
             clock=conf.clock(),

@@ -1,0 +1,247 @@
+"""What counts as a problem."""
+
+from __future__ import annotations
+
+import json
+from datetime import timedelta
+from io import StringIO
+from types import SimpleNamespace
+
+import psycopg
+import pytest
+from django.core.management import call_command
+from django.db import connection
+from django.utils import timezone
+
+from django_belay import client, conf, queues, schedules
+from django_belay.contract.job import NewJob
+from django_belay.contract.outcome import Failed, Retried, Succeeded
+from django_belay.problems import find_problems
+from django_belay.storage.base import CronRow, NodeRow
+from tests.app import jobs
+from tests.integration.manual_worker import ack, claim, run, storage
+
+pytestmark = pytest.mark.django_db
+ECHO = "belay_testapp.echo"
+BOOM = {"error": "Jane Doe is insolvent"}
+
+
+def found():
+    return {problem.key: problem.level for problem in find_problems()}
+
+
+def texts():
+    return " ".join(problem.text for problem in find_problems())
+
+
+def send_heartbeat(name="web-1:1", *, claimed_ago=0, serves=("default", "mail")):
+    now = conf.clock().now()
+    claimed_at, facts = now - timedelta(seconds=claimed_ago), {"queues": dict.fromkeys(serves, 10)}
+    storage().heartbeat(
+        NodeRow(
+            incarnation=name, node="n", started_at=claimed_at, beat_at=now, claimed_at=claimed_at, facts=facts
+        )
+    )
+
+
+def fail(**marks):
+    jobs.echo.enqueue(1)
+    return run(Failed(error={**BOOM, **marks}))
+
+
+def test_no_workers():
+    assert found() == {}
+    jobs.echo.enqueue(1)
+    assert found() == {"no-workers": "error"}
+    send_heartbeat()
+    assert found() == {}
+
+
+def test_stuck_worker_is_not_also_absent():
+    jobs.echo.enqueue(1)
+    send_heartbeat(claimed_ago=600)
+    assert found() == {"stuck:web-1:1": "error"}
+    assert "has not claimed jobs for 10 min" in texts()
+    send_heartbeat("web-2:1", serves=["mail"])
+    storage().insert_jobs([NewJob(kind="k", queue="forgotten")], now=timezone.now())
+    assert found() == {"stuck:web-1:1": "error", "unserved:forgotten": "error"}
+
+
+def test_paused_queue_with_due_jobs():
+    send_heartbeat()
+    queues.pause("default")
+    assert found() == {}
+    jobs.echo.enqueue(1)
+    assert found() == {"paused:default": "warning"}
+
+
+@pytest.mark.parametrize(
+    ("opts", "running", "reason"),
+    [
+        ({}, 0, "although workers have free slots"),
+        ({"partition": ["input", "tenant"]}, 0, "the same partition key"),
+        ({"global_limit": 1}, 1, "global concurrency limit"),
+        ({"rate": {"allowed": 0, "period": 60}}, 0, "rate limit has been reached"),
+        ({}, 10, "all worker slots are busy"),
+    ],
+)
+def test_long_wait_is_explained(opts, running, reason):
+    send_heartbeat()
+    storage().put_queue("default", opts, now=timezone.now())
+    before = timezone.now() - timedelta(minutes=20)
+    storage().insert_jobs([NewJob(kind="k") for _ in range(running + 1)], now=before)
+    if running:
+        claim(take=running)
+    assert found() == {"backlog:default": "warning"}
+    assert reason in texts()
+
+
+def test_one_failing_kind_in_a_busy_queue():
+    fail()
+    storage().insert_jobs([NewJob(kind="k") for _ in range(40)], now=timezone.now())
+    for job in claim(take=40):
+        ack(job, Succeeded(b"null"))
+    [problem] = find_problems()
+    assert problem.as_dict() == {
+        "key": f"failing:{ECHO}",
+        "level": "warning",
+        "text": f"1 {ECHO} job failed.",
+        "queue": "default",
+    }
+
+
+def test_failures_stay_until_they_are_retried_or_dismissed(belay_clock):
+    first, second = fail(), fail()
+    belay_clock.advance(timedelta(days=2))
+    send_heartbeat()
+    assert texts() == f"2 {ECHO} jobs failed."
+    client.dismiss(first.id)
+    assert texts() == f"1 {ECHO} job failed."
+    client.retry(second.id)
+    assert found() == {}
+
+
+def test_expected_failures_are_no_problem():
+    fail(expected=True)
+    assert found() == {}
+
+
+def retry(job, **marks):
+    ack(job, Retried(error={**BOOM, **marks}, ready_at=timezone.now()))
+
+
+def test_job_that_keeps_failing_is_a_problem_also_while_it_runs():
+    send_heartbeat()
+    jobs.echo.enqueue(1)
+    for _ in range(3):
+        assert found() == {}
+        retry(*claim())
+    assert texts() == f"1 {ECHO} job is retrying after errors."
+    [job] = claim()
+    assert found() == {f"failing:{ECHO}": "warning"}
+    ack(job, Succeeded(b"null"))
+    assert found() == {}
+
+
+@pytest.mark.parametrize(
+    ("count", "expected", "is_found"), [(9, False, False), (10, False, True), (10, True, False)]
+)
+def test_many_retrying_jobs(count, expected, is_found, monkeypatch):
+    monkeypatch.setattr("django_belay.problems.failing.registry", SimpleNamespace(extensions=[object()]))
+    send_heartbeat()
+    storage().insert_jobs([NewJob(kind="k") for _ in range(count)], now=timezone.now())
+    for job in claim():
+        retry(job, expected=expected)
+    assert bool(found()) == is_found
+
+
+def test_unreclaimed_lease():
+    send_heartbeat()
+    before = timezone.now() - timedelta(minutes=10)
+    storage().insert_jobs([NewJob(kind="k")], now=before)
+    claim(now=before)
+    assert found() == {"expired-leases": "error"}
+
+
+def test_invalid_and_unregistered_schedules():
+    rows = {"broken": (ECHO, {"Jane Doe": 1}), "strange": ("no.such", {})}
+    for name, (kind, input) in rows.items():
+        row = CronRow(name=name, expression="@daily", kind=kind, input=input, opts={})
+        storage().put_cron(row, now=timezone.now())
+    assert found() == {"schedule:broken": "error", "schedule:strange": "warning"}
+    assert "Jane Doe" in schedules.get("broken").problem
+    assert "Jane Doe" not in texts()
+
+
+def set_cron(settings, expression, **options):
+    entry = {"expression": expression, "kind": ECHO, "input": {"value": 1}, **options}
+    settings.BELAY = {**settings.BELAY, "CRONS": {"report": entry}}
+
+
+def tick():
+    schedules.make_scheduler(storage()).fire_due()
+    for job in claim(now=conf.clock().now()):
+        ack(job, Succeeded(b"null"))
+
+
+@pytest.mark.parametrize("has_fired", [False, True])
+def test_schedule_that_stopped_firing(belay_clock, settings, has_fired):
+    set_cron(settings, "@every 1h")
+    scheduler = schedules.make_scheduler(storage())
+    scheduler.fire_due()
+    if has_fired:
+        belay_clock.advance(3600)
+        assert scheduler.fire_due()
+        ack(*claim(now=belay_clock.now()), Succeeded(b"null"))
+    assert found() == {}
+    belay_clock.advance(2 * 3600)
+    assert found() == {"schedule:report": "error"}
+    send_heartbeat()
+    tick()
+    # A schedule that has never fired does not catch up, so nothing more can be done about it.
+    assert found() == ({} if has_fired else {"schedule:report": "warning"})
+
+
+def test_edited_schedule_has_not_missed_earlier_runs(belay_clock, settings):
+    set_cron(settings, "@daily")
+    scheduler = schedules.make_scheduler(storage())
+    scheduler.fire_due()
+    belay_clock.advance(timedelta(days=1))
+    scheduler.fire_due()
+    tick()
+    belay_clock.advance(timedelta(days=2))
+    set_cron(settings, "@every 1h")
+    tick()
+    assert schedules.get("report").last_slot is not None
+    assert found() == {}
+
+
+def test_schedule_fired_by_a_clock_set_ahead():
+    schedules.put("report", "@daily", jobs.echo, {"value": 1})
+    slot = timezone.now().replace(microsecond=0) + timedelta(days=30)
+    storage().fire_cron(NewJob(kind="k", cron_name="report", cron_slot=slot), now=timezone.now())
+    send_heartbeat()
+    assert found() == {"schedule:report": "error"}
+
+
+@pytest.mark.postgres
+def test_long_transaction(postgres_server, monkeypatch):
+    monkeypatch.setattr("django_belay.problems.rules.OLD_TRANSACTION_S", 0.0)
+    name = connection.settings_dict["NAME"]
+    with psycopg.connect(postgres_server.dsn, dbname=name, application_name="the report") as other:
+        other.execute("SELECT 1")
+        assert found() == {"long-transaction": "warning"}
+        assert "A transaction from the report has been open for" in texts()
+        assert f"pg_terminate_backend({other.info.backend_pid})" in texts()
+
+
+def test_stats_command_reports_the_same_problems():
+    def stats(*arguments):
+        call_command("belay_stats", *arguments, stdout=(out := StringIO()))
+        return out.getvalue()
+
+    assert stats().startswith("No problems detected.\n")
+    fail()
+    assert stats().startswith(f"Warning: 1 {ECHO} job failed.\n")
+    assert json.loads(stats("--format=json"))["problems"] == [find_problems()[0].as_dict()]
+    assert json.loads(stats("--format=json", "--queue=mail"))["problems"] == []

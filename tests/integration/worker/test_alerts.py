@@ -1,0 +1,233 @@
+"""Alerts about problems and their recovery."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from datetime import timedelta
+from email import message_from_bytes, policy
+from types import SimpleNamespace
+
+import pytest
+from aiosmtpd.controller import Controller
+from django.core.checks import run_checks
+
+from django_belay import bulk, client, conf
+from django_belay.contract.job import Lease, NewJob
+from django_belay.contract.outcome import Failed
+from django_belay.exceptions import Unavailable
+from django_belay.problems import Problem, alerts
+from django_belay.storage.base import Ack
+from tests.integration.manual_worker import claim, storage
+from tests.integration.workers import eventually
+
+pytestmark = pytest.mark.django_db(transaction=True)
+sent = []
+
+
+def handler(alert):
+    sent.append(alert)
+
+
+async def async_handler(alert):
+    sent.append(alert)
+
+
+class Cluster:
+    """Three watchers that take turns to check for problems."""
+
+    def __init__(self, clock):
+        self.clock = clock
+        self.watchers = [alerts.Watcher(storage(), conf.get().alerts) for _ in range(3)]
+
+    def run(self, seconds):
+        """Advance the time, and return the subjects of the alerts that were sent."""
+        before = len(sent)
+        for _ in range(seconds // 30):
+            for watcher in self.watchers:
+                watcher.check()
+            self.clock.advance(30)
+        return [alert.subject for alert in sent[before:]]
+
+    def fail(self, kind="shop.payout", count=1):
+        now = self.clock.now()
+        storage().insert_jobs([NewJob(kind=kind, input={"name": "Jane Doe"}) for _ in range(count)], now=now)
+        for job in claim(take=count, now=now):
+            storage().ack(
+                Ack(lease=Lease.from_job(job), outcome=Failed(error={"error": "Jane Doe"})), now=now
+            )
+
+
+@pytest.fixture
+def cluster(belay_clock, settings, monkeypatch):
+    options = {"HANDLER": f"{__name__}.handler", "SITE_URL": "https://shop.example.org/"}
+    settings.BELAY = {**settings.BELAY, "ALERTS": options}
+    monkeypatch.setattr("django_belay.engine.supervisor.role.CLAIM_S", 0)
+    monkeypatch.setattr(alerts.connections, "close_all", lambda: None)
+    sent.clear()
+    return Cluster(belay_clock)
+
+
+def dismiss_all():
+    assert list(bulk.dismiss(bulk.where(states=["failed"])))
+
+
+def test_failures_are_one_alert_and_one_recovery(cluster):
+    cluster.fail(count=5)
+    assert cluster.run(30) == []
+    cluster.fail("shop.refund")
+    assert cluster.run(90) == ["2 new problems with jobs"]
+    [alert] = sent
+    assert alert.text.startswith(
+        "Warning: 5 shop.payout jobs failed.\nhttps://shop.example.org/admin/belay/failure/?kind=shop.payout\n"
+    )
+    assert "Jane Doe" not in repr(alert)
+    cluster.fail(count=5)
+    assert cluster.run(150) == []
+    dismiss_all()
+    assert cluster.run(150) == ["Resolved: 2 problems with jobs"]
+    assert {problem.key for problem in sent[1].resolved} == {"failing:shop.payout", "failing:shop.refund"}
+
+
+def test_brief_changes_are_not_announced(cluster):
+    cluster.fail()
+    cluster.run(60)
+    dismiss_all()
+    assert cluster.run(90) == []
+    cluster.fail()
+    assert len(cluster.run(90)) == 1
+    dismiss_all()
+    cluster.run(60)
+    cluster.fail()
+    assert cluster.run(90) == []
+
+
+def test_old_failure_does_not_hide_the_next_outage(cluster):
+    cluster.fail()
+    assert len(cluster.run(90)) == 1
+    cluster.clock.advance(timedelta(hours=2))
+    assert cluster.run(90) == []
+    cluster.fail(count=3)
+    assert cluster.run(150) == ["Warning: 4 shop.payout jobs failed."]
+
+
+def test_successor_knows_what_was_announced(cluster):
+    cluster.fail()
+    assert len(cluster.run(90)) == 1
+    cluster.watchers.pop(0).role.release()
+    assert cluster.run(90) == []
+    dismiss_all()
+    assert cluster.run(90) == ["Resolved: 1 shop.payout job failed."]
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_unsent_alert_is_sent_later(cluster, monkeypatch, caplog, hangs):
+    def refuse(alert):
+        if hangs:
+            released.wait()
+        raise ConnectionRefusedError
+
+    released, holder = threading.Event(), cluster.watchers[0]
+    cluster.fail()
+    with monkeypatch.context() as patch:
+        patch.setattr(holder, "_handler", refuse)
+        patch.setattr(holder, "interval_s", 0.01)
+        patch.setattr(alerts, "SEND_TIMEOUT_S", 0.05)
+        assert cluster.run(90) == []
+        released.set()
+    assert caplog.text.count("Could not send an alert") == 1
+    assert len(cluster.run(150)) == 1
+
+
+def test_storage_outage_is_one_alert_and_one_recovery(cluster, monkeypatch):
+    def fail(*args, **kwargs):
+        raise Unavailable("connection lost")
+
+    cluster.fail()
+    assert len(cluster.run(90)) == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(type(storage()), "find_signal", fail)
+        assert cluster.run(300) == ["Error: The storage backend is unavailable: connection lost"]
+    cluster.watchers[0].role.release()
+    cluster.watchers.reverse()  # Another process takes over.
+    assert cluster.run(150) == ["Resolved: The storage backend is unavailable: connection lost"]
+
+
+def test_async_handler(cluster, settings):
+    settings.BELAY = {**settings.BELAY, "ALERTS": {"HANDLER": f"{__name__}.async_handler"}}
+    cluster.fail()
+    assert len(Cluster(cluster.clock).run(90)) == 1
+
+
+def test_message_is_bounded_and_its_subject_is_one_line(cluster):
+    cluster.fail("a\nBcc: " + "x" * 200)
+    [subject] = cluster.run(90)
+    assert "\n" not in subject
+    assert len(subject) <= 121
+    alert = alerts.build_alert([Problem(str(n), "error", "Down.") for n in range(1000)], [], "http://h")
+    assert alert.text.endswith("Down.\n\n980 more\n\nOverview: http://h/admin/belay/overview/")
+
+
+@pytest.mark.parametrize(
+    ("value", "hosts", "ids"),
+    [
+        (False, ["*"], []),
+        ("false", ["*"], []),
+        (True, ["*"], ["belay.W031", "belay.W032"]),
+        ("1", [".example.org"], ["belay.W031"]),
+        ("shop.post", ["*"], ["belay.E003"]),
+        ({"HANDLER": "no.such"}, ["example.org"], ["belay.E013"]),
+        ({"HANDLER": f"{__name__}.handler", "SITE_URL": "example.org"}, ["*"], ["belay.E003"]),
+        ({"HANDLER": f"{__name__}.handler", "delay": 1}, ["example.org"], ["belay.E002"]),
+    ],
+)
+def test_checks(settings, value, hosts, ids):
+    before = run_checks(tags=["belay"])
+    settings.BELAY, settings.ALLOWED_HOSTS = {**settings.BELAY, "ALERTS": value}, hosts
+    assert [message.id for message in run_checks(tags=["belay"]) if message not in before] == ids
+
+
+WORKER = """
+import django
+from django.conf import settings
+from django.core.management import execute_from_command_line
+
+settings.ADMINS = [("Ops", "ops@example.org")] if django.VERSION < (6,) else ["ops@example.org"]
+settings.EMAIL_HOST, settings.EMAIL_PORT = "127.0.0.1", {port}
+execute_from_command_line(["manage.py", "belay_worker"])
+"""
+
+
+@pytest.mark.slow
+def test_three_workers_mail_one_alert_and_one_recovery(start_worker):
+    async def receive(server, session, envelope):
+        subjects.append(message_from_bytes(envelope.content, policy=policy.default)["Subject"])
+        return "250 OK"
+
+    subjects = []
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        port = reserved.getsockname()[1]
+    workers = [start_worker(code=WORKER.format(port=port), ALERTS={"DELAY": 0.4}) for _ in range(3)]
+    for worker in workers:
+        worker.await_log("is ready")
+    # The jobs fail because they lack an argument.
+    bad = [NewJob(kind="belay_testapp.echo", queue="work", max_attempts=1) for _ in range(100)]
+    storage().insert_jobs(bad, now=conf.clock().now())
+    eventually(lambda: sum(queue.failed for queue in client.stats()) == 100)
+    eventually(lambda: any("Could not send an alert" in worker.log for worker in workers))
+    server = Controller(SimpleNamespace(handle_DATA=receive), hostname="127.0.0.1", port=port)
+    server.start()
+    try:
+        eventually(lambda: subjects)
+        sender = eventually(
+            lambda: next((worker for worker in workers if "Sent an alert" in worker.log), None)
+        )
+        sender.terminate()
+        assert sender.wait() == 0
+        dismiss_all()
+        eventually(lambda: len(subjects) > 1)
+    finally:
+        server.stop()
+    problem = "100 belay_testapp.echo jobs failed."
+    assert subjects == [f"[Django] Warning: {problem}", f"[Django] Resolved: {problem}"]
