@@ -19,7 +19,7 @@ def add_entries(user_id: Any, rows: Iterable[Any], message: str, *, at: datetime
     """Log a change to each row. ``at`` is when the action began, so that its entry precedes its effects."""
     from django.contrib.admin.models import CHANGE, LogEntry  # The admin is optional.
 
-    entries = LogEntry.objects.log_actions(user_id, rows, CHANGE, message)  # type: ignore[arg-type]
+    entries = LogEntry.objects.log_actions(user_id, rows, CHANGE, message)
     LogEntry.objects.filter(pk__in=[entry.pk for entry in entries]).update(action_time=at)
 
 
