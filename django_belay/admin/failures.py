@@ -84,7 +84,8 @@ def _describe_groups(
         yield {
             "kind": sanitize(group.kind),
             "kind_url": page_url("failure_changelist", **{**filters, "kind": group.kind}),
-            "exception": describe_exception(group.exception) if with_payloads else "",
+            "exception": describe_exception(group.exception.rpartition(".")[2]) if with_payloads else "",
+            "exception_path": sanitize(group.exception),
             "location": sanitize(group.location),
             "message": message.line if message else "",
             "traceback": get_traceback(sample),

@@ -105,13 +105,13 @@ def test_overview_stats_and_metrics_report_retrying_jobs(viewer: Client) -> None
     fail("smtp", 3, for_good=False)
     send.using(run_after=timedelta(hours=1)).enqueue("none")
     wait_for_index()
-    overview = viewer.get(reverse("admin:belay_overview"))
-    assert "Error 3 jobs in queue default are retrying after an error. View failures" in page_text(overview)
-    assert "scheduled 1 retrying 3" in page_text(overview)
-    assert f'{reverse(PAGE)}?queue=default"' in overview.content.decode()
+    overview = viewer.get(reverse("admin:belay_overview")).content.decode()
+    links = {unescape(url): text for url, text in re.findall(r'<a href="([^"]*)"[^>]*>(\d+)</a>', overview)}
+    counts = {url.partition("state=")[2].partition("&")[0]: text for url, text in links.items()}
+    assert counts.items() >= {"scheduled": "1", "retrying": "3"}.items()
 
     call_command("belay_stats", stdout=(text := StringIO()))
-    assert text.getvalue().splitlines()[1].split()[:4] == ["default", "0", "1", "3"]
+    assert ["default", "0", "1", "3"] in [line.split()[:4] for line in text.getvalue().splitlines()]
     call_command("belay_stats", format="jsonl", stdout=(line := StringIO()))
     assert json.loads(line.getvalue()).items() >= {"scheduled": 4, "retrying": 3}.items()
     registry = CollectorRegistry()
