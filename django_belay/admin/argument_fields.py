@@ -64,7 +64,8 @@ class ArgumentField(ParsedField):
         annotation, is_nullable = _unwrap(parameter.annotation)
         self.codec, self.blank = codec, OMITTED
         widget: forms.Widget = forms.TextInput(attrs={"class": "vTextField"})
-        parse, hint, is_secret = parsing.parse_json, "", is_secret_name(parameter.name)
+        parse: Callable[[str], JSON] = parsing.parse_json
+        hint, is_secret = "", is_secret_name(parameter.name)
         if choices := _list_choices(annotation):
             widget, is_secret = forms.Select(choices=[("", "—"), *choices]), False
         elif isinstance(annotation, type) and annotation in _TEXT_TYPES:
@@ -72,7 +73,7 @@ class ArgumentField(ParsedField):
             if is_secret := is_secret and annotation is str:
                 widget = forms.PasswordInput({**widget.attrs, "autocomplete": "off"}, render_value=True)
         else:
-            widget = JSONTextField.widget  # type: ignore[assignment]
+            widget = JSONTextField.widget
             hint = _("JSON for %(type)s. Put strings in double quotes.") % {"type": codec.name}
         initial = "" if is_secret else _format_default(parameter, codec, as_json=parse is parsing.parse_json)
         is_required = parameter.default is Parameter.empty

@@ -41,8 +41,8 @@ def _list_prefilled(form: BaseForm, names: Collection[str]) -> Iterator[tuple[st
     """Yield the name and value of each prefilled input, as a browser would submit it."""
     for bound in (bound for bound in form if bound.name in names):
         if isinstance(widget := bound.field.widget, MultiWidget):
-            parts = zip(widget.widgets_names, widget.decompress(bound.value()), strict=False)
-            yield from ((bound.html_name + suffix, part) for suffix, part in parts)
+            for index, part in enumerate(widget.decompress(bound.value()) or ()):
+                yield f"{bound.html_name}_{index}", part
         else:
             yield bound.html_name, bound.value()
 
