@@ -110,6 +110,14 @@ def apages(
     return _apages(_Reader(job, after, published), _PollInterval(timeout, poll))
 
 
+def read_available(job: Job, *, after: int, published: bool) -> Iterator[Page]:
+    """Yield the pages that can be read without waiting. ``job`` is a row that the caller has just read."""
+    reader = _Reader(job.id, after, published)
+    yield (page := reader.read(job))
+    while not page.is_last and (len(page.events) == PAGE or is_terminal(page.state)):
+        yield (page := reader.read())
+
+
 def _events(stream: Generator[Page, None, None]) -> Iterator[Event]:
     with closing(stream):
         for page in stream:
@@ -155,15 +163,16 @@ class _Reader:
         self._inherited: Signal | None = None
 
     @releasing_connections()
-    def read(self) -> Page:
+    def read(self, row: Job | None = None) -> Page:
+        """Return the next page. The first call can take the job's current row, to avoid reading it again."""
         storage = storage_for_client().storage
         if self._job is None:
-            self._job = storage.get_job(self.job_id)
+            self._job = row = row or storage.get_job(self.job_id)
             self._first_number, _ = read_link(self._job)
             self._inherited = read_inherited_value(self._job)
         while True:
             # Read the state first, so that no event is lost if the job finishes between the two queries.
-            state = storage.get_run_status(self._job.id).state
+            state = row.state if row is self._job else storage.get_run_status(self._job.id).state
             pinned = storage.pinned_to([self._job])  # After a failover, another user's job may have this ID.
             if state != self._job.state:
                 self._job = pinned.get_job(self._job.id)

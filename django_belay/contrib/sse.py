@@ -1,4 +1,4 @@
-"""A view that streams a job's events to the browser as server-sent events.
+"""Views that report a job's progress to the browser, as server-sent events or as JSON.
 
 ```python
 path("jobs/<int:job_id>/events/", event_stream, {"permission": "shop.follow_job"})
@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator
-from contextlib import aclosing, closing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing
+from dataclasses import dataclass
+from hashlib import blake2s
+from itertools import islice
 from threading import Lock
 from typing import Any, ClassVar, TypeAlias
 from weakref import WeakSet
@@ -25,12 +29,14 @@ from django.http.response import HttpResponseBase
 from django.views.decorators.http import require_GET
 
 from django_belay import client
+from django_belay._api import control
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Event
+from django_belay.contract.state import is_terminal
 from django_belay.db.pooling import release_connections
-from django_belay.exceptions import InvalidInput, JobNotFound
+from django_belay.exceptions import InvalidInput, JobNotFound, Unavailable
 from django_belay.handles import JobHandle
-from django_belay.streams import LAST_POLL_S, Page, apages, pages
+from django_belay.streams import LAST_POLL_S, Page, apages, read_available
 
 #: A permission name, or a callable that returns whether the request may read the job's events.
 Permission: TypeAlias = str | Callable[[HttpRequest, JobHandle], bool]
@@ -39,12 +45,15 @@ HEADERS = {
     "Cache-Control": "no-store, no-transform",
     # GZipMiddleware would hold events back until its buffer is full.
     "Content-Encoding": "identity",
-    "X-Accel-Buffering": "no",  # nginx
 }
 RETRY = b"retry: 2000\n\n"
 HEARTBEAT = b": \n\n"
-#: Sent with status 200 when max_streams is reached, because EventSource does not retry after an HTTP error.
+#: Sent with status 200 when the server cannot answer, because EventSource does not retry after an HTTP error.
 RETRY_LATER = b"retry: 10000\n\n"
+#: Follows the end event. A browser that reconnects with this ID gets a 204 response, which makes it stop.
+ENDED = b"id: end\n\n"
+#: Limits how long a response occupies a synchronous server. The browser gets the rest when it reconnects.
+MAX_PAGES = 10
 
 
 @transaction.non_atomic_requests
@@ -60,10 +69,13 @@ def event_stream(
     max_streams: int = 100,
     published: bool = False,
 ) -> HttpResponseBase:
-    """Stream a job's events, followed by an `end` event when the job finishes.
+    """Send a job's events, followed by an `end` event when the job finishes.
+
+    Under ASGI, the response stays open. Under WSGI, it ends after the events that already exist, and the
+    browser reconnects every 2 seconds. `heartbeat`, `max_duration`, `poll` and `max_streams` apply to ASGI.
 
     Each event's id is its `seq`. The stream resumes after the id in the `Last-Event-ID` header or the
-    `after` query parameter. Under WSGI, each open stream occupies one of the server's request threads.
+    `after` query parameter.
 
     Args:
         request: A GET request.
@@ -74,22 +86,44 @@ def event_stream(
             the connection and detects disconnected clients.
         max_duration: Seconds after which the response is closed. `EventSource` then reconnects.
         poll: The maximum number of seconds between checks for new events.
-        max_streams: The maximum number of open streams per process. Further clients retry after 10
-            seconds. Under WSGI, keep this below the number of threads, or streams can occupy them all.
+        max_streams: The maximum number of open streams per process. Further clients retry after 10 seconds.
         published: Also send the job's published value as a `published` event, at first and when it changes.
     """
-    after = _resume_after(request)
-    if after is None:
+    last_id = request.headers.get("Last-Event-ID") or request.GET.get("after") or "0"
+    if last_id == "end":
+        return HttpResponse(status=204, headers=HEADERS)
+    if (cursor := _Cursor.parse(last_id)) is None:
         return HttpResponseBadRequest("Invalid Last-Event-ID or 'after' value.", content_type="text/plain")
+    options: dict[str, Any] = {"content_type": "text/event-stream", "headers": HEADERS}
+    try:
+        handle = _get_permitted_job(request, job_id, permission)
+    except Unavailable:
+        return HttpResponse(RETRY_LATER, **options)
+    if not isinstance(request, ASGIRequest):
+        return StreamingHttpResponse(_available_frames(handle, cursor, published), **options)
+    event_pages = apages(handle, after=cursor.after, poll=poll, published=published)
+    if (slot := _StreamSlot.acquire(max_streams)) is None:
+        return HttpResponse(RETRY_LATER, **options)
+    return _Stream(_live_frames(event_pages, cursor, slot, heartbeat, max_duration), slot, **options)
+
+
+@transaction.non_atomic_requests
+@require_GET
+def job_status(
+    request: HttpRequest, job_id: int, *, permission: Permission = "belay.view_job_payload"
+) -> HttpResponse:
+    """Return a JSON object with the job's `state`, whether it has `finished`, and its `published` value.
+
+    A job that has continued is represented by its latest continuation. `permission` is as in `event_stream`.
+    """
     handle = _get_permitted_job(request, job_id, permission)
-    timer = _StreamTimer(heartbeat, max_duration)
-    is_async = isinstance(request, ASGIRequest)
-    event_pages: Any = (apages if is_async else pages)(handle, after=after, poll=poll, published=published)
-    slot = _StreamSlot.acquire(max_streams)
-    if slot is None:
-        return HttpResponse(RETRY_LATER, content_type="text/event-stream", headers=HEADERS)
-    frames: Any = (_aframes if is_async else _frames)(event_pages, timer, slot)
-    return _Stream(frames, slot, content_type="text/event-stream", headers=HEADERS)
+    try:
+        job = control.follow(handle.job)
+    except JobNotFound as error:
+        raise Http404(str(error)) from None
+    value = control.get_published(job.id)
+    status = _json({"state": job.state, "finished": is_terminal(job.state), "published": value})
+    return HttpResponse(status, content_type="application/json", headers={"Cache-Control": "no-store"})
 
 
 class _StreamSlot:
@@ -116,17 +150,12 @@ class _StreamSlot:
 class _Stream(StreamingHttpResponse):
     def __init__(self, frames: Any, slot: _StreamSlot, **options: Any) -> None:
         super().__init__(frames, **options)
+        self["X-Accel-Buffering"] = "no"  # nginx
         self._slot = slot
 
     def close(self) -> None:
         super().close()
         self._slot.release()
-
-
-def _resume_after(request: HttpRequest) -> int | None:
-    """Return the id of the client's last event, 0 if it sent no id, or ``None`` if the id is invalid."""
-    text = request.headers.get("Last-Event-ID") or request.GET.get("after") or "0"
-    return int(text) if text.isascii() and text.isdigit() and len(text) <= 18 else None
 
 
 def _get_permitted_job(request: HttpRequest, job_id: int, permission: Permission) -> JobHandle:
@@ -155,64 +184,69 @@ def _is_allowed(result: Any) -> bool:
     return bool(async_to_sync(awaited)())
 
 
-class _StreamTimer:
-    """Tracks when a stream needs a heartbeat and when it reaches its maximum duration."""
+@dataclass(slots=True)
+class _Cursor:
+    """What a client has received: the `seq` of its last event, and a digest of the last published value.
 
-    def __init__(self, heartbeat: float, max_duration: float) -> None:
-        self._heartbeat = heartbeat
-        self._deadline = time.monotonic() + max_duration
-        self._last_sent_at = time.monotonic()
+    The browser keeps both in its last event ID, so nothing is repeated when it reconnects.
+    """
 
-    def encode_page(self, page: Page) -> bytes:
-        """Encode a page of events. For an empty page, return a heartbeat if one is due."""
-        data = b"".join(encode_event(event) for event in page.events)
+    after: int
+    digest: str
+
+    @classmethod
+    def parse(cls, last_id: str) -> _Cursor | None:
+        match = re.fullmatch("([0-9]{1,18})(?:-([0-9a-f]{16}))?", last_id)
+        return cls(int(match[1]), match[2] or "") if match else None
+
+    def advance(self, page: Page) -> bytes:
+        """Move past a page, and return the frames for what is new in it."""
+        data = b"".join(map(encode_event, page.events))
+        if page.events:
+            self.after = page.events[-1].seq
         if page.published:
-            data += b"event: published\ndata: %s\n\n" % _json(page.published.payload)
+            value = _json(page.published.payload)
+            previous, self.digest = self.digest, blake2s(value, digest_size=8).hexdigest()
+            if self.digest != previous:
+                data += b"event: published\ndata: %s\n\n" % value
         if page.is_last:
-            data += encode_end_event(page.state)
-        elif not data and time.monotonic() - self._last_sent_at >= self._heartbeat:
-            data = HEARTBEAT
-        if data:
-            self._last_sent_at = time.monotonic()
+            data += encode_end_event(page.state) + ENDED
+        elif data and self.digest:
+            data += f"id: {self.after}-{self.digest}\n\n".encode()
         return data
 
-    @property
-    def is_expired(self) -> bool:
-        return time.monotonic() >= self._deadline
 
-
-def _frames(
-    event_pages: Generator[Page, None, None], timer: _StreamTimer, slot: _StreamSlot
-) -> Iterator[bytes]:
+def _available_frames(handle: JobHandle, cursor: _Cursor, published: bool) -> Iterator[bytes]:
+    yield RETRY
     try:
-        release_connections()  # the view and the middleware have finished with them
-        yield RETRY
-        with closing(event_pages):
-            for page in event_pages:
-                if data := timer.encode_page(page):
-                    yield data
-                if timer.is_expired:
-                    return
+        event_pages = read_available(handle.job, after=cursor.after, published=published)
+        yield from map(cursor.advance, islice(event_pages, MAX_PAGES))
     except JobNotFound:  # pruned meanwhile
-        yield encode_end_event(None)
-    finally:
-        slot.release()
+        yield encode_end_event(None) + ENDED
+    except Unavailable:
+        yield RETRY_LATER
 
 
-async def _aframes(
-    event_pages: AsyncGenerator[Page, None], timer: _StreamTimer, slot: _StreamSlot
+async def _live_frames(
+    event_pages: AsyncGenerator[Page, None],
+    cursor: _Cursor,
+    slot: _StreamSlot,
+    heartbeat: float,
+    duration: float,
 ) -> AsyncIterator[bytes]:
+    started_at = sent_at = time.monotonic()
     try:
-        await sync_to_async(release_connections)()
+        await sync_to_async(release_connections)()  # The view and the middleware have finished with them.
         yield RETRY
         async with aclosing(event_pages):
             async for page in event_pages:
-                if data := timer.encode_page(page):
-                    yield data
-                if timer.is_expired:
+                if (data := cursor.advance(page)) or time.monotonic() - sent_at >= heartbeat:
+                    sent_at = time.monotonic()
+                    yield data or HEARTBEAT
+                if time.monotonic() - started_at >= duration:
                     return
     except JobNotFound:
-        yield encode_end_event(None)
+        yield encode_end_event(None) + ENDED
     finally:
         slot.release()
 

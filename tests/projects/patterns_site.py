@@ -42,11 +42,10 @@ FILES = {
             job_id = models.BigIntegerField()
     """,
     "shop/urls.py": """
-        from django.urls import path
-        from albums.views import progress
+        from django.urls import include, path
         from chat.views import say
 
-        urlpatterns = [path("say/", say), path("albums/<int:pk>/", progress)]
+        urlpatterns = [path("say/", say), path("albums/", include("albums.urls"))]
     """,
     # Every process is ahead of the system clock by the seconds in a file, so the recipes keep their durations.
     "shop/clock.py": """

@@ -235,23 +235,22 @@ def test_bounded_fan_out_with_failures(site):
 
 
 def test_progress_bar(site):
-    def page():
-        return site("browser(1).get('/albums/1/').content.decode()")
+    def status():
+        return site(f"browser(1).get('/albums/jobs/{job}/').json()")
 
     site.hold("resize a")
     job = site("Album.objects.create(pk=1, owner_id=1, job_id=resize_photos.enqueue(list('abcd')).id).job_id")
-    assert 'value="0"' in page()
+    assert status()["published"] is None
     site.hold("resize d")
     site.wait_for("resize d")
     site.kill_worker()
-    assert 'value="3" max="4"' in page()
+    assert status()["published"] == {"done": 3, "total": 4}
     site.hold("resize d")
     site.start_worker()
     site.until(lambda: site.requests().count("resize d") == 2)
-    assert 'value="3" max="4"' in page()
-    assert "refresh" in page()
+    assert status() == {"state": "running", "finished": False, "published": {"done": 3, "total": 4}}
     site.hold()
     site.wait_for_state(job, "succeeded")
-    assert page().split("\n") == ["", '<progress value="4" max="4"></progress>', "succeeded", ""]
+    assert status() == {"state": "succeeded", "finished": True, "published": {"done": 4, "total": 4}}
     assert site.requests() == [f"resize {path}" for path in "abcdd"]
-    assert site("browser(2).get('/albums/1/').status_code") == 404
+    assert site(f"browser(2).get('/albums/jobs/{job}/').status_code") == 403

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest.mock import Mock
 from weakref import WeakSet
 
 import pytest
@@ -14,16 +15,21 @@ from django.core.signals import request_finished
 from django.db import connection
 from django.http import Http404, HttpResponse, StreamingHttpResponse
 from django.middleware.gzip import GZipMiddleware
-from django.test import AsyncClient, Client, RequestFactory, override_settings
+from django.test import AsyncClient, AsyncRequestFactory, Client, RequestFactory, override_settings
 from django.urls import path
 from django.utils import timezone
 
+from django_belay import job as define_job
+from django_belay import streams
 from django_belay.contract.outcome import Succeeded
 from django_belay.contrib import sse
-from django_belay.contrib.sse import event_stream
+from django_belay.contrib.sse import event_stream, job_status
+from django_belay.exceptions import Unavailable
 from django_belay.handles import JobHandle
 from django_belay.models import Job
+from django_belay.testing import drain
 from tests.app import jobs
+from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.manual_worker import run, storage
 
 pytestmark = pytest.mark.django_db
@@ -33,6 +39,9 @@ urlpatterns = [
     path("jobs/<int:job_id>/events/", event_stream),
     path("short/<int:job_id>/", event_stream, {"max_duration": 0, "permission": lambda *_: True}),
     path("open/<int:job_id>/", event_stream, {"permission": lambda *_: True}),
+    path("status/<int:job_id>/", job_status, {"permission": lambda *_: True}),
+    path("private/<int:job_id>/", job_status),
+    path("denied/<int:job_id>/", job_status, {"permission": lambda *_: False}),
 ]
 
 
@@ -57,6 +66,29 @@ def stream(
     return b"".join(response.streaming_content)  # type: ignore[arg-type]
 
 
+def open_live(job: JobHandle, **options: Any) -> Any:
+    """Return the response that an authorized client receives under ASGI."""
+    return event_stream(AsyncRequestFactory().get("/"), job.id, permission=lambda *_: True, **options)
+
+
+@async_to_sync
+async def read_live(response: Any) -> bytes:
+    return b"".join([chunk async for chunk in response.streaming_content])
+
+
+class Browser:
+    """Reconnects under WSGI as ``EventSource`` does."""
+
+    def __init__(self, job: JobHandle) -> None:
+        self.job, self.last_id = job, ""
+
+    def poll(self) -> list[Any]:
+        frames = parse(stream(self.job, headers={"Last-Event-ID": self.last_id}, published=True))
+        for frame in frames:
+            self.last_id = frame.get("id", self.last_id)
+        return [json.loads(frame["data"]) for frame in frames if "data" in frame]
+
+
 def parse(data: bytes) -> list[dict[str, str]]:
     """Parse an event stream as a browser does, treating CR, LF and CRLF as line endings."""
     text = data.decode().replace("\r\n", "\n").replace("\r", "\n")
@@ -78,16 +110,92 @@ def test_numbered_events_are_followed_by_end_event() -> None:
         {"id": "1", "data": '{"done":1}'},
         {"id": "2", "data": '"two"'},
         {"event": "end", "data": '{"state":"succeeded"}'},
+        {"id": "end"},
     ]
+
+
+@pytest.mark.usefixtures("restore_registry")
+def test_reconnections_lose_and_repeat_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "PAGE", 2)
+    monkeypatch.setattr(sse, "MAX_PAGES", 2)
+
+    @define_job(kind="sse.count")
+    def count(ctx: Any, is_first: bool = True) -> None:
+        if is_first:
+            for number in range(5):
+                ctx.emit(number)
+            ctx.publish("half")
+            ctx.wait_signal("emit")
+            ctx.emit(5)
+            ctx.wait_signal("continue")
+            ctx.continue_as_new(is_first=False)
+        ctx.emit(6)
+        ctx.publish("all")
+
+    job = count.enqueue()
+    browser = Browser(job)
+    assert browser.poll() == []
+    drain()
+    assert [browser.poll(), browser.poll(), browser.poll()] == [[0, 1, "half", 2, 3], [4], []]
+    job.signal("emit")
+    drain()
+    assert [browser.poll(), browser.poll()] == [[5], []]
+    job.signal("continue")
+    drain()
+    assert browser.poll() == [6, "all", {"state": "succeeded"}]
+    request = RequestFactory().get("/", headers={"Last-Event-ID": browser.last_id})
+    assert event_stream(request, job.id).status_code == 204
+
+
+@pytest.mark.postgres
+def test_poll_reads_the_job_and_its_events_once(django_assert_num_queries: Any) -> None:
+    job = jobs.echo.enqueue(1)
+    with django_assert_num_queries(2):
+        assert stream(job) == b"retry: 2000\n\n"
+
+
+@pytest.mark.parametrize("operation", ["get_job", "list_events"])
+def test_browser_retries_after_an_outage(monkeypatch: pytest.MonkeyPatch, operation: str) -> None:
+    job = jobs.echo.enqueue(1)
+    monkeypatch.setattr(type(storage()), operation, Mock(side_effect=Unavailable("down")))
+    response = event_stream(RequestFactory().get("/"), job.id, permission=lambda *_: True)
+    assert (response.status_code, parse(response.getvalue())[-1]) == (200, {"retry": "10000"})
+
+
+@pytest.mark.urls(__name__)
+@pytest.mark.usefixtures("restore_registry")
+@pytest.mark.parametrize("get", [Client().get, async_to_sync(AsyncClient().get)], ids=["wsgi", "asgi"])
+def test_status_follows_continuations_and_has_no_other_data(get: Any) -> None:
+    @define_job(kind="sse.status")
+    def report(ctx: Any, is_first: bool = True) -> None:
+        if is_first:
+            ctx.publish({"done": 1})
+            ctx.continue_as_new(is_first=False)
+        ctx.wait_signal("go")
+
+    job = report.enqueue()
+    assert get(f"/status/{job.id}/").json() == {"state": "ready", "finished": False, "published": None}
+    drain()
+    assert get(f"/status/{job.id}/").json() == {
+        "state": "awaiting",
+        "finished": False,
+        "published": {"done": 1},
+    }
+    job.cancel("a secret")
+    response = get(f"/status/{job.id}/")
+    assert response.json() == {"state": "cancelled", "finished": True, "published": {"done": 1}}
+    assert response["Cache-Control"] == "no-store"
+    paths = (f"/private/{job.id}/", f"/denied/{job.id}/", f"/status/{2**40}/")
+    assert [get(path).status_code for path in paths] == [403, 403, 404]
 
 
 @pytest.mark.parametrize("headers", [{"Last-Event-ID": "2"}, None])
 def test_stream_resumes_after_last_event_id(headers: dict[str, str] | None) -> None:
     sent = parse(stream(finished_job(1, 2, 3), headers=headers, query="" if headers else "?after=2"))
-    assert [frame["data"] for frame in sent if "id" in frame] == ["3"]
+    assert [frame["data"] for frame in sent[1:-2]] == ["3"]
 
 
-@pytest.mark.parametrize("last_id", ["x", "-1", "1" * 30, "1\u0662"])
+@pytest.mark.parametrize("last_id", ["x", "-1", "1" * 30, "1\u0662", "1-x"])
 def test_invalid_last_event_id_is_rejected(last_id: str) -> None:
     request = RequestFactory().get(f"/?after={last_id}")
     response = event_stream(request, finished_job().id, permission=lambda *_: True)
@@ -108,7 +216,7 @@ HOSTILE = [
 def test_payload_cannot_break_framing(payload: Any) -> None:
     job = finished_job(payload)
     sent = parse(stream(job))
-    assert [sorted(frame) for frame in sent] == [["retry"], ["data", "id"], ["data", "event"]]
+    assert [sorted(frame) for frame in sent] == [["retry"], ["data", "id"], ["data", "event"], ["id"]]
     assert json.loads(sent[1]["data"]) == payload
 
 
@@ -122,27 +230,22 @@ def test_undecodable_payload_is_sent_as_opaque() -> None:
 
 def test_heartbeats_and_max_duration() -> None:
     job = jobs.echo.enqueue(1)
-    sent = stream(job, heartbeat=0, max_duration=0.05, poll=0.001)
+    sent = read_live(open_live(job, heartbeat=0, max_duration=0.05, poll=0.001))
     assert sent.startswith(b"retry: 2000\n\n: \n\n")
     assert b"event: end" not in sent
-    assert b": \n\n" not in stream(job, heartbeat=60, max_duration=0)
+    assert b": \n\n" not in read_live(open_live(job, heartbeat=60, max_duration=0))
 
 
 @pytest.mark.postgres
 def test_stream_ends_if_job_is_pruned() -> None:
     job = jobs.echo.enqueue(1)
-    response = event_stream(
-        RequestFactory().get("/"), job.id, permission=lambda *_: True, heartbeat=0, poll=0.001
-    )
-    assert isinstance(response, StreamingHttpResponse)
-    frames = iter(response.streaming_content)  # type: ignore[arg-type]
-    next(frames), next(frames)
+    response = open_live(job)
     Job._base_manager.filter(pk=job.id)._raw_delete(using="default")
-    assert list(frames)[-1] == b'event: end\ndata: {"state":null}\n\n'
+    assert parse(read_live(response))[1:] == [{"event": "end", "data": '{"state":null}'}, {"id": "end"}]
 
 
 def test_headers_disable_buffering() -> None:
-    request = RequestFactory().get("/", headers={"Accept-Encoding": "gzip"})
+    request = AsyncRequestFactory().get("/", headers={"Accept-Encoding": "gzip"})
     view = GZipMiddleware(
         lambda request: event_stream(request, finished_job(1).id, permission=lambda *_: True)
     )  # type: ignore[arg-type,return-value]
@@ -151,7 +254,7 @@ def test_headers_disable_buffering() -> None:
     assert response["Cache-Control"] == "no-store, no-transform"
     assert response["X-Accel-Buffering"] == "no"
     assert response["Content-Encoding"] == "identity"
-    assert b"".join(response.streaming_content).startswith(b"retry")  # type: ignore[attr-defined]
+    assert read_live(response).startswith(b"retry")
 
 
 def request_as(user: Any, job_id: int, **options: Any) -> Any:
@@ -198,15 +301,14 @@ def test_max_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client over the limit gets only a longer retry delay, and does not occupy a slot."""
     monkeypatch.setattr(sse._StreamSlot, "_taken", WeakSet())
     job = jobs.echo.enqueue(1)
-    options: dict[str, Any] = {"permission": lambda *_: True, "max_streams": 2, "max_duration": 0}
-    unread, started = request_as(None, job.id, **options), request_as(None, job.id, **options)
-    assert next(started.streaming_content).startswith(b"retry: 2000")
-    assert request_as(None, job.id, **options).content == b"retry: 10000\n\n"
+    unread, read = open_live(job, max_streams=2), open_live(job, max_streams=2, max_duration=0)
+    assert open_live(job, max_streams=2).content == b"retry: 10000\n\n"
+    assert stream(job, max_streams=2) == b"retry: 2000\n\n"  # WSGI needs no slot.
     monkeypatch.setattr(request_finished, "send", lambda **_: None)  # Keep the test's connection open.
     unread.close()
-    assert b"".join(request_as(None, job.id, **options).streaming_content) == b"retry: 2000\n\n"
-    assert list(started.streaming_content) == []
-    assert b"".join(request_as(None, job.id, **{**options, "max_streams": 1}).streaming_content)
+    assert read_live(open_live(job, max_streams=2, max_duration=0)) == b"retry: 2000\n\n"
+    assert read_live(read) == b"retry: 2000\n\n"
+    assert open_live(job, max_streams=1).streaming
 
 
 def test_only_get_is_allowed() -> None:
@@ -220,7 +322,7 @@ def test_wsgi() -> None:
     assert Client().get(f"/jobs/{job.id}/events/").status_code == 403
     response: Any = Client().get(f"/open/{job.id}/")
     assert [frame.get("data") for frame in parse(b"".join(response.streaming_content))] == [
-        None, '"x"', '{"state":"succeeded"}',
+        None, '"x"', '{"state":"succeeded"}', None,
     ]  # fmt: skip
 
 
@@ -236,7 +338,7 @@ def test_asgi_response_is_async() -> None:
         response: Any = await client.get(f"/open/{job.id}/", headers={"Last-Event-ID": "1"})
         assert response.is_async
         sent = b"".join([chunk async for chunk in response.streaming_content])
-        assert [frame.get("data") for frame in parse(sent)] == [None, '"y"', '{"state":"succeeded"}']
+        assert [frame.get("data") for frame in parse(sent)] == [None, '"y"', '{"state":"succeeded"}', None]
         short: Any = await client.get(f"/short/{unfinished.id}/")
         assert [chunk async for chunk in short.streaming_content] == [b"retry: 2000\n\n"]
 

@@ -31,14 +31,6 @@ def pool_of_one(transactional_db):
     del connection.settings_dict["OPTIONS"]["pool"]
 
 
-def test_wsgi_stream_holds_no_connection(client):
-    response = client.get(f"/{jobs.echo.enqueue(1).id}")
-    for _ in range(3):
-        assert next(response.streaming_content)
-        assert connection.connection is None
-    response.close()
-
-
 def test_asgi_streams_share_one_connection():
     url = f"/{jobs.echo.enqueue(1).id}"
     scope = {"type": "http", "method": "GET", "path": url, "headers": [(b"host", b"testserver")]}
