@@ -19,8 +19,8 @@ def test_viewer_can_list_and_search_jobs(viewer: Client) -> None:
     job = jobs.echo.enqueue("a payload to hide")
     listing = reverse("admin:belay_job_changelist")
     for query in ("", f"?q={job.id}", "?q=belay_testapp.echo"):
-        assert b"belay_testapp.echo<br>" in viewer.get(listing + query).content
-    assert b"belay_testapp.echo<br>" not in viewer.get(listing + "?q=belay_testapp.other").content
+        assert b"belay_testapp.echo</bdi>" in viewer.get(listing + query).content
+    assert b"belay_testapp.echo</bdi>" not in viewer.get(listing + "?q=belay_testapp.other").content
 
 
 def test_input_and_result_require_payload_permission(viewer: Client, admin_client: Client) -> None:

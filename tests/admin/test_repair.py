@@ -83,7 +83,10 @@ def make_retrying_job() -> int:
 
 def test_leading_buttons_suit_the_state(admin_client: Client) -> None:
     job_id = make_failed_job()
-    assert buttons(admin_client, job_id) == (["Retry"], ["Cancel with descendants", "Erase payload"])
+    assert buttons(admin_client, job_id) == (
+        ["Retry", "Dismiss"],
+        ["Cancel with descendants", "Erase payload"],
+    )
     client.retry(job_id)
     leading, other = buttons(admin_client, job_id)
     assert leading == ["Cancel"]
@@ -106,7 +109,7 @@ def test_retrying_job_says_so(admin_client: Client) -> None:
 def test_erased_job_is_not_retried(admin_client: Client, viewer: Client) -> None:
     erased, intact = start(research, ["a", "fail"]), make_failed_job()
     client.erase_payload(erased)
-    assert buttons(admin_client, erased) == ([], ["Cancel with descendants"])
+    assert buttons(admin_client, erased) == (["Dismiss"], ["Cancel with descendants"])
     assert "Fork" not in page_text(job_page(admin_client, erased))
     assert "cannot run again" in page_text(job_page(viewer, erased))
     assert run_action(admin_client, "retry", erased, intact) == [
