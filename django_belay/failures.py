@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 import orjson
-from django.db.models import Q
+from django.db.models import F, Q
 from django.db.models.lookups import Exact
 
 from django_belay import bulk, client, conf
@@ -112,7 +112,8 @@ def group_failures(
     """
     filters = {name: value for name, value in {"queue": queue, "kind": kind}.items() if value is not None}
     jobs = stored_jobs().filter(**filters).annotate(summary=ErrorSummary("errors"))
-    jobs = jobs.values_list("pk", "kind", "state", "finished_at", "inserted_at", "summary")
+    # If finished_at were selected by name, the query would sort by its clamped value, which has no index.
+    jobs = jobs.values_list("pk", "kind", "state", F("finished_at"), "inserted_at", "summary")
     newest = (jobs.failed() if include_dismissed else jobs.unresolved()).order_by("-finished_at")
     finished = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=to_project_time(before))
     failed = list(newest.filter(finished)[: MAX_JOBS + 1])

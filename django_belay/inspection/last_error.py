@@ -42,8 +42,8 @@ class IsUnresolved(_ErrorsFunc):
 
     postgresql = "((%(expressions)s @? '$[last] ? (@.dismissed == true || @.expected == true)') IS NOT TRUE)"
     sqlite = (
-        "(json_type(%(expressions)s, '$[#-1].dismissed') IS NOT 'true' "
-        "AND json_type(%(expressions)s, '$[#-1].expected') IS NOT 'true')"
+        "((json_type(%(expressions)s, '$[#-1].dismissed') IS 'true' "
+        "OR json_type(%(expressions)s, '$[#-1].expected') IS 'true') = 0)"
     )
     output_field = BooleanField()
 

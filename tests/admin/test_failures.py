@@ -14,8 +14,9 @@ from unittest.mock import Mock
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.core.management import call_command
-from django.db import OperationalError
+from django.db import OperationalError, connection, transaction
 from django.test import Client
+from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from django.utils import timezone
 from prometheus_client import CollectorRegistry
@@ -252,11 +253,24 @@ def test_dismissed_and_expected_failures_leave_the_page(admin_client: Client) ->
 
     everything = admin_client.get(reverse(PAGE), {"dismissed": 1}).context["groups"]
     assert [(group["failed"], group["dismissed"]) for group in everything] == [(2, 1), (1, 0), (1, 1)]
+    assert "Dismiss 3 jobs" in page_text(act_on_groups(admin_client, "dismiss", *groups, query="dismissed=1"))
     confirm(admin_client, "retry", act_on_groups(admin_client, "retry", *groups, query="dismissed=1"))
     assert {job.pk for job in Job.objects.ready() if not job.is_dismissed} == {first, second, expected}
     ack(claim()[0], Failed(error={"error": "again"}))
     wait_for_index()
     assert Job.objects.unresolved().count() == 2
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("include_dismissed", [False, True])
+def test_failed_jobs_are_read_in_the_order_of_an_index(include_dismissed: bool) -> None:
+    with CaptureQueriesContext(connection) as queries:
+        failures.group_failures(include_dismissed=include_dismissed)
+    [sql] = [query["sql"] for query in queries if "= 'failed'" in query["sql"]]
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET LOCAL enable_sort = off")
+        cursor.execute(f"EXPLAIN {sql}")
+        assert "Sort" not in str(cursor.fetchall())
 
 
 def test_group_is_not_cut_off_when_counting_stops(

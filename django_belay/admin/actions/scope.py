@@ -22,7 +22,7 @@ from .progress import ActionRun
 MAX_COUNTED: Final = 100_000
 MAX_COUNTED_SKIPS: Final = 10_000
 #: The same for failure groups, whose errors must be read. The action also applies to the uncounted jobs.
-MAX_COUNTED_IN_GROUPS: Final = 10_000
+MAX_COUNTED_IN_GROUPS: Final = 2_000
 #: Time limit for each count, which matters for unindexed filters.
 COUNT_TIMEOUT_S: Final = 1.0
 #: Selections up to this size are pinned by ID, so jobs that match the query later are not affected.

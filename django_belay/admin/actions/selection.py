@@ -22,6 +22,9 @@ from django_belay.admin.payload import sanitize
 from django_belay.inspection.last_error import FailureKey, LastError
 from django_belay.models import Job
 
+from .definitions import ACTIONS
+from .progress import ActionRun
+
 #: The number of groups that the failures page shows, and that an action accepts.
 MAX_GROUPS: Final = 50
 
@@ -36,18 +39,22 @@ def load_last_errors(ids: Sequence[int]) -> dict[int, dict[str, Any]]:
     return {row["pk"]: row for row in Job.objects.filter(pk__in=ids).order_by().values("pk", **parts)}
 
 
-def select_groups(request: HttpRequest, groups: Sequence[str], query: str) -> JobListQuerySet:
-    """Return the jobs of the groups that were ticked on the failures page with this query string."""
+def select_groups(request: HttpRequest, run: ActionRun) -> JobListQuerySet:
+    """Return the failed or retrying jobs of the run's groups, or both if the action applies to both."""
     keys: defaultdict[str, list[str | None]] = defaultdict(list)
-    for kind, key in _parse_groups(groups):
+    for kind, key in _parse_groups(run.groups):
         if key is not None and not has_perm(request, "view_job_payload"):
             raise PermissionDenied
         keys[kind].append(key)
-    params, jobs = QueryDict(query), JobListQuerySet.all_jobs()
-    if get_text(params, "dismissed"):
+    params, jobs, states = QueryDict(run.query), JobListQuerySet.all_jobs(), ACTIONS[run.action].effects
+    if "failed" not in states:
+        jobs = jobs.filter_retrying()
+    elif not get_text(params, "dismissed"):
+        jobs = jobs.filter_unresolved(or_retrying="ready" in states)
+    elif "ready" in states:
         jobs = jobs.filter_retrying(or_states=["failed"])
     else:
-        jobs = jobs.filter_unresolved(or_retrying=True)
+        jobs = jobs.filter_groups(Q(state="failed"), lambda group: group.state == "failed")
     if queue := get_text(params, "queue"):
         jobs = jobs.filter_groups(Q(queue=queue), lambda group: group.queue == queue)
     condition = Q()
@@ -64,9 +71,9 @@ def _parse_groups(groups: Sequence[str]) -> list[tuple[str, str | None]]:
     return parsed
 
 
-def describe_groups(groups: Sequence[str], query: str, *, is_retry: bool) -> Iterator[str]:
+def describe_groups(run: ActionRun) -> Iterator[str]:
     """Yield a sentence for each group of ``select_groups()``, and for each filter."""
-    for kind, key in _parse_groups(groups):
+    for kind, key in _parse_groups(run.groups):
         exception, _at, location = (key or "").partition("@")
         if key is None:
             text = _("Jobs of kind %(kind)s, with any error.")
@@ -74,10 +81,10 @@ def describe_groups(groups: Sequence[str], query: str, *, is_retry: bool) -> Ite
             text = _("Jobs of kind %(kind)s whose last error is “%(error)s” at %(location)s.")
         else:
             text = _("Jobs of kind %(kind)s whose last error is “%(error)s”.")
-        if is_retry and exception == "budget_exceeded":
+        if run.action == "retry" and exception == "budget_exceeded":
             text += " " + _("These jobs would stop again. Open each one to retry it with a higher budget.")
         yield sanitize(text % {"kind": kind, "error": describe_exception(exception), "location": location})
-    params = QueryDict(query)
+    params = QueryDict(run.query)
     if queue := get_text(params, "queue"):
         yield _("Only jobs in queue %(queue)s.") % {"queue": sanitize(queue)}
     if get_text(params, "dismissed"):

@@ -267,7 +267,7 @@ class JobActionsAdmin(JobListAdmin):
         if run.ids is not None:
             return scope.select_by_ids(run.ids)
         if run.groups:
-            return selection.select_groups(request, run.groups, run.query or "")
+            return selection.select_groups(request, run)
         try:
             return self.get_selection(request, run.query or "").queryset
         except IncorrectLookupParameters as error:
@@ -278,9 +278,7 @@ class JobActionsAdmin(JobListAdmin):
         if run.ids is not None:
             return []
         if run.groups:
-            return list(
-                selection.describe_groups(run.groups, run.query or "", is_retry=run.action == "retry")
-            )
+            return list(selection.describe_groups(run))
         filters = selection.describe_filters(self.get_selection(request, run.query or ""))
         return list(filters) or [_("No filter is set, so every job is selected.")]
 

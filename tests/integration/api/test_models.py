@@ -118,7 +118,9 @@ def test_unresolved_uses_its_index() -> None:
     if Job.objects.db == "default":
         execute("SET enable_sort = off")
     try:
-        plan = Job.objects.unresolved().order_by("-finished_at")[:10].explain()
+        plan = (
+            Job.objects.unresolved().filter(finished_at__isnull=False).order_by("-finished_at")[:10].explain()
+        )
     finally:
         if Job.objects.db == "default":
             execute("RESET enable_sort")

@@ -18,9 +18,12 @@ CREATE INDEX belay_jobs_retrying_idx ON belay_jobs (state) WHERE state = 'ready'
 
 CREATE INDEX belay_jobs_ended_idx ON belay_jobs (state, finished_at) WHERE finished_at IS NOT NULL
 
--- The condition must match IsUnresolved in inspection/last_error.py.
-CREATE INDEX belay_jobs_unresolved_idx ON belay_jobs (state, finished_at, kind, queue)
-  WHERE state = 'failed' AND json_type(errors, '$[#-1].dismissed') IS NOT 'true'
-    AND json_type(errors, '$[#-1].expected') IS NOT 'true'
+-- The expression must match IsUnresolved in inspection/last_error.py. It is a column rather than a condition,
+-- because SQLite has no statistics here and prefers the index in which it can look up the most columns.
+CREATE INDEX belay_jobs_unresolved_idx ON belay_jobs (
+  state,
+  (json_type(errors, '$[#-1].dismissed') IS 'true' OR json_type(errors, '$[#-1].expected') IS 'true'),
+  finished_at, kind, queue
+) WHERE state = 'failed'
 
 CREATE INDEX belay_steps_cost_idx ON belay_steps (inserted_at) WHERE usd_micros <> 0 OR tokens <> 0
