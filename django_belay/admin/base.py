@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, ClassVar, Final
 
 from django import forms
@@ -65,11 +66,20 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         actions: dict[str, Any] = super().get_actions(request, **kwargs)
         return {name: action for name, action in actions.items() if name != "delete_selected"}
 
-    def get_navigation(self, request: HttpRequest) -> list[tuple[str, str]]:
-        """Return the label and URL of each page on this site that the user may view."""
+    def get_navigation(self, request: HttpRequest) -> list[tuple[str, str, Callable[[], int | None]]]:
+        """Return the label, URL and counting function of each page on this site that the user may view.
+
+        The template calls the functions. By then, an error can't break the view's transaction.
+        """
+        from .tabs import get_tab_count  # It indirectly imports this module.
+
         site = self.admin_site
         return [
-            (capfirst(str(model._meta.verbose_name_plural)), page_url(f"{model._meta.model_name}_changelist"))
+            (
+                capfirst(str(model._meta.verbose_name_plural)),
+                page_url(f"{model._meta.model_name}_changelist"),
+                partial(get_tab_count, model),
+            )
             for model in PAGE_MODELS
             if site.is_registered(model) and site.get_model_admin(model).has_view_permission(request)
         ]

@@ -64,7 +64,7 @@ def page_url(page: str, /, *args: Any, **query: Any) -> str:
     except NoReverseMatch:
         if page not in _JOB_LIST_INSTEAD:
             raise
-        return jobs_url(**_JOB_LIST_INSTEAD[page], queue=query.get("queue"))
+        return jobs_url(**_JOB_LIST_INSTEAD[page], queue=query.get("queue"), kind=query.get("kind"))
     params = {key: value for key, value in query.items() if value is not None}
     return f"{url}?{urlencode(params)}" if params else url
 

@@ -27,14 +27,10 @@ SLOTS: Final = 30
 
 @dataclass(slots=True)
 class QueueOutcomes:
-    """A queue's succeeded and failed jobs per time slot, oldest slot first.
-
-    ``failures`` counts the whole requested period, even if the slots cover less.
-    """
+    """A queue's succeeded and failed jobs per time slot, oldest slot first."""
 
     succeeded: list[int] = field(default_factory=lambda: [0] * SLOTS)
     failed: list[int] = field(default_factory=lambda: [0] * SLOTS)
-    failures: int = 0
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -50,11 +46,8 @@ def recent_outcomes(*, now: datetime, within: timedelta) -> RecentOutcomes:
     rows = _run("recent_outcomes", now=now, since=now - within, most=MAX_OUTCOMES, slots=SLOTS)
     queues: defaultdict[str, QueueOutcomes] = defaultdict(QueueOutcomes)
     for queue, slot, succeeded, failed, _ in rows:
-        outcomes = queues[queue]
-        outcomes.failures += failed
-        if slot >= 0:
-            outcomes.succeeded[slot] += succeeded
-            outcomes.failed[slot] += failed
+        queues[queue].succeeded[slot] += succeeded
+        queues[queue].failed[slot] += failed
     return RecentOutcomes(queues=queues, covered=timedelta(seconds=rows[0][4]) if rows else within)
 
 

@@ -5,26 +5,32 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Collection
+from datetime import datetime
 from functools import wraps
 from typing import Annotated, Any, Final, Literal
 
 from django.contrib.auth import get_user_model
 from django.db import connections
+from django.utils import timezone
 from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
 from pydantic import Field
 
 from django_belay import approvals, bulk, client, failures
+from django_belay._api import admin_log
+from django_belay._api.waits import list_awaited_names
 from django_belay._version import __version__
 from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.parsing import parse_name
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
 from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import output
+from django_belay.problems import find_problems
 from django_belay.storage.base import Controlled
 
 #: Longer payloads are truncated, so that one job cannot fill the model's context.
@@ -105,8 +111,12 @@ class Tools:
         return call
 
     def get_stats(self) -> str:
-        """Count unfinished and failed jobs by queue. The scheduled count includes the retrying jobs."""
-        return output.dump({"queues": failures.stats_with_retrying()})
+        """List the problems that need attention, and count unfinished and failed jobs by queue.
+
+        The scheduled count includes the retrying jobs.
+        """
+        problems = [problem.as_dict() for problem in find_problems()]
+        return output.dump({"problems": problems, "queues": failures.stats_with_retrying()})
 
     def list_failures(self, queue: str | None = None, kind: str | None = None) -> str:
         """Group recently failed and retrying jobs by kind, exception and location, largest group first.
@@ -180,30 +190,35 @@ class Tools:
 
         Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
         """
+        at = timezone.now()
         results = list(map(failures.report_cancelled_again, failures.retry_now(Retry(), job_ids)))
         dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
         return self._report(
-            job_ids, results, "Retried through MCP.", cancelled_dependents=[row.id for row in dependents]
+            job_ids, results, "Retried through MCP.", at, cancelled_dependents=[row.id for row in dependents]
         )
 
     def cancel_jobs(self, job_ids: JobIds, reason: str = "") -> str:
         """Cancel unfinished jobs. A running job stops at its next step."""
+        at = timezone.now()
         results = list(bulk.cancel(bulk.where(ids=job_ids), reason=reason))
-        message = f"Cancelled through MCP. Reason: {reason}" if reason else "Cancelled through MCP."
-        return self._report(job_ids, results, message)
+        return self._report(job_ids, results, "Cancelled through MCP.", at)
 
     def signal_job(self, job_id: JobId, name: str, payload: Any) -> str:
         """Send a signal with a JSON payload to a job. It waits for its await_name, or its awaited_signals."""
+        at = timezone.now()
+        if name not in list_awaited_names(client.get(job_id).job):
+            name = parse_name(name)
         if is_raw_answer(name, payload) or any(request.id == name for request in approvals.pending(job_id)):
             raise ToolError("This is an approval request. A person must answer it in the admin.")
         woken = client.signal(job_id, name, payload)
-        self._log([job_id], f"Signal {name} sent through MCP.")
+        self._log([job_id], f"Signal {name} sent through MCP.", at)
         return output.dump({"woken": woken})
 
     def steer_job(self, job_id: JobId, payload: Any) -> str:
         """Set the JSON payload that an unfinished job reads with ctx.steering()."""
+        at = timezone.now()
         woken = client.steer(job_id, payload)
-        self._log([job_id], "Steered through MCP.")
+        self._log([job_id], "Steered through MCP.", at)
         return output.dump({"woken": woken})
 
     def _get_user(self) -> Any:
@@ -226,19 +241,19 @@ class Tools:
                 "Grant it, or choose another user with --user."
             )
 
-    def _report(self, job_ids: list[int], results: list[Controlled], message: str, **extra: Any) -> str:
-        self._log([result.job_id for result in results if result.done], message)
+    def _report(
+        self, job_ids: list[int], results: list[Controlled], message: str, at: datetime, **extra: Any
+    ) -> str:
+        self._log([result.job_id for result in results if result.done], message, at)
         by_id = {result.job_id: result for result in results}
         results = [by_id.get(job_id) or Controlled.missing(job_id) for job_id in dict.fromkeys(job_ids)]
         jobs = [{**dataclasses.asdict(result), "done": result.done} for result in results]
         return output.dump({"jobs": jobs, **extra})
 
-    def _log(self, job_ids: list[int], message: str) -> None:
-        from django.contrib.admin.models import CHANGE, LogEntry  # Reading works without the admin.
-
+    def _log(self, job_ids: list[int], message: str, at: datetime) -> None:
         if job_ids:
             jobs = failures.stored_jobs().filter(pk__in=job_ids).only("kind")
-            LogEntry.objects.log_actions(self._get_user().pk, jobs, CHANGE, message)
+            admin_log.add_entries(self._get_user().pk, jobs, message, at=at)
 
 
 def _limit(value: Any) -> Any:

@@ -19,6 +19,7 @@ from django_belay import queues
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.exceptions import Unavailable
+from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import CronRow, NodeRow
 from django_belay.testing import drain
@@ -38,6 +39,22 @@ def get_alerts(client: Client) -> list[str]:
     """Return the text of each alert on the overview."""
     items = re.findall(r'<li class="belay-alarm.*?</li>', read(client), re.DOTALL)
     return [unescape(re.sub(r"<[^>]+>", "", item)) for item in items]
+
+
+def get_table(client: Client, section: str) -> dict[str, dict[str, str]]:
+    """Return the text of a table's cells, by row and column."""
+
+    def text(html: str) -> str:
+        return " ".join(re.sub(r"<[^>]+>", "", html).split())
+
+    wait_for_index()
+    table = read(client).partition(f'id="belay-{section}"')[2].partition("</table>")[0]
+    return {
+        text(name): {
+            label: text(cell) for label, cell in re.findall(r'data-label="(.*?)"[^>]*>(.*?)</td>', cells)
+        }
+        for name, cells in re.findall(r'<th scope="row">(.*?)</th>(.*?)</tr>', table, re.DOTALL)
+    }
 
 
 def send_heartbeat(**options: Any) -> None:
@@ -66,17 +83,40 @@ def test_queue_counts_link_to_filtered_list(viewer: Client) -> None:
     jobs.send_receipt.enqueue(1)
     jobs.echo.enqueue(1)
     page = read(viewer)
-    [url] = re.findall(r'<dt>ready</dt><dd><a href="([^"]+mail[^"]+)">1</a>', page)
+    [url] = re.findall(r'"Ready" class="belay-number"><a href="([^"]+mail[^"]+)">1</a>', page)
     listed = viewer.get(unescape(url)).content.decode()
-    assert "belay_testapp.send_receipt<br>" in listed
-    assert "belay_testapp.echo<br>" not in listed
+    assert "belay_testapp.send_receipt</bdi>" in listed
+    assert "belay_testapp.echo</bdi>" not in listed
 
 
 def test_failure_rate_is_shown(viewer: Client) -> None:
     for outcome in (Succeeded(b"null"), Succeeded(b"null"), Failed(error={"error": "boom"})):
         jobs.echo.enqueue(1)
         run(outcome)
-    assert "3 finished, 33% failed" in read(viewer)
+    assert get_table(viewer, "queues")["default Warning"]["Finished"] == "3 33% failed"
+
+
+def test_queues_are_listed_worst_first(viewer: Client) -> None:
+    send_heartbeat(facts={"queues": {"busy": 5, "slow": 5}})
+    for queue, minutes in (("busy", 0), ("slow", 2), ("unserved", 60), ("finished", 0)):
+        storage().insert_jobs(
+            [NewJob(kind="k", queue=queue)], now=timezone.now() - timedelta(minutes=minutes)
+        )
+    run(Succeeded(b"null"), "finished")
+    table = get_table(viewer, "queues")
+    assert list(table) == ["unserved Error", "slow", "busy", "finished", "ai", "default", "mail"]
+    assert list(table["busy"]) == ["Ready", "Running", "Failed", "Longest wait", "Finished", "Limits"]
+    assert table["slow"]["Longest wait"].startswith("2 min")
+    assert table["slow"]["Limits"] == "Slots in use: 0 of 5"
+
+
+def test_stuck_worker_is_first_and_not_shown_as_idle(viewer: Client) -> None:
+    send_heartbeat()
+    send_heartbeat(incarnation="web-2:1", claimed_at=timezone.now() - timedelta(hours=1))
+    rows = [
+        (row["State"], row["Running"], row["Free slots"]) for row in get_table(viewer, "workers").values()
+    ]
+    assert rows == [("stuck", "unknown", "unknown"), ("active", "0", "100")]
 
 
 def test_refresh_returns_only_a_fragment(viewer: Client) -> None:
@@ -94,7 +134,7 @@ def test_stored_names_are_escaped(viewer: Client) -> None:
     send_heartbeat(incarnation=hostile, claimed_at=now - timedelta(hours=1))
     page = read(viewer)
     assert "<script>alert" not in page
-    [url] = re.findall(r'<dt>ready</dt><dd><a href="([^"]+)">1</a>', page)
+    [url] = re.findall(r'"Ready" class="belay-number"><a href="([^"]+)">1</a>', page)
     assert viewer.get(unescape(url)).status_code == 200
 
 

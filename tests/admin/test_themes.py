@@ -28,7 +28,7 @@ ABSOLUTE_URL = re.compile(r'(?:href|action|data-belay-follow|data-next)="(/(?!st
 
 def navigation(page: Any) -> list[str]:
     (row,) = re.findall(r'<nav class="belay-nav".*?</nav>', page.content.decode(), re.DOTALL)
-    return re.findall(r">(\w+)</a>", row)
+    return re.findall(r"<a [^>]+>(\w+)", row)
 
 
 @pytest.mark.parametrize(
@@ -105,4 +105,4 @@ def test_site_with_only_the_pages_of_the_first_release(admin_client: Client, set
     wait_for_index()
     page = admin_client.get("/ops/belay/overview/")
     assert navigation(page) == ["Overview", "Jobs", "Queues", "Schedules"]
-    assert '"/ops/belay/job/?state=failing&amp;queue=default">View failures' in page.content.decode()
+    assert '"/ops/belay/job/?state=failing&amp;kind=belay_testapp.echo">View failures' in page.content.decode()

@@ -24,6 +24,13 @@ from tests.browser.conftest import drain_in_thread
 from tests.integration.manual_worker import claim, storage
 
 KINDS = [("default", "shop.create_invoice"), ("mail", "shop.send_receipt"), ("ai", "research.summarize")]
+#: The kind, exception and message of some failures, how many there are, and over how many hours.
+FAILURES = [
+    ("shop.payout", "BankError", "The account is closed", 14, 2),
+    ("shop.payout", "TimeoutError", "The bank did not respond within 30 seconds", 5, 20),
+    ("shop.sync_stock", "ConnectionResetError", "Connection reset by peer", 9, 12),
+    ("shop.sync_stock", "JSONDecodeError", "Expecting value: line 1 column 1 (char 0)", 2, 6),
+]
 
 
 class RefundForm(forms.Form):
@@ -37,6 +44,7 @@ def send_receipt(order_id: int) -> None:
 
 @job(kind="shop.create_invoice", max_attempts=1)
 def create_invoice(order_id: int, currency: str) -> float:
+    """Create an order's invoice and send it to the customer."""
     return {"USD": 1.0, "EUR": 1.1}[currency]
 
 
@@ -65,6 +73,7 @@ def run_stage(stage: str) -> None:
 def create_demo(clock: SimClock) -> dict[str, object]:
     """Create a month of activity that ends at the clock's time. Return the IDs of notable jobs."""
     _create_finished_jobs(clock.now())
+    _create_failures(clock.now())
     _create_rollups(clock.now())
     flow = Workflow("release")
     for name, deps in {
@@ -128,6 +137,17 @@ def _create_finished_jobs(now: datetime) -> None:
             if rng.random() < 0.1:
                 outcome = Failed(error={"type": "HTTPError", "error": "503 Service Unavailable"})
         store.ack(Ack(lease=Lease.from_job(claimed), outcome=outcome), now=finished)
+
+
+def _create_failures(now: datetime) -> None:
+    rng = random.Random(5)
+    for kind, exception, message, count, hours in FAILURES:
+        for number in range(count):
+            at = now - timedelta(hours=hours * rng.random())
+            storage().insert_jobs([NewJob(kind=kind, input={"account_id": 200 + number})], now=at)
+            (claimed,) = claim(take=1, now=at)
+            error = {"type": exception, "error": message, "at": f"{at:%Y-%m-%dT%H:%M:%S.%fZ}"}
+            storage().ack(Ack(lease=Lease.from_job(claimed), outcome=Failed(error=error)), now=at)
 
 
 def _create_backlog(now: datetime) -> None:

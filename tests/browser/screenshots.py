@@ -31,6 +31,8 @@ PAGES = {
     "history": "history/",
     "history-month": "history/?period=month",
     "jobs": "job/",
+    "run": "job/add/",
+    "run-form": "job/add/?kind=shop.create_invoice",
     "job": "job/{job}/change/",
     "job-waiting": "job/{approval}/change/",
     "tree": "job/{job}/tree/",

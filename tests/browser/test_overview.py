@@ -16,9 +16,10 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import Ack, NewStep, NodeRow
 from django_belay.testing.clock import SimClock
+from tests.admin.test_overview import send_heartbeat
 from tests.app import jobs
 from tests.browser.conftest import DISPLAYS, AdminTab
-from tests.integration.manual_worker import claim, storage
+from tests.integration.manual_worker import claim, run, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -33,9 +34,12 @@ def test_auto_refresh_keeps_focus(tab: AdminTab) -> None:
     ready.wait_for()
     page.locator("#belay-figures").get_by_role("link", name="default", exact=True).focus()
     jobs.echo.enqueue(2)
+    jobs.send_receipt.enqueue(3)
+    run(Failed(error={"error": "no answer"}), "mail")
     with page.expect_response(REFRESH_URL):
         page.clock.run_for(11_000)
     page.get_by_role("link", name="2", exact=True).wait_for()
+    page.get_by_role("link", name="Failures 1", exact=True).wait_for()
     assert page.evaluate("document.activeElement.textContent") == "default"
     tab.assert_accessible()
 
@@ -86,6 +90,20 @@ def test_overview_is_accessible(belay_clock: SimClock, open_tab: Callable[..., A
         assert page.get_by_role("heading", name="4 problems need attention").is_visible()
         tab.assert_accessible()
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), display
+
+
+def test_workers_and_queues_stay_above_the_fold(
+    belay_clock: SimClock, open_tab: Callable[..., AdminTab]
+) -> None:
+    now = belay_clock.now()
+    for number in range(20):
+        storage().insert_jobs([NewJob(kind="k", queue=f"q{number}")], now=now - timedelta(hours=1))
+        claimed_at = now - timedelta(minutes=number)
+        send_heartbeat(incarnation=f"web-{number}:1", beat_at=now, claimed_at=claimed_at)
+    page = open_tab(viewport={"width": 1366, "height": 768}).open("/admin/belay/overview/")
+    for name in ("workers", "queues"):
+        row = page.locator(f"div[aria-labelledby=belay-{name}] tbody tr").nth(2).bounding_box()
+        assert row["y"] + row["height"] <= 768
 
 
 def create_activity(now: datetime) -> None:

@@ -22,6 +22,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay._api.extension_jobs import format_attempts
 from django_belay.admin.base import BelayModelAdmin, has_perm
+from django_belay.admin.durations import WAS_RETRIED, format_elapsed
 from django_belay.admin.error_display import describe_error, get_error_message
 from django_belay.admin.formatting import (
     DisplayCount,
@@ -225,7 +226,9 @@ class JobListAdmin(BelayModelAdmin):
     def rows(self, request: HttpRequest, ids: Sequence[int]) -> list[Job]:
         """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
         jobs = Job.objects.filter(pk__in=ids).only(*LIST_FIELDS)
-        jobs = jobs.annotate(is_retrying=ExpressionWrapper(retrying_condition(), BooleanField()))
+        jobs = jobs.annotate(
+            is_retrying=ExpressionWrapper(retrying_condition(), BooleanField()), was_retried=WAS_RETRIED
+        )
         jobs = jobs.annotate(dismissed=Case(When(state="failed", then=LastError("errors", part="dismissed"))))
         if has_perm(request, "view_job_payload"):
             is_small = LessThanOrEqual(Length(Cast("input", TextField())), MAX_BYTES)
@@ -274,7 +277,7 @@ class JobListAdmin(BelayModelAdmin):
 def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
     """Return the time column's main text, the timestamp that it refers to, and a secondary line."""
     if job.finished_at is not None:
-        duration = format_duration(job.finished_at - job.started_at) if job.started_at else ""
+        duration = format_elapsed(job, now)
         return (
             format_relative(job.finished_at, now),
             job.finished_at,
@@ -285,14 +288,15 @@ def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
         note = gettext("cancellation requested") if job.cancel_requested else ""
         if job.lease_until is not None and job.lease_until < now:
             note = gettext("lease expired")
-        return gettext("running for %(duration)s") % {"duration": format_duration(now - since)}, since, note
+        duration = format_elapsed(job, now) or format_duration(now - since)
+        return gettext("running for %(duration)s") % {"duration": duration}, since, note
     if job.state == "ready" and job.ready_at is not None and job.ready_at > now:
         return (
             gettext("never") if is_infinite(job.ready_at) else format_relative(job.ready_at, now),
             job.ready_at,
             "",
         )
-    since = (job.ready_at if job.state == "ready" else job.started_at) or job.inserted_at
+    since = (job.ready_at if job.state in ("ready", "held") else job.started_at) or job.inserted_at
     return gettext("waiting for %(duration)s") % {"duration": format_duration(now - since)}, since, ""
 
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final
-from urllib.parse import quote
 
 from django.db import transaction
 from django.db.models import Q
@@ -15,16 +14,14 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.decorators import method_decorator
 from django.utils.html import format_html
-from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext, pgettext
+from django.utils.translation import ngettext
 
 from django_belay import conf
 from django_belay.admin.approval_query import count_waiting
 from django_belay.admin.base import PageAdmin, has_perm
 from django_belay.admin.charts import render_bars
 from django_belay.admin.formatting import (
-    DisplayCount,
     format_cost,
     format_dollars,
     format_duration,
@@ -39,35 +36,28 @@ from django_belay.admin.formatting import (
     tone_badge,
 )
 from django_belay.admin.payload import sanitize
-from django_belay.admin.urls import jobs_url, link, page_url
+from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
 from django_belay.inspection.recent import (
-    QueueOutcomes,
     RecentOutcomes,
     recent_outcomes,
     recent_spend,
     recent_spenders,
 )
-from django_belay.models import Job, JobState
+from django_belay.models import Job
 from django_belay.problems.base import Link, Problem
-from django_belay.problems.metrics import Metrics, QueueMetrics
+from django_belay.problems.metrics import Metrics
 from django_belay.problems.rules import examine, running_jobs_link
 from django_belay.schedules import Schedule
+
+from .queues import LEVEL_TONES, QueueTable
 
 HOUR: Final = timedelta(hours=1)
 #: Maximum number of schedules in the overview. The schedule list shows all of them.
 MAX_SCHEDULES: Final = 100
+#: Further problems are collapsed, so that the workers stay in view.
+VISIBLE_ALERTS: Final = 5
 
-
-#: Alerts and tiles beyond these numbers are collapsed.
-VISIBLE_ALERTS = 8
-VISIBLE_TILES = 24
-
-#: Tile colors in display order, meaning error, warning, active and idle.
-TONES: Final = ("bad", "wait", "run", "still")
-LEVEL_TONES: Final = {"error": "bad", "warning": "wait"}
-
-#: The template context of a tile, or of a part of one.
 Context = dict[str, Any]
 
 
@@ -89,7 +79,8 @@ class OverviewAdmin(PageAdmin):
     @method_decorator(transaction.non_atomic_requests)
     def fragment_view(self, request: HttpRequest) -> HttpResponse:
         """Return the fragment of the page that follow.js refreshes."""
-        return TemplateResponse(request, "django_belay/admin/overview_part.html", self._context(request))
+        context = {**self._context(request), "is_fragment": True, "navigation": self.get_navigation(request)}
+        return TemplateResponse(request, "django_belay/admin/overview_part.html", context)
 
     def _context(self, request: HttpRequest) -> dict[str, Any]:
         self.require_view_permission(request)
@@ -98,7 +89,7 @@ class OverviewAdmin(PageAdmin):
         if metrics is None:
             return {"heading": _heading(alerts), "alerts": alerts, "metrics": None}
         outcomes = recent_outcomes(now=metrics.now, within=_reporting_window())
-        tiles = _make_tiles(metrics.queues, outcomes, problems, now=metrics.now)
+        table = QueueTable(metrics, outcomes, problems, can_view_queues=has_perm(request, "view_queue"))
         return {
             "heading": _heading(alerts),
             "alerts": alerts[:VISIBLE_ALERTS],
@@ -106,11 +97,9 @@ class OverviewAdmin(PageAdmin):
             "metrics": metrics,
             "approvals": count_waiting(),
             "approvals_url": page_url("approval_changelist"),
-            "can_view_queues": has_perm(request, "view_queue"),
-            "tiles": tiles[:VISIBLE_TILES],
-            "more_tiles": tiles[VISIBLE_TILES:],
-            "has_charts": any(tile["chart"] for tile in tiles),
-            "legend": _legend(outcomes),
+            "queues": table.get_rows(),
+            "queue_numbers": table.numeric_columns,
+            "legend": _legend(outcomes) if outcomes.queues else "",
             "workers": list(_workers(metrics)),
             "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
             "schedules": list(_schedules(request, metrics)),
@@ -178,29 +167,29 @@ def _spend(metrics: Metrics) -> Iterator[dict[str, Any]]:
 
 
 def _workers(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
-    """Yield a table row for each live worker process."""
+    """Yield a table row for each live worker process, stuck ones first."""
     badges = {
-        "working": ("good", _("active")),
-        "draining": ("wait", _("draining")),
-        "stuck": ("bad", _("stuck")),
+        "stuck": tone_badge("bad", _("stuck")),
+        "draining": tone_badge("wait", _("draining")),
+        "working": tone_badge("good", _("active")),
     }
-    for worker in metrics.workers:
-        if worker.status in badges:
-            node, stats = worker.node, worker.stats
-            cells = {
-                _("State"): tone_badge(*badges[worker.status]),
-                _("Last claim"): format_relative(node.claimed_at, metrics.now) or _("never"),
-                _("Running"): _format_count(stats.get("running")),
-                _("Free slots"): _format_count(stats.get("free")),
-                _("Processed"): _format_count(stats.get("ran")),
-                _("Started"): format_relative(node.started_at, metrics.now),
-            }
-            yield link(node.incarnation, _link_url(running_jobs_link(worker))), cells
+    live = [worker for worker in metrics.workers if worker.status in badges]
+    for worker in sorted(live, key=lambda worker: list(badges).index(worker.status)):
+        # A stuck worker's statistics date from before it took the job that blocks it.
+        node, stats = worker.node, {} if worker.status == "stuck" else worker.stats
+        cells = {
+            _("State"): badges[worker.status],
+            _("Last claim"): format_relative(node.claimed_at, metrics.now) or _("never"),
+            _("Running"): _format_count(stats.get("running")),
+            _("Free slots"): _format_count(stats.get("free")),
+            _("Processed"): _format_count(stats.get("ran")),
+            _("Started"): format_relative(node.started_at, metrics.now),
+        }
+        yield link(node.incarnation, _link_url(running_jobs_link(worker))), cells
 
 
 def _format_count(value: JSON) -> str:
-    """Format a count reported by a worker, or return an empty string if it is not an integer."""
-    return format_number(value) if type(value) is int else ""
+    return format_number(value) if type(value) is int else _("unknown")
 
 
 def _schedules(request: HttpRequest, metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
@@ -270,125 +259,3 @@ def _journal(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
     yield _("Last write duration"), format_seconds(stats["last_write_s"]) or _("no writes yet")
     yield _("Index lag"), format_seconds(stats["index_lag_s"]) or _("index is not being updated")
     yield _("Available space"), filesizeformat(stats["room_bytes"])
-
-
-def _make_tiles(
-    queues: Sequence[QueueMetrics], outcomes: RecentOutcomes, problems: Sequence[Problem], *, now: datetime
-) -> list[Context]:
-    """Build the tiles, sorted by tone. Within a tone they keep their order, so refreshes are stable."""
-    levels = {problem.queue: LEVEL_TONES[problem.level] for problem in reversed(problems)}
-    # Translate the labels once, since there may be hundreds of tiles.
-    labels = {
-        "ready": str(JobState.READY.label),
-        "scheduled": _("scheduled"),
-        "retrying": pgettext("jobs", "retrying"),
-        "running": str(JobState.RUNNING.label),
-        "awaiting": str(JobState.AWAITING.label),
-        "held": str(JobState.HELD.label),
-        "failed": str(JobState.FAILED.label),
-        "paused": str(JobState.PAUSED.label),
-    }
-    base_url = jobs_url(queue="")
-    tiles = [
-        _tile(
-            queue,
-            outcomes.queues.get(queue.name) or QueueOutcomes(),
-            levels.get(queue.name),
-            now,
-            base_url + quote(queue.name),
-            labels,
-        )
-        for queue in queues
-    ]
-    return sorted(tiles, key=lambda tile: TONES.index(tile["tone"]))
-
-
-def _tile(
-    queue: QueueMetrics,
-    finished: QueueOutcomes,
-    level: str | None,
-    now: datetime,
-    url: str,
-    labels: Mapping[str, str],
-) -> Context:
-    has_finished = any(finished.succeeded) or any(finished.failed)
-    oldest = queue.stats.oldest_ready_at
-    waited = format_duration(now - oldest) if oldest and queue.stats.ready else ""
-    return {
-        "name": sanitize(queue.name),
-        "change_url": page_url("queue_change", queue.name),
-        "url": url,
-        "tone": level or ("still" if queue.is_idle and not has_finished else "run"),
-        "badges": list(_badges(queue)),
-        "cells": [] if queue.is_idle else list(_cells(queue, url, labels)),
-        "longest_wait": _("Longest wait: %(duration)s") % {"duration": waited} if waited else "",
-        "chart": _chart(finished) if has_finished else None,
-        "finished": _describe_finished(finished) if has_finished else "",
-        "usages": [] if queue.is_idle else list(_usages(queue)),
-    }
-
-
-def _badges(queue: QueueMetrics) -> Iterator[str]:
-    if queue.info.is_paused:
-        yield _("paused")
-    elif queue.info.paused_nodes:
-        yield _("paused on %(nodes)s") % {"nodes": ", ".join(queue.info.paused_nodes)}
-    if queue.info.problems:
-        yield _("invalid options")
-
-
-def _cells(queue: QueueMetrics, url: str, labels: Mapping[str, str]) -> Iterator[Context]:
-    """Yield each job count with a link to the jobs. ``url`` is empty if the count is zero."""
-    stats = queue.stats
-    split = {"scheduled": max(stats.scheduled - queue.retrying, 0), "retrying": queue.retrying}
-    for name, label in labels.items():
-        count: int = split[name] if name in split else getattr(stats, name)
-        if count:
-            has_more = getattr(stats, name, count) == stats.stopped_at and name != "running"
-            text = str(DisplayCount(count, has_more=has_more))
-            yield {"label": label, "count": text, "url": f"{url}&state={name}"}
-        elif name not in ("paused", "retrying"):
-            yield {"label": label, "count": "0", "url": ""}
-
-
-def _chart(outcomes: QueueOutcomes) -> SafeString:
-    pairs = list(zip(outcomes.succeeded, outcomes.failed, strict=True))
-    finished = [succeeded + failed for succeeded, failed in pairs]
-    ratios = [failed / (succeeded + failed) if failed else 0.0 for succeeded, failed in pairs]
-    return render_bars(finished, ratios=ratios)
-
-
-def _describe_finished(outcomes: QueueOutcomes) -> str:
-    failed = sum(outcomes.failed)
-    finished = failed + sum(outcomes.succeeded)
-    text = ngettext("%(count)s finished", "%(count)s finished", finished) % {"count": format_number(finished)}
-    if not failed:
-        return text
-    share = 100 * failed / finished
-    percent = format_number(share, places=0 if share >= 10 else 1)
-    return _("%(finished)s, %(percent)s%% failed") % {"finished": text, "percent": percent}
-
-
-def _usages(queue: QueueMetrics) -> Iterator[Context]:
-    """Yield the current usage of each concurrency or rate limit."""
-    limits, running = queue.info.effective.limits, queue.stats.running
-    if limits.global_limit is not None and limits.partition is None:
-        text = _("Global concurrency: %(used)s of %(max)s")
-        yield _usage(text, running, limits.global_limit)
-    elif queue.slots:
-        yield _usage(_("Slots in use: %(used)s of %(max)s"), running, queue.slots)
-    if limits.partition is not None and limits.global_limit is not None:
-        params = {"max": format_number(limits.global_limit), "key": limits.partition.key}
-        yield {"text": _("Global concurrency: %(max)s per %(key)s") % params, "used": 0, "limit": 0}
-    if limits.rate is not None:
-        text = _("Rate limit: %(used)s of %(max)s %(unit)s per %(period)s s")
-        if limits.rate.per_key:
-            text = _("Rate limit of the busiest key: %(used)s of %(max)s %(unit)s per %(period)s s")
-        unit = limits.rate.resource or _("jobs")
-        period = format_number(limits.rate.period_s)
-        yield _usage(text, queue.rate_spent, limits.rate.allowed, unit=unit, period=period)
-
-
-def _usage(text: str, used: int, limit: int, **params: object) -> Context:
-    text %= {"used": format_number(used), "max": format_number(limit), **params}
-    return {"text": text, "used": used, "limit": limit}

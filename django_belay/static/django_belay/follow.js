@@ -47,6 +47,7 @@
         const fresh = page.getElementById(id);
         if (!fresh) return;
         if (!hasSelection(getFragment())) replaceFragment(getFragment(), fresh);
+        updateTabs(page);
         failures = 0;
         updatedAt = Date.now();
         responseSeconds = (updatedAt - startedAt) / 1000;
@@ -80,6 +81,13 @@
     if (!bar) return;
     const time = new Date(updatedAt).toLocaleTimeString(document.documentElement.lang);
     bar.querySelector("[role=status]").textContent = reason && bar.dataset[reason].replace("{time}", time);
+  };
+
+  /* Update the counts on the tabs, if the response has tabs. */
+  const updateTabs = (page) => {
+    for (const fresh of page.querySelectorAll(".belay-nav a")) {
+      document.querySelector(`.belay-nav a[href="${CSS.escape(fresh.getAttribute("href"))}"]`)?.replaceChildren(...fresh.childNodes);
+    }
   };
 
   /* Return whether the user has selected text in the fragment. */

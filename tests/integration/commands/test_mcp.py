@@ -63,7 +63,10 @@ def test_reads_stats_failures_and_jobs() -> None:
     failed, retrying = make_failures()
     jobs.echo.enqueue(3)
     run(Failed(error={"type": "OSError"}))
-    [queue] = call("get_stats")["queues"]
+    stats = call("get_stats")
+    assert "failing:belay_testapp.echo" in [problem["key"] for problem in stats["problems"]]
+    assert "private" not in str(stats)
+    [queue] = stats["queues"]
     assert (queue["queue"], queue["failed"], queue["retrying"]) == ("default", 2, 1)
     group = call("list_failures")["groups"][0]
     assert (group["exception"], group["failed"], group["retrying"]) == ("KeyError", 1, 1)
@@ -181,7 +184,7 @@ def test_actions_change_jobs_and_are_logged() -> None:
     assert {(int(entry.object_id), entry.change_message) for entry in user.logentry_set.all()} == {
         (failed, "Retried through MCP."),
         (retrying, "Retried through MCP."),
-        (failed, "Cancelled through MCP. Reason: Duplicate"),
+        (failed, "Cancelled through MCP."),
         (waiting, "Signal paid sent through MCP."),
         (waiting, "Steered through MCP."),
     }

@@ -48,7 +48,7 @@ def test_outcomes_are_counted_by_queue_and_time() -> None:
     assert list(stats.queues) == ["a"]
     outcomes = stats.queues["a"]
     assert (outcomes.succeeded[0], outcomes.succeeded[-1], sum(outcomes.succeeded)) == (1, 2, 3)
-    assert (outcomes.failed[SLOTS // 2], sum(outcomes.failed), outcomes.failures) == (1, 1, 1)
+    assert (outcomes.failed[SLOTS // 2], sum(outcomes.failed)) == (1, 1)
     assert round(stats.covered / HOUR, 3) == 1
 
 
@@ -61,7 +61,7 @@ def test_outcome_limit_shortens_the_covered_period(monkeypatch: pytest.MonkeyPat
     stats = recent_outcomes(now=NOW, within=HOUR)
     assert round(stats.covered.total_seconds()) == 180
     outcomes = stats.queues["a"]
-    assert (sum(outcomes.succeeded), sum(outcomes.failed), outcomes.failures) == (3, 1, 2)
+    assert (sum(outcomes.succeeded), sum(outcomes.failed)) == (3, 1)
 
 
 def test_no_outcomes() -> None:

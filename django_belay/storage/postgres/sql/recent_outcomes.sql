@@ -1,7 +1,7 @@
 -- recent_outcomes · belay_jobs_prune_idx
 -- unprepared
 -- Count recently succeeded and failed jobs by queue and time slot. If the row limit is reached, the slots
--- cover only the period for which both counts are complete, and earlier jobs get slot -1.
+-- cover only the period for which both counts are complete.
 WITH ended AS MATERIALIZED (
   (SELECT j.queue, j.state, j.finished_at FROM belay_jobs AS j
     WHERE j.state = 'succeeded'
@@ -22,9 +22,10 @@ span AS (
   SELECT k.since, date_part('epoch', %(now)s::timestamptz - k.since) + 0.001 AS seconds FROM known AS k
 )
 SELECT e.queue,
-       greatest(floor(date_part('epoch', e.finished_at - s.since) / s.seconds * %(slots)s::int), -1)::int AS slot,
+       floor(date_part('epoch', e.finished_at - s.since) / s.seconds * %(slots)s::int)::int AS slot,
        count(*) FILTER (WHERE e.state = 'succeeded'),
        count(*) FILTER (WHERE e.state = 'failed'),
        s.seconds
   FROM ended AS e CROSS JOIN span AS s
+ WHERE e.finished_at >= s.since
  GROUP BY e.queue, slot, s.seconds

@@ -17,11 +17,10 @@ span AS (
     FROM known AS k
 )
 SELECT e.queue,
-       CASE WHEN e.finished_at < s.since THEN -1
-            ELSE CAST(86400 * (julianday(e.finished_at) - julianday(s.since)) / s.seconds * %(slots)s AS integer)
-       END AS slot,
+       CAST(86400 * (julianday(e.finished_at) - julianday(s.since)) / s.seconds * %(slots)s AS integer) AS slot,
        sum(e.state = 'succeeded'),
        sum(e.state = 'failed'),
        s.seconds
   FROM ended AS e CROSS JOIN span AS s
+ WHERE e.finished_at >= s.since
  GROUP BY e.queue, slot

@@ -1,0 +1,47 @@
+"""The counts on the navigation tabs. Every page shows them, so each is one small query."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from django.db import Error, connections
+from django.db.models import Exists, OuterRef
+
+from django_belay import conf
+from django_belay.exceptions import BelayError
+from django_belay.models import Approval, Failure, Job, ReadOnlyModel
+
+from .approval_query import unanswered_requests
+from .formatting import DisplayCount
+
+#: Maximum number of jobs that a count examines.
+MAX_EXAMINED: Final = 1_000
+
+
+def _count_failures() -> DisplayCount:
+    count = Job.objects.unresolved().order_by("-finished_at")[: MAX_EXAMINED + 1].count()
+    return DisplayCount(min(count, MAX_EXAMINED), has_more=count > MAX_EXAMINED)
+
+
+def _count_approvals() -> DisplayCount:
+    # Without an ordering, PostgreSQL may scan the table instead of the index of awaiting jobs.
+    order = ["queue"] if connections[Job.objects.db].vendor == "postgresql" else []
+    jobs = Job.objects.filter(state="awaiting").exclude(ready_at__lte=conf.clock().now()).order_by(*order)
+    is_asking = Exists(unanswered_requests().filter(job_id=OuterRef("pk")))
+    flags = list(jobs.values_list(is_asking, flat=True)[: MAX_EXAMINED + 1])
+    return DisplayCount(sum(flags[:MAX_EXAMINED]), has_more=len(flags) > MAX_EXAMINED)
+
+
+_COUNTERS: Final[dict[type[ReadOnlyModel], Callable[[], DisplayCount]]] = {
+    Failure: _count_failures,
+    Approval: _count_approvals,
+}
+
+
+def get_tab_count(model: type[ReadOnlyModel]) -> DisplayCount | None:
+    """Return the count for a model's tab, or ``None`` if it has none or the storage is unavailable."""
+    try:
+        return _COUNTERS[model]() if model in _COUNTERS else None
+    except (BelayError, Error):
+        return None
