@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from django.db import Error, connections
-from django.db.models import Exists, OuterRef
+from django.db.models import Case, OuterRef, Q, Subquery, When
 
 from django_belay import conf
 from django_belay.exceptions import BelayError
@@ -27,10 +27,12 @@ def _count_failures() -> DisplayCount:
 def _count_approvals() -> DisplayCount:
     # Without an ordering, PostgreSQL may scan the table instead of the index of awaiting jobs.
     order = ["queue"] if connections[Job.objects.db].vendor == "postgresql" else []
-    jobs = Job.objects.filter(state="awaiting").exclude(ready_at__lte=conf.clock().now()).order_by(*order)
-    is_asking = Exists(unanswered_requests().filter(job_id=OuterRef("pk")))
-    flags = list(jobs.values_list(is_asking, flat=True)[: MAX_EXAMINED + 1])
-    return DisplayCount(sum(flags[:MAX_EXAMINED]), has_more=len(flags) > MAX_EXAMINED)
+    jobs = Job.objects.filter(state="awaiting").order_by(*order)
+    # With Exists(), PostgreSQL may hash all steps instead of looking up those of each job.
+    request = Subquery(unanswered_requests().filter(job_id=OuterRef("pk")).values("job_id")[:1])
+    waiting = Case(When(~Q(ready_at__lte=conf.clock().now()), then=request))
+    ids = list(jobs.values_list(waiting, flat=True)[: MAX_EXAMINED + 1])
+    return DisplayCount(sum(pk is not None for pk in ids[:MAX_EXAMINED]), has_more=len(ids) > MAX_EXAMINED)
 
 
 _COUNTERS: Final[dict[type[ReadOnlyModel], Callable[[], DisplayCount]]] = {

@@ -110,6 +110,16 @@ def test_queues_are_listed_worst_first(viewer: Client) -> None:
     assert table["slow"]["Limits"] == "Slots in use: 0 of 5"
 
 
+def test_further_queues_are_shown_on_request(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_belay.admin.overview.views.VISIBLE_QUEUES", 1)
+    jobs.send_receipt.enqueue(1)
+    assert list(get_table(viewer, "queues")) == ["mail"]
+    assert '<a href="?queues=all">' in read(viewer)
+    page = viewer.get(reverse("admin:belay_overview"), {"queues": "all"}).content.decode()
+    assert ">default</a>" in page
+    assert '/part/?queues=all"' in page
+
+
 def test_stuck_worker_is_first_and_not_shown_as_idle(viewer: Client) -> None:
     send_heartbeat()
     send_heartbeat(incarnation="web-2:1", claimed_at=timezone.now() - timedelta(hours=1))

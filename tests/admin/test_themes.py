@@ -105,4 +105,6 @@ def test_site_with_only_the_pages_of_the_first_release(admin_client: Client, set
     wait_for_index()
     page = admin_client.get("/ops/belay/overview/")
     assert navigation(page) == ["Overview", "Jobs", "Queues", "Schedules"]
-    assert '"/ops/belay/job/?state=failing&amp;kind=belay_testapp.echo">View failures' in page.content.decode()
+    assert (
+        '"/ops/belay/job/?state=failing&amp;kind=belay_testapp.echo">View failures' in page.content.decode()
+    )

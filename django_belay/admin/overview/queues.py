@@ -55,8 +55,8 @@ class QueueTable:
         self.numeric_columns = {*self.states.values(), _("Longest wait")}
         self.jobs_url = jobs_url(queue="")
 
-    def get_rows(self) -> list[tuple[str, dict[str, str]]]:
-        return [self._get_row(queue) for queue in sorted(self.queues, key=self._rank)]
+    def get_rows(self, limit: int | None) -> list[tuple[str, dict[str, str]]]:
+        return [self._get_row(queue) for queue in sorted(self.queues, key=self._rank)[:limit]]
 
     def _rank(self, queue: QueueMetrics) -> tuple[int, bool, int, bool, str]:
         """Sort the worst first. Waits count in whole minutes, so that healthy queues don't swap places."""

@@ -57,6 +57,8 @@ HOUR: Final = timedelta(hours=1)
 MAX_SCHEDULES: Final = 100
 #: Further problems are collapsed, so that the workers stay in view.
 VISIBLE_ALERTS: Final = 5
+#: Further queues are shown on request, because rendering a row takes about a millisecond.
+VISIBLE_QUEUES: Final = 50
 
 Context = dict[str, Any]
 
@@ -97,7 +99,8 @@ class OverviewAdmin(PageAdmin):
             "metrics": metrics,
             "approvals": count_waiting(),
             "approvals_url": page_url("approval_changelist"),
-            "queues": table.get_rows(),
+            "queues": table.get_rows(None if request.GET.get("queues") == "all" else VISIBLE_QUEUES),
+            "queue_count": len(table.queues),
             "queue_numbers": table.numeric_columns,
             "legend": _legend(outcomes) if outcomes.queues else "",
             "workers": list(_workers(metrics)),
