@@ -5,7 +5,7 @@ A virtual environment is created on first use. Pass ``--no-venv`` to use the cur
 ``--storage journal`` keeps a SQLite database and a journal in ``example_project/var``. This is the default
 unless ``DATABASE_URL`` is set. ``--storage postgres`` finds or starts a PostgreSQL server, chosen
 with ``--postgres=url|container|embedded``. Except in a container, data is kept between commands, so you can
-browse the results of ``demo`` with ``runserver``.
+browse the results of ``demo`` with ``belay_runserver``.
 """
 
 import os

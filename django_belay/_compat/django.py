@@ -17,6 +17,7 @@ from django.db import connections, router
 from django.db.models.fields import json as json_fields
 from django.dispatch import Signal
 from django.http import HttpResponse
+from django.utils import autoreload
 
 Callback = Callable[[], Any]
 
@@ -27,6 +28,12 @@ def is_test_run() -> bool:
     A project's tests need not import this package, and Django calls no hook of an app before it runs them.
     """
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def get_manage_command() -> list[str]:
+    """Return the command line that started this process, such as ``python manage.py``, without its arguments."""
+    command = autoreload.get_child_arguments()
+    return [str(word) for word in command[: len(command) - len(sys.argv[1:])]]
 
 
 def is_test_block(connection: Any, index: int) -> bool:

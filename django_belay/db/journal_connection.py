@@ -22,7 +22,7 @@ from django.conf import ENVIRONMENT_VARIABLE
 
 from django_belay import conf
 from django_belay.engine.disk_space import wait_for_disk_space
-from django_belay.engine.launcher import child_environment
+from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, child_environment
 from django_belay.exceptions import JournalLocked, Unavailable
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
@@ -115,10 +115,11 @@ def auto_serve_blocker(options: conf.JournalOptions) -> str | None:
 def start_detached(journal: JournalDirectory) -> None:
     """Start ``belay_journal serve`` in a new session, without waiting for it."""
     command = [sys.executable, "-P", "-m", "django_belay.management", "belay_journal", "serve"]
+    idle_exit_s = os.environ.get(IDLE_EXIT_VARIABLE, str(IDLE_EXIT_S))
     log = journal.open_log()
     try:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [*command, str(journal.directory), "--idle-exit", str(IDLE_EXIT_S)],
+            [*command, str(journal.directory), "--idle-exit", idle_exit_s],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

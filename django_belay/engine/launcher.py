@@ -17,6 +17,8 @@ from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 
 #: Set in a subprocess if the project replaces threads with greenlets.
 GEVENT_VARIABLE = "BELAY_PARENT_USES_GEVENT"
+#: The seconds without clients after which a journal owner exits, if this subprocess has to start one.
+IDLE_EXIT_VARIABLE = "BELAY_OWNER_IDLE_EXIT"
 
 _LAST_STANDARD_FILE = 2
 _SWITCH_INTERVAL_S = 0.0005

@@ -26,13 +26,7 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.programs import kill_programs
 from django_belay.engine.queue_table import rows_to_json
 from django_belay.engine.services import Services
-from django_belay.engine.supervisor.process_pool import (
-    CannotStart,
-    PoolMember,
-    ProcessPool,
-    SourceWatcher,
-    Spawn,
-)
+from django_belay.engine.supervisor.process_pool import CannotStart, PoolMember, ProcessPool, Spawn
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.engine.supervisor.sweeper import Sweeper
@@ -70,7 +64,6 @@ class SupervisorOptions:
     max_rss_bytes: int | None = None
     until_empty: bool = False
     once: bool = False
-    reload: bool = False
     alive_file: Path | None = None
 
 
@@ -114,7 +107,6 @@ class Supervisor:
         self._announced: set[WorkerState] = set()
         self._heartbeat_s = HEARTBEAT_S
         self._heartbeats: dict[str, NodeRow] = {}
-        self._sources = SourceWatcher() if plan.reload else None
         self._listener: Listener | None = None
         self._sweeper = Sweeper(services)
         self._loops = self._make_loops(scheduler)
@@ -237,9 +229,8 @@ class Supervisor:
         if time.monotonic() < self._check_at:
             return
         self._check_at = time.monotonic() + CHECK_S
-        has_changed = self._sources_changed()
         for member in list(self._pool.members):
-            reason = "the source code changed" if has_changed else self._recycle_reason(member)
+            reason = self._recycle_reason(member)
             replacement = self._pool.recycle(member, reason) if reason else None
             if replacement is not None:
                 self._register([replacement])
@@ -317,15 +308,6 @@ class Supervisor:
                 rss >> 20,
             )
         return False
-
-    def _sources_changed(self) -> bool:
-        """Return whether source files changed. Wait for starting processes, which cannot be replaced yet."""
-        if self._sources is None or any(member.state == "starting" for member in self._pool.members):
-            return False
-        changed = self._sources.changed()
-        if changed:
-            worker_log.info("%s changed, reloading.", ", ".join(changed[:3]))
-        return bool(changed)
 
     def _is_empty(self) -> bool:
         """Return whether the served queues have no jobs that are due, running or waiting for a retry.

@@ -25,6 +25,7 @@ from django_belay.management import arguments
 from django_belay.management.output import command_errors
 from django_belay.management.processes.hooks import supervisor_hooks
 from django_belay.management.processes.worker import Overrides
+from django_belay.management.reloader import MANAGE, Reloader, Service
 from django_belay.management.worker_logging import configure_logging
 from django_belay.problems.alerts import watch_problems
 from django_belay.registry import registry
@@ -71,7 +72,7 @@ class Command(arguments.ParsingCommand):
             help="A file for liveness probes. Its modification time is the last time that the slowest "
             "worker process polled for jobs.",
         )
-        parser.add_argument("--reload", action="store_true", help="Restart worker processes on code changes.")
+        parser.add_argument("--reload", action="store_true", help="Restart the worker when the code changes.")
         parser.add_argument(
             "--until-empty",
             action="store_true",
@@ -81,11 +82,7 @@ class Command(arguments.ParsingCommand):
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
 
     def handle(self, *args: Any, **flags: Any) -> None:
-        if not hasattr(os, "fork"):
-            raise CommandError(
-                "belay_worker needs a POSIX system such as Linux or macOS. "
-                "On Windows, run it in WSL or a Linux container."
-            )
+        require_posix("belay_worker")
         for name in ("processes", "concurrency", "max_jobs", "max_rss"):
             if flags[name] is not None and flags[name] < 1:
                 raise CommandError(f"--{name.replace('_', '-')} must be at least 1, got {flags[name]}.")
@@ -103,14 +100,17 @@ class Command(arguments.ParsingCommand):
             max_rss_bytes=flags["max_rss"] * MIB if flags["max_rss"] else None,
             until_empty=flags["until_empty"],
             once=flags["once"],
-            reload=flags["reload"],
             alive_file=flags["alive_file"],
         )
         with command_errors():
             log = self._log if flags["verbosity"] > 0 else lambda _text: None
-            log(startup_message(overrides.apply(conf.worker_options())))
-            log(describe_kinds(limit=None if flags["verbosity"] > 1 else MAX_KINDS_SHOWN))
-            code = supervise(overrides, plan, log=log)
+            if flags["reload"]:
+                worker = Service([*MANAGE, "belay_worker", *format_flags(flags, overrides.queues)])
+                code = Reloader(worker, log=log).run()
+            else:
+                log(startup_message(overrides.apply(conf.worker_options())))
+                log(describe_kinds(limit=None if flags["verbosity"] > 1 else MAX_KINDS_SHOWN))
+                code = supervise(overrides, plan, log=log)
         if code:
             sys.exit(code)
 
@@ -130,6 +130,24 @@ class Command(arguments.ParsingCommand):
     def _log(self, text: str) -> None:
         with suppress(OSError):  # Keep running if the terminal has been closed.
             self.stderr.write(text, str)  # str replaces the red error style.
+
+
+def require_posix(command: str) -> None:
+    if not hasattr(os, "fork"):
+        raise CommandError(
+            f"{command} needs a POSIX system such as Linux or macOS. On Windows, run it in WSL or a Linux container."
+        )
+
+
+def format_flags(flags: dict[str, Any], queues: dict[str, int | None]) -> list[str]:
+    """Return the arguments of the worker that ``--reload`` starts."""
+    values = ("processes", "concurrency", "max_jobs", "max_rss", "alive_file", "verbosity")
+    switches = ("until_empty", "once", "skip_checks", "traceback")
+    return [
+        *(f"--queue={name}={limit}" if limit else f"--queue={name}" for name, limit in queues.items()),
+        *(f"--{name.replace('_', '-')}={flags[name]}" for name in values if flags[name] is not None),
+        *(f"--{name.replace('_', '-')}" for name in switches if flags[name]),
+    ]
 
 
 def startup_message(options: WorkerOptions) -> str:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
 
+from tests.integration.workers import eventually
 from tests.prerequisites import ROOT
 
 TIMEOUT_S = 120
@@ -77,6 +81,8 @@ class Tutorial:
         assert words[0] == "python", f"Unsupported tutorial command {words[0]!r}."
         environment = {**self.environment, "PYTHONPATH": str(ROOT)}
         environment.pop("DJANGO_SETTINGS_MODULE", None)
+        if words[-1] == "belay_runserver":
+            return self._serve(words, environment)
         result = subprocess.run(
             [sys.executable, *words[1:]],
             cwd=self.folder,
@@ -89,6 +95,28 @@ class Tutorial:
         )
         assert result.returncode == 0, f"{line}\nexited with status {result.returncode}:\n{result.stdout}"
         return result.stdout
+
+    def _serve(self, words: list[str], environment: dict[str, str]) -> str:
+        """Run the development server on a free port, request a file of the admin, and press Ctrl-C."""
+        log = self.folder / "server.log"
+        with log.open("w") as file:
+            server = subprocess.Popen(
+                [sys.executable, *words[1:], "0"],
+                cwd=self.folder,
+                env=environment,
+                stdout=file,
+                stderr=file,
+                start_new_session=True,
+            )
+        try:
+            eventually(lambda: "is ready" in log.read_text(), what=log.read_text)
+            (url,) = eventually(lambda: re.findall(r"server at (\S+)", log.read_text()), what=log.read_text)
+            with build_opener(ProxyHandler({})).open(f"{url}static/django_belay/admin.css") as response:
+                assert response.status == 200
+        finally:
+            os.killpg(server.pid, signal.SIGINT)
+            assert server.wait(TIMEOUT_S) == 0, log.read_text()
+        return log.read_text()
 
 
 def matches(expected: str, output: str) -> bool:

@@ -192,10 +192,9 @@ class Command(BaseCommand):
         )
         user.set_password(password)
         user.save()
-        self.write(f"To browse the jobs and approve {pending} yourself, run these in two terminals:")
+        self.write(f"To browse the jobs and approve {pending} yourself, run:")
         storage = "" if USES_JOURNAL else " --storage postgres"
-        self.write(f"   python3 -m example_project runserver{storage}")
-        self.write(f"   python3 -m example_project belay_worker{storage}")
+        self.write(f"   python3 -m example_project belay_runserver{storage}")
         self.write(f"Then open http://127.0.0.1:8000/ and log in as demo with password {password}")
 
     def start_journal_owner(self) -> None:
