@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from django.utils.html import format_html, format_html_join
-from django.utils.safestring import SafeString
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
@@ -25,7 +24,7 @@ from django_belay.storage.base import QueueStats
 
 LEVEL_TONES: Final = {"error": "bad", "warning": "wait"}
 
-_ZERO: Final = SafeString('<span class="belay-zero">0</span>')
+_ZERO: Final = format_html('<span class="belay-zero">{}</span>', 0)
 
 
 class QueueTable:
