@@ -101,8 +101,8 @@ def test_workers_and_queues_stay_above_the_fold(
         claimed_at = now - timedelta(minutes=number)
         send_heartbeat(incarnation=f"web-{number}:1", beat_at=now, claimed_at=claimed_at)
     page = open_tab(viewport={"width": 1366, "height": 768}).open("/admin/belay/overview/")
-    for name in ("workers", "queues"):
-        row = page.locator(f"div[aria-labelledby=belay-{name}] tbody tr").nth(2).bounding_box()
+    for name, index in (("workers", 3), ("queues", 0)):
+        row = page.locator(f"div[aria-labelledby=belay-{name}] tbody tr").nth(index).bounding_box()
         assert row["y"] + row["height"] <= 768
 
 
