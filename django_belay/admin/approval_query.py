@@ -9,12 +9,12 @@ from django.db.models.functions import Concat, Substr
 from django.http import HttpRequest
 
 from django_belay import conf
+from django_belay._api.formatting import DisplayCount
 from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.step_history import FAILED
 from django_belay.models import Step
 
 from .base import has_perm
-from .formatting import DisplayCount
 from .job_query import IdRange, JobListQuerySet, ScanResult
 
 #: Maximum number of scans per request. Each examines up to ``INDEXED_SCAN_LIMIT`` awaiting jobs.

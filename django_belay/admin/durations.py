@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from django.db.models import Q
 
-from .formatting import format_duration
+from django_belay._api.formatting import format_duration
 
 #: True for a job that has an error or a cancellation before its latest run. Annotate it as ``was_retried``.
 WAS_RETRIED: Final = Q(errors__1__isnull=False) | Q(

@@ -12,10 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, pgettext
 
 from django_belay import conf
-from django_belay._api.formatting import DisplayCount as DisplayCount
-from django_belay._api.formatting import format_duration as format_duration
-from django_belay._api.formatting import format_number as format_number
-from django_belay._api.formatting import format_seconds as format_seconds
+from django_belay._api.formatting import format_duration, format_number
 from django_belay._api.timezones import to_project_time
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars

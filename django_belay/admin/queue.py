@@ -14,6 +14,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import conf, queues
 from django_belay._api.elixir import find_elixir_queues
+from django_belay._api.formatting import format_number
 from django_belay._api.queue_names import get_spelling_warning
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import MAX_COUNT
@@ -22,7 +23,7 @@ from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.queues import QueueInfo
 
-from .formatting import format_number, format_relative, with_problem
+from .formatting import format_relative, with_problem
 from .object_actions import NamedObjectAdmin, ObjectAction
 from .payload import sanitize
 from .typed_fields import TypedIntegerField

@@ -161,11 +161,13 @@ def queries(now: datetime, rows: int) -> list[tuple[str, str]]:
             f"{finished}&finished_at__range__lte_0={old}&finished_at__range__lte_1=03:00&state=failed",
         ),
         ("started five or more days ago", f"started_at__range__lte_0={old}"),
-        ("search: id", f"q={rows // 3}"),
+        ("search: id", f"q=%23{rows // 3}"),
+        ("search: number (bounded scan)", f"q={rows // 3}"),
         ("search: unique key", f"q=receipt:{rows // 30 * 10 + 3}"),
         ("search: workflow", "q=wf-77"),
         ("search: kind prefix", "q=shop.job_1"),
         ("search: part of a kind", "q=yearly"),
+        ("unresolved", "state=unresolved"),
         ("retrying", "state=retrying"),
         ("failed or retrying", "state=failing"),
         (
@@ -193,6 +195,15 @@ def fill(dsn: str, rows: int, now: datetime) -> None:
         connection.execute(APPROVALS.encode())
         connection.execute("VACUUM ANALYZE belay_jobs, belay_steps")
         print(f"Created {rows:,} jobs in {time.perf_counter() - before:.0f} s.", flush=True)
+
+
+def find_samples(dsn: str) -> list[int]:
+    """Return the IDs of a failed, a ready and a waiting job."""
+    with psycopg.connect(dsn) as connection:
+        rows = connection.execute(
+            "SELECT max(id) FROM belay_jobs WHERE state IN ('failed', 'ready', 'awaiting') GROUP BY state"
+        )
+        return [job_id for (job_id,) in rows]
 
 
 def fill_queues(dsn: str, now: datetime) -> None:
@@ -225,7 +236,7 @@ def cpu_s(backend: int) -> float:
     return time.process_time() + (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def measure(browser: Any, url: str, query: str) -> Page:
+def measure(browser: Any, url: str, query: str, *, data: dict[str, str] | None = None) -> Page:
     from django.db import connection
     from django.test.utils import CaptureQueriesContext
 
@@ -236,7 +247,7 @@ def measure(browser: Any, url: str, query: str) -> Page:
     for _ in range(REPEATS):
         before = time.perf_counter()
         with CaptureQueriesContext(connection) as captured:
-            response = browser.get(f"{url}?{query}")
+            response = browser.post(url, data) if data else browser.get(f"{url}?{query}")
         durations.append(1000 * (time.perf_counter() - before))
         assert response.status_code == 200, (query, response.headers)
     cpu_ms = 1000 * (cpu_s(backend) - start) / REPEATS
@@ -266,12 +277,17 @@ def main() -> None:
             ("failure", ""),
             ("failure", "queue=mail"),
             ("failure", "kind=shop.yearly"),
+            ("failure", "q=keyerror"),
+            ("failure", "dismissed=1"),
             ("approval", ""),
+            ("job/add", ""),
+            *((f"job/{job_id}/change", "") for job_id in find_samples(dsn)),
         ]
         for name, query in (*pages, *(("history", query) for query in PAGE_QUERIES), ("overview", "")):
             slow += report_page(browser, name, query, f"{name} {query}")
         fill_queues(dsn, datetime.now(UTC))
         slow += report_page(browser, "overview", "", "overview of 200 queues")
+        slow += report_confirmation(browser)
         print(f"Pages slower than their target: {slow}")
         if args.serve:
             from django.core.management import call_command
@@ -296,6 +312,15 @@ def report_page(browser: Any, name: str, query: str, label: str) -> bool:
     """Measure and print a page other than the job list, and return whether it missed the target."""
     page = measure(browser, f"/admin/belay/{name}/", query)
     print_line(label, page)
+    return statistics.median(page.durations) > PAGE_LIMIT_MS
+
+
+def report_confirmation(browser: Any) -> bool:
+    """Measure and print the confirmation for the largest failure group, and return whether it was too slow."""
+    form = browser.get("/admin/belay/failure/").content.decode()
+    group = html.unescape(re.findall(r'name="group" value="([^"]+)"', form)[0])
+    page = measure(browser, "/admin/belay/job/act/retry/", "", data={"group": group})
+    print_line("confirm retrying a failure group", page)
     return statistics.median(page.durations) > PAGE_LIMIT_MS
 
 

@@ -15,8 +15,8 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import bulk, client, conf
 from django_belay._api import control
+from django_belay._api.formatting import DisplayCount
 from django_belay.admin.base import has_perm
-from django_belay.admin.formatting import DisplayCount
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract import actions
 from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State

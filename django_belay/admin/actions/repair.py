@@ -16,8 +16,9 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import approvals, client
 from django_belay._api.fork import prepare_fork
+from django_belay._api.formatting import format_number
 from django_belay.admin.approval_query import can_answer
-from django_belay.admin.formatting import format_dollars, format_number, format_tokens
+from django_belay.admin.formatting import format_dollars, format_tokens
 from django_belay.admin.job_query import IdRange
 from django_belay.admin.payload import sanitize
 from django_belay.admin.typed_fields import ParsedField

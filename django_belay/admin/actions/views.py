@@ -22,10 +22,11 @@ from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, ngettext_lazy
 
+from django_belay._api.formatting import DisplayCount
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import get_error_message
-from django_belay.admin.formatting import DisplayCount, get_now, state_badge
+from django_belay.admin.formatting import get_now, state_badge
 from django_belay.admin.history import log_changes
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize

@@ -21,13 +21,12 @@ from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_belay._api.extension_jobs import format_attempts
+from django_belay._api.formatting import DisplayCount, format_duration
 from django_belay.admin.base import BelayModelAdmin, has_perm
 from django_belay.admin.durations import WAS_RETRIED, format_elapsed
 from django_belay.admin.error_display import describe_error, get_error_message
 from django_belay.admin.formatting import (
-    DisplayCount,
     format_cost,
-    format_duration,
     format_relative,
     format_tokens,
     get_now,

@@ -13,12 +13,12 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
+from django_belay._api.formatting import format_number
 from django_belay.admin.durations import format_elapsed
 from django_belay.admin.error_display import is_backing_off
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
-    format_number,
     format_relative,
     format_time,
     format_timestamp,

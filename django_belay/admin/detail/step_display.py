@@ -11,7 +11,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api import form_data
-from django_belay.admin.formatting import format_number, format_time, format_timestamp, parse_timestamp
+from django_belay._api.formatting import format_number
+from django_belay.admin.formatting import format_time, format_timestamp, parse_timestamp
 from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
 from django_belay.contract.messages import MESSAGE_SIGNAL

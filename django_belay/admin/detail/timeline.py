@@ -17,16 +17,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop, ngettext
 
 from django_belay._api.extension_jobs import find_extension
+from django_belay._api.formatting import DisplayCount, format_duration, format_number
 from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
-from django_belay.admin.formatting import (
-    DisplayCount,
-    format_cost,
-    format_duration,
-    format_number,
-    format_time,
-    format_tokens,
-    parse_timestamp,
-)
+from django_belay.admin.formatting import format_cost, format_time, format_tokens, parse_timestamp
 from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.approval_record import ANSWER, REQUEST

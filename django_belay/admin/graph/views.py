@@ -12,12 +12,13 @@ from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
 from django_belay._api.extension_jobs import format_attempts
+from django_belay._api.formatting import format_number
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import BelayModelAdmin
 from django_belay.admin.detail.queries import get_urgency
 from django_belay.admin.detail.status import format_state_counts
 from django_belay.admin.durations import WAS_RETRIED, format_elapsed
-from django_belay.admin.formatting import format_cost, format_number, get_now, state_badge
+from django_belay.admin.formatting import format_cost, get_now, state_badge
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.state import INCOMPLETE

@@ -12,8 +12,9 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
+from django_belay._api.formatting import DisplayCount, format_duration, format_number
 from django_belay.admin.charts import render_bars
-from django_belay.admin.formatting import DisplayCount, format_duration, format_number, tone_badge
+from django_belay.admin.formatting import tone_badge
 from django_belay.admin.urls import jobs_url, link, page_url
 from django_belay.inspection.recent import QueueOutcomes, RecentOutcomes
 from django_belay.models import JobState

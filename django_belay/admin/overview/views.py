@@ -18,16 +18,14 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay import conf
+from django_belay._api.formatting import format_duration, format_number, format_seconds
 from django_belay.admin.approval_query import count_waiting
 from django_belay.admin.base import PageAdmin, has_perm
 from django_belay.admin.charts import render_bars
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
-    format_duration,
-    format_number,
     format_relative,
-    format_seconds,
     format_tokens,
     schedule_badge,
     schedule_expression,
