@@ -7,21 +7,17 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final, cast
 
-from django.db.models import Sum
-
 from django_belay import client, conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.timezones import to_aware
-from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
 from django_belay.contract.cron import CatchUp
 from django_belay.contract.job import JSON
-from django_belay.contract.slices import Slices
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.engine.supervisor.scheduler import find_missed_slots
 from django_belay.failures import count_retrying, stored_jobs
-from django_belay.models import RateWindow
 from django_belay.problems.failing import FailingKind, find_failing_kinds
+from django_belay.problems.rates import read_units_spent
 from django_belay.queues import QueueInfo
 from django_belay.schedules import Schedule
 from django_belay.storage.base import CronRow, NodeRow, QueueStats, Storage
@@ -131,7 +127,8 @@ def _oldest_expired_lease(now: datetime) -> datetime | None:
 def _queues(workers: Sequence[Worker], now: datetime) -> list[QueueMetrics]:
     stats = {item.queue: item for item in client.stats()}
     infos = {item.name: item for item in queues.list()}
-    spent, retrying = _rates_spent(infos, now), count_retrying()
+    rates = {name: rate for name, info in infos.items() if (rate := info.effective.limits.rate) is not None}
+    spent, retrying = read_units_spent(rates, now), count_retrying()
     slots: dict[str, int] = {}
     for worker in workers:
         if worker.status == "working":
@@ -148,52 +145,6 @@ def _queues(workers: Sequence[Worker], now: datetime) -> list[QueueMetrics]:
         )
         for name in sorted({*stats, *infos})
     ]
-
-
-def _rates_spent(infos: Mapping[str, QueueInfo], now: datetime) -> dict[str, int]:
-    """Return the rate limit units used by each queue, in a single query for the contract's limits."""
-    rates = {
-        name: info.effective.limits.rate
-        for name, info in infos.items()
-        if info.effective.limits.rate is not None
-    }
-    if not rates:
-        return {}
-    starts = {
-        window_start(now, rate.period_s) - back * rate.period_s for rate in rates.values() for back in (0, 1)
-    }
-    buckets = {rate.bucket(name) for name, rate in rates.items()}
-    windows = RateWindow.objects.filter(bucket__in=buckets, window_start__in=starts)
-    counts = {
-        (bucket, start): count
-        for bucket, start, count in windows.values_list("bucket", "window_start", "count")
-    }
-    return {
-        name: _spent_in_slices(Slices(rate, name, now))
-        if rate.strict
-        else _spent(rate, rate.bucket(name), counts, now)
-        for name, rate in rates.items()
-    }
-
-
-def _spent_in_slices(slices: Slices) -> int:
-    def read(bucket: str, first: int, last: int) -> dict[int, int]:
-        windows = RateWindow.objects.filter(bucket=bucket, window_start__range=(first, last))
-        return dict(windows.values_list("window_start", "count"))
-
-    rows = RateWindow.objects.filter(
-        bucket__startswith=slices.slice_prefix, window_start__range=slices.slice_range, count__gt=0
-    )
-    by_key = rows.values("bucket").annotate(units=Sum("count")).order_by("-units")
-    return slices.count_unsliced(read) + int(by_key.values_list("units", flat=True).first() or 0)
-
-
-def _spent(rate: Rate, bucket: str, counts: Mapping[tuple[str, int], int], now: datetime) -> int:
-    start = window_start(now, rate.period_s)
-    used = WindowUsage(
-        current=counts.get((bucket, start), 0), previous=counts.get((bucket, start - rate.period_s), 0)
-    )
-    return units_spent(rate, used, now=now)
 
 
 def _missed_runs(storage: Storage, listed: Sequence[Schedule], now: datetime) -> dict[str, datetime]:

@@ -21,6 +21,7 @@ from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
 from django_belay.exceptions import BelayError
 from django_belay.problems.base import Level, Link, Problem
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
+from django_belay.problems.rates import is_exhausted
 from django_belay.schedules import Schedule
 
 #: A due job that has waited this long is a problem.
@@ -240,7 +241,7 @@ def _explain_backlog(queue: QueueMetrics) -> str:
             "Jobs in queue %(queue)s have waited up to %(duration)s because the global concurrency limit "
             "has been reached."
         )
-    if limits.rate is not None and queue.rate_spent + limits.rate.estimate > limits.rate.allowed:
+    if limits.rate is not None and is_exhausted(limits.rate, queue.rate_spent):
         return _(
             "Jobs in queue %(queue)s have waited up to %(duration)s because the rate limit has been reached."
         )

@@ -11,11 +11,11 @@ from django.utils.translation import gettext as _
 
 from django_belay import client, conf, queues
 from django_belay.admin.payload import format_name
-from django_belay.contract.admission import Limits, WindowUsage, units_spent, window_start
+from django_belay.contract.admission import Limits
 from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
-from django_belay.contract.slices import Slices
 from django_belay.exceptions import BelayError
-from django_belay.models import Job, RateWindow
+from django_belay.models import Job
+from django_belay.problems.rates import is_exhausted, read_units_spent
 
 
 def describe_obstacle(job: Job, now: datetime) -> str:
@@ -50,18 +50,6 @@ def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> boo
 def _is_at_rate_limit(job: Job, limits: Limits) -> bool:
     if (rate := limits.rate) is None:
         return False
-    now = conf.clock().now()
-    if rate.strict:
-        slices, key = Slices(rate, job.queue, now), limits.get_rate_key(client.get_row(job.pk))
-        spent = slices.count_unsliced(_read_counts) + slices.count_sliced(_read_counts, key)
-    else:
-        start = window_start(now, rate.period_s)
-        counts = _read_counts(rate.bucket(job.queue), start - rate.period_s, start)
-        used = WindowUsage(current=counts.get(start, 0), previous=counts.get(start - rate.period_s, 0))
-        spent = units_spent(rate, used, now=now)
-    return max(spent, 0) + max(rate.estimate, 1) > rate.allowed
-
-
-def _read_counts(bucket: str, first: int, last: int) -> dict[int, int]:
-    windows = RateWindow.objects.filter(bucket=bucket, window_start__range=(first, last))
-    return dict(windows.values_list("window_start", "count"))
+    key = limits.get_rate_key(client.get_row(job.pk)) if limits.has_key_rates else ""
+    spent = read_units_spent({job.queue: rate}, conf.clock().now(), key=key)
+    return is_exhausted(rate, spent[job.queue])

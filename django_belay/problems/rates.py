@@ -1,0 +1,63 @@
+"""Read how much of each rate limit is in use."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from django.db.models import Sum
+
+from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
+from django_belay.contract.slices import Slices
+from django_belay.models import RateWindow
+
+
+def read_units_spent(rates: Mapping[str, Rate], now: datetime, *, key: str | None = None) -> dict[str, int]:
+    """Return the units that each queue has used of its rate limit. Limits that aren't strict share one query.
+
+    A limit per key is counted for the partition key ``key``, which defaults to the busiest one.
+    """
+    starts = {
+        window_start(now, rate.period_s) - back * rate.period_s for rate in rates.values() for back in (0, 1)
+    }
+    buckets = {rate.bucket(queue) for queue, rate in rates.items() if not rate.strict}
+    windows = RateWindow.objects.filter(bucket__in=buckets, window_start__in=starts)
+    counts = {
+        (bucket, start): count
+        for bucket, start, count in windows.values_list("bucket", "window_start", "count")
+    }
+    return {
+        queue: _count_slices(Slices(rate, queue, now), key)
+        if rate.strict
+        else _count_windows(rate, rate.bucket(queue), counts, now)
+        for queue, rate in rates.items()
+    }
+
+
+def is_exhausted(rate: Rate, spent: int) -> bool:
+    """Return whether a rate limit has no room for another job after ``spent`` units."""
+    return max(spent, 0) + max(rate.estimate, 1) > rate.allowed
+
+
+def _count_windows(rate: Rate, bucket: str, counts: Mapping[tuple[str, int], int], now: datetime) -> int:
+    start = window_start(now, rate.period_s)
+    used = WindowUsage(
+        current=counts.get((bucket, start), 0), previous=counts.get((bucket, start - rate.period_s), 0)
+    )
+    return units_spent(rate, used, now=now)
+
+
+def _count_slices(slices: Slices, key: str | None) -> int:
+    unsliced = slices.count_unsliced(_read_counts)
+    if key is not None:
+        return unsliced + slices.count_sliced(_read_counts, key)
+    rows = RateWindow.objects.filter(
+        bucket__startswith=slices.slice_prefix, window_start__range=slices.slice_range, count__gt=0
+    )
+    by_key = rows.values("bucket").annotate(units=Sum("count")).order_by("-units")
+    return unsliced + int(by_key.values_list("units", flat=True).first() or 0)
+
+
+def _read_counts(bucket: str, first: int, last: int) -> dict[int, int]:
+    windows = RateWindow.objects.filter(bucket=bucket, window_start__range=(first, last))
+    return dict(windows.values_list("window_start", "count"))
