@@ -263,7 +263,7 @@ def _explain_backlog(queue: QueueMetrics) -> str:
 
 def _schedules(metrics: Metrics) -> Iterator[Problem]:
     for schedule in metrics.schedules:
-        if not schedule.paused and (found := _judge_schedule(schedule, metrics)):
+        if not schedule.paused and (found := _classify_schedule(schedule, metrics)):
             level, text = found
             at = metrics.missed_runs.get(schedule.name) or schedule.last_slot
             message = text % {
@@ -275,7 +275,7 @@ def _schedules(metrics: Metrics) -> Iterator[Problem]:
             yield Problem(f"schedule:{schedule.name}", level, message, (link,))
 
 
-def _judge_schedule(schedule: Schedule, metrics: Metrics) -> tuple[Level, str] | None:
+def _classify_schedule(schedule: Schedule, metrics: Metrics) -> tuple[Level, str] | None:
     if schedule.problem is not None:  # The reason is left out, because it can quote the job's input.
         return "error", _("Schedule %(name)s cannot run because it is invalid.")
     if schedule.last_slot is not None and schedule.last_slot > metrics.now + MAX_CLOCK_SKEW:
@@ -285,7 +285,7 @@ def _judge_schedule(schedule: Schedule, metrics: Metrics) -> tuple[Level, str] |
             schedule.catch_up == "none"
             or schedule.last_slot is None
             or metrics.now - missed > MAX_AGE
-            or schedule.scheduler is not None  # Another framework may pass over a run on purpose.
+            or schedule.scheduler is not None  # Another framework may skip a run on purpose.
         )
         if not (is_skipped and _has_workers(metrics, "working")):
             return "error", _(
