@@ -231,13 +231,13 @@ def read_signal_rows(signals: QuerySet[Any], limit: int, *, with_payloads: bool)
 
 def _approvals(job_id: int, names: Sequence[str]) -> frozenset[str]:
     """Return the approval requests that steps or signals with these names belong to."""
-    requests = {REQUEST + get_call(name) for name in names}
+    requests = {REQUEST + get_request_id(name) for name in names}
     found = Step.objects.filter(job_id=job_id, name__in=requests).values_list("name", flat=True)
     return frozenset(name.removeprefix(REQUEST) for name in found)
 
 
-def get_call(name: str) -> str:
-    """Return the ID of the approval request that a step would belong to."""
+def get_request_id(name: str) -> str:
+    """Return the ID of the approval request that a step or signal with this name would belong to."""
     if name.startswith("$await:"):
         return without_until(name).removeprefix("$await:").rpartition(":")[0]
     return name.removeprefix(REQUEST).removeprefix(ANSWER)

@@ -38,7 +38,7 @@ from django_belay.contract.step_history import unwrap
 from django_belay.models import Job
 
 from .messages import read_replies, read_unread
-from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, get_call, read_events, signal_key
+from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, get_request_id, read_events, signal_key
 from .step_display import NO_VALUE, StepDescription, describe_internal_step, describe_unfinished_wait
 
 #: This many consecutive events or more are collapsed into one entry.
@@ -184,7 +184,7 @@ class Timeline:
         """Return the timestamp and the position of each error.
 
         A cancellation has no timestamp unless it finished the job, so it is listed before the next retry. If
-        that retry was not logged, the time at which the job last became due stands in for it.
+        that retry was not logged, the time at which the job last became due is used instead.
         """
         job, dates = self.job, list[tuple[datetime | None, datetime | None]]()
         retries = [entry.action_time for entry in self._find_logged(_RETRIED)]
@@ -204,13 +204,11 @@ class Timeline:
             texts = {text % params for template in templates for text in (template, _(template))}
         return [entry for entry in self.history.actions if entry.change_message in texts]
 
-    def _find_answers(self, calls: Iterable[str]) -> list[Any]:
+    def _find_answers(self, ids: Iterable[str]) -> list[Any]:
         """Return the admin log entries for the answers to these approval requests."""
         if self.job.is_erased:  # type: ignore[attr-defined]
             return []  # The steps no longer say what the answers were.
-        return [
-            entry for call in calls for entry in self._find_logged(_ANSWERED, request=call, job=self.job.pk)
-        ]
+        return [entry for pk in ids for entry in self._find_logged(_ANSWERED, request=pk, job=self.job.pk)]
 
     def _steps(self) -> Iterator[TimelineEntry]:
         """Yield the steps. A step has no duration if a wait or failure makes its start time unknown."""
@@ -221,9 +219,8 @@ class Timeline:
         failures = [position for _at, position in self._date_errors() if position is not None]
         for row in self.history.steps:
             at = row["inserted_at"]
-            if get_call(row["name"]) in self.history.approvals and not row["name"].startswith(
-                (REQUEST, ANSWER)
-            ):
+            is_approval = get_request_id(row["name"]) in self.history.approvals
+            if is_approval and not row["name"].startswith((REQUEST, ANSWER)):
                 working_since = at  # The request and its answer have entries of their own.
                 continue
             if is_reserved(row["name"]):
@@ -248,7 +245,7 @@ class Timeline:
         payload = build_payload(description.value, url=url) if is_shown else None
         if self.with_payloads and description.error:
             payload = get_error_message(description.error)
-        logged = self._find_answers([get_call(row["name"])]) if row["name"].startswith(ANSWER) else ()
+        logged = self._find_answers([get_request_id(row["name"])]) if row["name"].startswith(ANSWER) else ()
         return TimelineEntry(
             key=f"step-{row['seq']}-{row['name']}",
             at=row["inserted_at"],

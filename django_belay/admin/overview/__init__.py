@@ -1,1 +1,1 @@
-"""The overview page, a dashboard of alerts, queues, workers and schedules."""
+"""The overview page, a dashboard of problems, workers, queues and schedules."""

@@ -1,4 +1,4 @@
-"""The overview page, showing alerts, queues, workers, schedules, costs and storage statistics."""
+"""The overview page, showing problems, workers, queues, schedules, costs and storage statistics."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ HOUR: Final = timedelta(hours=1)
 #: Maximum number of schedules in the overview. The schedule list shows all of them.
 MAX_SCHEDULES: Final = 100
 #: Further problems are collapsed, so that the workers stay in view.
-VISIBLE_ALERTS: Final = 5
+VISIBLE_PROBLEMS: Final = 5
 #: Further queues are shown on request, because rendering a row takes about a millisecond.
 VISIBLE_QUEUES: Final = 50
 
@@ -87,13 +87,13 @@ class OverviewAdmin(PageAdmin):
         metrics, problems = examine()
         alerts = [_describe_problem(request, problem) for problem in problems]
         if metrics is None:
-            return {"heading": _heading(alerts), "alerts": alerts, "metrics": None}
+            return {"heading": _heading(problems), "alerts": alerts, "metrics": None}
         outcomes = recent_outcomes(now=metrics.now, within=_reporting_window())
         table = QueueTable(metrics, outcomes, problems, can_view_queues=has_perm(request, "view_queue"))
         return {
-            "heading": _heading(alerts),
-            "alerts": alerts[:VISIBLE_ALERTS],
-            "more_alerts": alerts[VISIBLE_ALERTS:],
+            "heading": _heading(problems),
+            "alerts": alerts[:VISIBLE_PROBLEMS],
+            "more_alerts": alerts[VISIBLE_PROBLEMS:],
             "metrics": metrics,
             "approvals": count_waiting(),
             "approvals_url": page_url("approval_changelist"),
@@ -129,11 +129,11 @@ def _reporting_window() -> timedelta:
     )
 
 
-def _heading(alerts: Sequence[Context]) -> str:
-    if not alerts:
+def _heading(problems: Sequence[Problem]) -> str:
+    if not problems:
         return _("No problems detected")
-    text = ngettext("%(count)s problem needs attention", "%(count)s problems need attention", len(alerts))
-    return text % {"count": len(alerts)}
+    text = ngettext("%(count)s problem needs attention", "%(count)s problems need attention", len(problems))
+    return text % {"count": len(problems)}
 
 
 def _legend(outcomes: RecentOutcomes) -> str:
