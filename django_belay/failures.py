@@ -122,7 +122,8 @@ def group_failures(
     older = failed[MAX_JOBS][3] if len(failed) > MAX_JOBS else None
     if older and words:
         in_kind = (Q(kind__icontains=word) for word in words)
-        rows += newest.filter(*in_kind, finished_at__lte=older)[:MAX_JOBS]
+        # The index alone can answer the subquery, which may have to pass over every failed job.
+        rows += jobs.filter(pk__in=newest.filter(*in_kind, finished_at__lte=older).values("pk")[:MAX_JOBS])
 
     by_cause: defaultdict[tuple[str, str, str], list[_Failure]] = defaultdict(list)
     for row in {row[0]: row for row in rows}.values():

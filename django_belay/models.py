@@ -106,13 +106,13 @@ def retrying_condition(now: datetime | None = None) -> models.Q:
         name__startswith=sleep_step(""),
         inserted_at__gt=LastErrorTime(models.OuterRef("errors")),
     )
-    return models.Q(
-        ~models.Exists(sleeps), state="ready", attempt__gt=0, ready_at__gt=now or conf.clock().now()
-    )
+    # Within an OR, PostgreSQL tests conditions in the given order, so the cheap ones come first.
+    is_delayed = models.Q(state="ready", attempt__gt=0, ready_at__gt=now or conf.clock().now())
+    return is_delayed & models.Q(~models.Exists(sleeps))
 
 
 #: The condition for failed jobs that are neither dismissed nor expected to fail.
-UNRESOLVED: Final = models.Q(IsUnresolved("errors"), state="failed")
+UNRESOLVED: Final = models.Q(models.Q(state="failed"), IsUnresolved("errors"))
 
 
 class JobQuerySet(ReadOnlyQuerySet):

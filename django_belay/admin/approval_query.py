@@ -9,7 +9,6 @@ from django.db.models.functions import Concat, Substr
 from django.http import HttpRequest
 
 from django_belay import conf
-from django_belay._api.formatting import DisplayCount
 from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.step_history import FAILED
 from django_belay.models import Step
@@ -19,8 +18,6 @@ from .job_query import IdRange, JobListQuerySet, ScanResult
 
 #: Maximum number of scans per request. Each examines up to ``INDEXED_SCAN_LIMIT`` awaiting jobs.
 MAX_SCANS: Final = 3
-#: Counting stops at this number of jobs.
-MAX_COUNTED: Final = 100
 
 
 def can_answer(request: HttpRequest) -> bool:
@@ -62,9 +59,3 @@ def find_waiting(*, after: int = 0, limit: int) -> ScanResult:
             break
         after = result.end
     return ScanResult(ids, has_more=result.has_more, end=result.end)
-
-
-def count_waiting() -> DisplayCount:
-    """Count the jobs that wait for an approval, up to ``MAX_COUNTED``."""
-    result = find_waiting(limit=MAX_COUNTED)
-    return DisplayCount(len(result.ids), has_more=result.has_more or result.end is not None)

@@ -19,7 +19,7 @@ from django_belay.storage.journal.index.statements import statement
 from django_belay.storage.journal.store.timestamps import floor_ms
 
 #: The maximum number of finished jobs to read per outcome, which takes about 30 ms on PostgreSQL.
-MAX_OUTCOMES: Final = 20_000
+MAX_OUTCOMES: Final = 10_000
 MAX_STEPS: Final = 20_000
 MAX_SPENDER_STEPS: Final = 2_000
 SLOTS: Final = 30

@@ -61,7 +61,7 @@ class Alert:
 
 @contextmanager
 def watch_problems(storage: Storage) -> Iterator[None]:
-    """Send alerts from a background thread during the block, if the settings ask for them."""
+    """Send alerts from a background thread during the block, if ``ALERTS`` is set."""
     if (options := conf.get().alerts) is None:
         yield
         return

@@ -18,7 +18,7 @@ from django_belay.registry import registry
 MIN_ATTEMPTS: Final = 3
 MIN_RETRYING: Final = 10
 #: The number of retrying jobs to read.
-MAX_RETRYING: Final = 10_000
+MAX_RETRYING: Final = 5_000
 
 
 @dataclass(slots=True)
@@ -63,7 +63,7 @@ def find_failing_kinds() -> list[FailingKind]:
     waiting = list(jobs.retrying(EARLIEST).values_list("kind", "queue", "attempt")[:MAX_RETRYING])
     running = jobs.running().filter(attempt__gt=MIN_ATTEMPTS).values_list("kind", "queue", "attempt")
     for kind, queue, attempt in (*waiting, *running):
-        item = kinds.get(kind) or kinds.setdefault(kind, FailingKind(kind))
+        item = kinds.setdefault(kind, FailingKind(kind))
         item.retrying += 1
         item.attempts = max(item.attempts, attempt)
         item.has_more = len(waiting) == MAX_RETRYING

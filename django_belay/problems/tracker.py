@@ -18,7 +18,7 @@ class Entry:
     """What is known about a problem. Times are Unix timestamps.
 
     Attributes:
-        changed_at: When the problem began or ended, if that has not been announced yet.
+        changed_at: When the problem began, got worse or ended, if that has not been announced yet.
     """
 
     level: Level
@@ -52,6 +52,8 @@ class Tracker:
             )
             if not entry.is_present:  # It returned before its recovery was announced.
                 entry.is_present, entry.changed_at = True, None
+            if entry.changed_at is None and (entry.level, problem.level) == ("warning", "error"):
+                entry.changed_at = now
             if problem.last_failure is not None:
                 failed_at = problem.last_failure.timestamp()
                 if entry.changed_at is None and failed_at - (entry.last_failure or failed_at) > QUIET_S:

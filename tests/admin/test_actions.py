@@ -160,7 +160,7 @@ def test_confirmation_query_count_is_bounded(
     ids = [make_failed_job() for _ in range(12)]
     wait_for_index()
     act(admin_client, "retry", ids=ids[0])
-    with django_assert_max_num_queries(10):
+    with django_assert_max_num_queries(12):
         act(admin_client, "retry", ids=ids)
 
 

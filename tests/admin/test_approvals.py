@@ -162,7 +162,7 @@ def test_only_waiting_requests_are_counted(admin_client: Client, belay_clock: An
     approvals.reject(answered, by="Ada")
     client.cancel(cancelled)
     wait_for_index()
-    assert approval_query.count_waiting() == 2
+    assert len(approval_query.find_waiting(limit=10).ids) == 2
     assert len(admin_client.get(URL).context["approvals"]) == 3
     for request in approvals.pending(job_id):
         approvals.approve(job_id, by="Ada", request_id=request.id)
@@ -170,7 +170,7 @@ def test_only_waiting_requests_are_counted(admin_client: Client, belay_clock: An
     belay_clock.advance(3601)
     wait_for_index()
     assert client.get(job_id).state == "awaiting"
-    assert approval_query.count_waiting() == 0
+    assert len(approval_query.find_waiting(limit=10).ids) == 0
     assert "No job is waiting for approval." in page_text(admin_client.get(URL))
 
 

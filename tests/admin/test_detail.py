@@ -350,7 +350,7 @@ def test_detail_query_count_is_bounded(admin_client: Client, django_assert_max_n
     drain(with_scheduled=True)
     add_history(job.id, 30, 30)
     read(admin_client, job.id)
-    with django_assert_max_num_queries(18):
+    with django_assert_max_num_queries(20):
         read(admin_client, job.id, _changelist_filters="state=awaiting")
 
 

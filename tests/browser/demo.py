@@ -51,7 +51,9 @@ def create_invoice(order_id: int, currency: str) -> float:
 @job(kind="shop.refund")
 def refund(order_id: int, amount: str) -> bool:
     prompt = f"Refund ${amount} for order {order_id}?"
-    return bool(approvals.request(prompt, timeout=timedelta(days=2), form=RefundForm))
+    return bool(
+        approvals.request(prompt, timeout=timedelta(days=2), form=RefundForm, initial={"amount": amount})
+    )
 
 
 @job(kind="research.report", queue="ai", backoff=[5], budget=Budget(usd="1.00"))

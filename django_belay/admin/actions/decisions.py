@@ -89,7 +89,7 @@ def _list_dependencies(job: JobRow) -> Iterator[tuple[int, str | None]]:
 
 
 def _filter_decided(ids: Collection[int]) -> set[int]:
-    """Return those of the jobs that have a decision, or a descendant with one, or that were pruned."""
+    """Return the jobs that have a decision, or a descendant with one, or that were pruned."""
     if not ids or len(ids) > MAX_SEARCHED:
         return set(ids)
     wait_for_index()

@@ -38,7 +38,7 @@ from django_belay.models import Job, JobState
 
 from . import scope, selection
 from .definitions import ACTIONS, Action, Text
-from .forms import ActionForm
+from .forms import MAX_SCANNED_JOBS, ActionForm
 from .progress import ActionRun, SkippedJobs, advance
 
 #: Maximum number of jobs listed on the confirmation page.
@@ -167,7 +167,9 @@ class JobActionsAdmin(JobListAdmin):
         to_change = scope.to_change(action, jobs)
         limit = scope.MAX_COUNTED_IN_GROUPS if run.groups else scope.MAX_COUNTED
         changed = scope.count_by_state(to_change, run, limit=limit)
-        skipped = scope.count_by_state(scope.to_skip(action, jobs), run, limit=scope.MAX_COUNTED_SKIPS)
+        # A group holds only jobs that the action applies to.
+        to_skip = scope.select_by_ids([]) if run.groups else scope.to_skip(action, jobs)
+        skipped = scope.count_by_state(to_skip, run, limit=scope.MAX_COUNTED_SKIPS)
         is_truncated = changed.has_more and jobs.requires_scan and not run.groups
         # Scanning the whole table could be slow, so limit the action to the jobs that were counted.
         run.cursor = changed.oldest - 1 if is_truncated else 0
@@ -177,6 +179,8 @@ class JobActionsAdmin(JobListAdmin):
         run.pinned_ids = list(changed.newest) if can_pin else None
         for state, count in skipped.by_state.items():
             run.skip("wrong_state", state, count=count, has_more=skipped.has_more)
+        if run.groups:  # The form reads only the newest jobs, so it need not search for them again.
+            to_change = scope.select_by_ids(changed.newest[: MAX_SCANNED_JOBS + 1])
         context: dict[str, Any] = {
             "title": _title(action, run),
             "action": action,

@@ -19,7 +19,6 @@ from django.utils.translation import ngettext
 
 from django_belay import conf
 from django_belay._api.formatting import format_duration, format_number, format_seconds
-from django_belay.admin.approval_query import count_waiting
 from django_belay.admin.base import PageAdmin, has_perm
 from django_belay.admin.charts import render_bars
 from django_belay.admin.formatting import (
@@ -95,8 +94,6 @@ class OverviewAdmin(PageAdmin):
             "alerts": alerts[:VISIBLE_PROBLEMS],
             "more_alerts": alerts[VISIBLE_PROBLEMS:],
             "metrics": metrics,
-            "approvals": count_waiting(),
-            "approvals_url": page_url("approval_changelist"),
             "queues": table.get_rows(None if request.GET.get("queues") == "all" else VISIBLE_QUEUES),
             "queue_count": len(table.queues),
             "queue_numbers": table.numeric_columns,

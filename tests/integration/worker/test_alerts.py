@@ -17,6 +17,7 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.exceptions import Unavailable
 from django_belay.problems import Problem, alerts
+from django_belay.problems.tracker import Tracker
 from django_belay.storage.base import Ack
 from tests.integration.manual_worker import claim, storage
 from tests.integration.workers import eventually
@@ -109,6 +110,20 @@ def test_old_failure_does_not_hide_the_next_outage(cluster):
     assert cluster.run(90) == []
     cluster.fail(count=3)
     assert cluster.run(150) == ["Warning: 4 shop.payout jobs failed."]
+
+
+def test_warning_that_becomes_an_error_is_announced_again():
+    tracker = Tracker(delay_s=60)
+    for start, level, expected in [
+        (0, "warning", 1),
+        (100, "error", 1),
+        (200, "error", 0),
+        (300, "warning", 0),
+    ]:
+        tracker.observe([Problem("schedule:report", level, "Late.")], start)
+        due = tracker.find_due(start + 60)
+        assert len(due) == expected
+        tracker.mark_announced(due)
 
 
 def test_successor_knows_what_was_announced(cluster):
