@@ -418,7 +418,7 @@ def _json_hint(text: str) -> str:
     if any(word in text for word in ("True", "False", "None")):
         return " Write true, false and null in lowercase, and put strings in double quotes."
     if ('"' not in text and any(map(str.isalpha, text))) or "\u201c" in text or "\u201d" in text:
-        return ' Put keys and strings in straight double quotes ("), and check that the shell keeps them.'
+        return ' Put keys and strings in straight double quotes ("). In a shell, check that it keeps them.'
     return ""
 
 

@@ -13,10 +13,10 @@ from functools import reduce
 from operator import or_
 from typing import Any, Final, TypeVar
 
-from django.db.models import Q, QuerySet, TextField, Value
+from django.db.models import F, Q, QuerySet, TextField, Value
 from django.db.models.fields.json import KeyTransform
 from django.db.models.functions import Cast, Concat
-from django.db.models.lookups import IContains
+from django.db.models.lookups import IContains, Regex
 from django.utils.text import smart_split, unescape_string_literal
 
 from django_belay.contract.encryption import ENCRYPTED_MARKER
@@ -68,14 +68,20 @@ def filter_terms(jobs: JobsT, terms: Sequence[str], *, with_payloads: bool = Tru
 
 
 def _match_text(text: str, with_payloads: bool) -> Q:
-    condition = reduce(or_, (Q((f"{name}__icontains", text)) for name in _NAMES))
+    condition = reduce(or_, (_contains(F(name), text) for name in _NAMES))
     if with_payloads:
         parts = [part for key in ERROR_KEYS for part in (LastError("errors", part=key), Value(": "))]
-        error = IContains(Concat(*parts[:-1], output_field=TextField()), text)
         # Ciphertext would match short terms by chance.
-        condition |= Q(IContains(Cast("input", TextField()), text)) & ~Q(input__has_key=ENCRYPTED_MARKER)
-        condition |= ~Q(errors=[]) & Q(error)
+        condition |= _contains(Cast("input", TextField()), text) & ~Q(input__has_key=ENCRYPTED_MARKER)
+        condition |= ~Q(errors=[]) & _contains(Concat(*parts[:-1], output_field=TextField()), text)
     return condition
+
+
+def _contains(expression: Any, text: str) -> Q:
+    """Match text in any case. A number does not match part of a longer number."""
+    condition = Q(IContains(expression, text))
+    is_number = text.isascii() and text.isdigit()
+    return condition & Q(Regex(expression, f"(^|[^0-9]){text}([^0-9]|$)")) if is_number else condition
 
 
 def _unquote(text: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -50,7 +51,7 @@ class Alert:
         subject: A summary in one line.
         text: The whole message as plain text, with links to the admin.
         new: The problems that began.
-        resolved: The problems that ended, as they were last seen.
+        resolved: The problems that ended, as they were announced.
     """
 
     subject: str
@@ -184,7 +185,9 @@ def build_alert(new: Sequence[Problem], resolved: Sequence[Problem], site_url: s
     """Write the message for problems that began and ended."""
     labels = {"error": _("Error"), "warning": _("Warning")}
     lines = [(f"{labels[problem.level]}: {problem.text}", problem.links[:1]) for problem in new]
-    lines += [(_("Resolved: %(problem)s") % {"problem": problem.text}, ()) for problem in resolved]
+    # The sentences after the first give advice, which no longer applies.
+    ended = (re.split(r"(?<=\.) ", problem.text)[0] for problem in resolved)
+    lines += [(_("Resolved: %(problem)s") % {"problem": text}, ()) for text in ended]
     if len(lines) == 1:
         subject = lines[0][0]
     elif new:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import datetime
 
-from django.db.models import Sum
+from django.db.models import QuerySet, Sum
 
 from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
 from django_belay.contract.slices import Slices
+from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow
 
 
@@ -21,7 +22,7 @@ def read_units_spent(rates: Mapping[str, Rate], now: datetime, *, key: str | Non
         window_start(now, rate.period_s) - back * rate.period_s for rate in rates.values() for back in (0, 1)
     }
     buckets = {rate.bucket(queue) for queue, rate in rates.items() if not rate.strict}
-    windows = RateWindow.objects.filter(bucket__in=buckets, window_start__in=starts)
+    windows = _windows().filter(bucket__in=buckets, window_start__in=starts)
     counts = {
         (bucket, start): count
         for bucket, start, count in windows.values_list("bucket", "window_start", "count")
@@ -51,7 +52,7 @@ def _count_slices(slices: Slices, key: str | None) -> int:
     unsliced = slices.count_unsliced(_read_counts)
     if key is not None:
         return unsliced + slices.count_sliced(_read_counts, key)
-    rows = RateWindow.objects.filter(
+    rows = _windows().filter(
         bucket__startswith=slices.slice_prefix, window_start__range=slices.slice_range, count__gt=0
     )
     by_key = rows.values("bucket").annotate(units=Sum("count")).order_by("-units")
@@ -59,5 +60,10 @@ def _count_slices(slices: Slices, key: str | None) -> int:
 
 
 def _read_counts(bucket: str, first: int, last: int) -> dict[int, int]:
-    windows = RateWindow.objects.filter(bucket=bucket, window_start__range=(first, last))
+    windows = _windows().filter(bucket=bucket, window_start__range=(first, last))
     return dict(windows.values_list("window_start", "count"))
+
+
+def _windows() -> QuerySet[RateWindow]:
+    """Return all rate windows, ignoring the project's routers as client calls do."""
+    return RateWindow.objects.using(stored_jobs().db)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from datetime import UTC, timedelta
 from typing import Any, Final
 
@@ -59,6 +59,15 @@ def describe_outage(error: Exception) -> Problem:
         "error": printable(" ".join(str(error).split()))
     }
     return Problem("storage", "error", text)
+
+
+def may_be_hidden(key: str, present: Collection[str]) -> bool:
+    """Return whether a queue's problem may only be missing from ``present`` because a worse one covers it."""
+    rule, _colon, queue = key.partition(":")
+    return rule in ("unserved", "backlog") and any(
+        other in ("no-workers", f"unserved:{queue}", f"paused:{queue}") or other.startswith("stuck:")
+        for other in present
+    )
 
 
 def _name(text: str) -> str:

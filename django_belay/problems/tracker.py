@@ -8,6 +8,7 @@ from typing import Final
 
 from django_belay.contract.job import JSON
 from django_belay.problems.base import Level, Problem
+from django_belay.problems.rules import may_be_hidden
 
 #: Failures that follow this long a gap are a new problem, even if nobody has dealt with the earlier ones.
 QUIET_S: Final = 3600.0
@@ -18,6 +19,7 @@ class Entry:
     """What is known about a problem. Times are Unix timestamps.
 
     Attributes:
+        text: The description as it was announced, so that the recovery refers to the same one.
         changed_at: When the problem began, got worse or ended, if that has not been announced yet.
     """
 
@@ -59,9 +61,13 @@ class Tracker:
                 if entry.changed_at is None and failed_at - (entry.last_failure or failed_at) > QUIET_S:
                     entry.changed_at = now
                 entry.last_failure = max(failed_at, entry.last_failure or failed_at)
-            self.entries[problem.key] = replace(entry, level=problem.level, text=problem.text)
+            text = entry.text if entry.changed_at is None else problem.text
+            self.entries[problem.key] = replace(entry, level=problem.level, text=text)
+        present = set(self.entries)
         for key, entry in missing.items():
-            if entry.is_announced:
+            if entry.is_announced and may_be_hidden(key, present):
+                self.entries[key] = replace(entry, is_present=True, changed_at=None)
+            elif entry.is_announced:
                 changed_at = now if entry.is_present else entry.changed_at
                 self.entries[key] = replace(entry, is_present=False, changed_at=changed_at)
 

@@ -164,6 +164,7 @@ def test_search_by_id_and_filter_by_parent(get_list: GetList, sample_jobs: dict[
 def test_number_finds_arguments_and_offers_the_job(get_list: GetList, viewer: Client) -> None:
     [number] = insert({})
     [order, _] = insert({"input": {"order_id": number}}, {"input": {"$enc": f"AA{number}AA"}})
+    insert({"input": {"order_id": f"1{number}"}}, {"input": {"order_id": f"{number}0"}})
     offer, rows = get_list(f"?q={number}").split('id="changelist-form"')
     assert (ids(offer), ids(rows)) == ([number], [order])
     assert f">Go to job {number}</a>" in offer

@@ -243,6 +243,7 @@ _ALL: Final = (
         perform=lambda ids, params: _for_each(ids, lambda job_id: repair.run_now(job_id, params)),
         log_message=lambda params: gettext("Rescheduled to run now."),
         form=repair.RunNowForm,
+        note=_("A job with a pending approval is skipped unless you may answer approvals."),
     ),
     Action(
         name="cancel",

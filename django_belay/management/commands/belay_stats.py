@@ -3,15 +3,13 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
-from django_belay.db import storage_for_client
-from django_belay.engine.liveness import get_worker_status
 from django_belay.failures import stats_with_retrying
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
-from django_belay.problems import find_problems
+from django_belay.problems.rules import examine
 
 COLUMNS = (
     "queue",
@@ -42,11 +40,12 @@ class Command(output.PrintingCommand):
         names = arguments.get_queues(options["queue"])
         arguments.warn_unknown_queues(self.stderr, names)
         wait_for_index(0.5)
+        metrics, found = examine()
+        if metrics is None:
+            raise CommandError(found[0].text)
+        problems = [problem for problem in found if not names or problem.queue in (None, *names)]
         queues = [queue for queue in stats_with_retrying() if not names or queue["queue"] in names]
-        storage, now = storage_for_client().storage, conf.clock().now()
-        nodes = [(node, get_worker_status(node, now=now)) for node in storage.list_nodes()]
-        stats = storage.stats()
-        problems = [item for item in find_problems() if not names or item.queue in (None, *names)]
+        nodes, stats = [(worker.node, worker.status) for worker in metrics.workers], dict(metrics.storage)
         is_journal = conf.get().journal is not None
         if self.format == "json":
             data = {

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import psycopg
 import pytest
-from django.core.management import call_command
-from django.db import connection
+from django.core.management import CommandError, call_command
+from django.db import OperationalError, connection
 from django.utils import timezone
 
 from django_belay import client, conf, queues, schedules
@@ -245,3 +245,12 @@ def test_stats_command_reports_the_same_problems():
     assert stats().startswith(f"Warning: 1 {ECHO} job failed.\n")
     assert json.loads(stats("--format=json"))["problems"] == [find_problems()[0].as_dict()]
     assert json.loads(stats("--format=json", "--queue=mail"))["problems"] == []
+
+
+def test_stats_command_reports_a_database_outage(monkeypatch):
+    def refuse():
+        raise OperationalError("connection refused")
+
+    monkeypatch.setattr("django_belay.problems.metrics.count_retrying", refuse)
+    with pytest.raises(CommandError, match=r"^The storage backend is unavailable: connection refused$"):
+        call_command("belay_stats")

@@ -18,7 +18,7 @@ from django_belay.contract.outcome import Failed
 from django_belay.exceptions import Unavailable
 from django_belay.problems import Problem, alerts
 from django_belay.problems.tracker import Tracker
-from django_belay.storage.base import Ack
+from django_belay.storage.base import Ack, NodeRow
 from tests.integration.manual_worker import claim, storage
 from tests.integration.workers import eventually
 
@@ -87,7 +87,7 @@ def test_failures_are_one_alert_and_one_recovery(cluster):
     assert cluster.run(150) == []
     dismiss_all()
     assert cluster.run(150) == ["Resolved: 2 problems with jobs"]
-    assert {problem.key for problem in sent[1].resolved} == {"failing:shop.payout", "failing:shop.refund"}
+    assert [problem.text for problem in sent[1].resolved] == [problem.text for problem in alert.new]
 
 
 def test_brief_changes_are_not_announced(cluster):
@@ -124,6 +124,24 @@ def test_warning_that_becomes_an_error_is_announced_again():
         due = tracker.find_due(start + 60)
         assert len(due) == expected
         tracker.mark_announced(due)
+
+
+def test_problem_that_a_worse_one_covers_is_not_resolved(cluster):
+    now = cluster.clock.now()
+    storage().insert_jobs([NewJob(kind="k", queue="mail")], now=now)
+    until = now + timedelta(seconds=90)
+    storage().heartbeat(
+        NodeRow(incarnation="a", node="a", started_at=now, beat_at=until, claimed_at=until, facts={})
+    )
+    [subject] = cluster.run(90)
+    assert subject.startswith("Error: Queue mail has 1 job due but no workers.")
+    cluster.run(180)
+    assert [([item.key for item in alert.new], alert.resolved) for alert in sent[1:]] == [
+        (["no-workers"], [])
+    ]
+    assert list(bulk.cancel(bulk.where(queue="mail")))
+    cluster.run(90)
+    assert "Resolved: Queue mail has 1 job due but no workers.\n" in sent[2].text
 
 
 def test_successor_knows_what_was_announced(cluster):
@@ -230,7 +248,9 @@ def test_three_workers_mail_one_alert_and_one_recovery(start_worker):
     bad = [NewJob(kind="belay_testapp.echo", queue="work", max_attempts=1) for _ in range(100)]
     storage().insert_jobs(bad, now=conf.clock().now())
     eventually(lambda: sum(queue.failed for queue in client.stats()) == 100)
-    eventually(lambda: any("Could not send an alert" in worker.log for worker in workers))
+    count_refusals = lambda: sum(worker.log.count("Could not send an alert") for worker in workers)  # noqa: E731
+    before = count_refusals()
+    eventually(lambda: count_refusals() > before + 1)  # The next attempt sees all failures.
     server = Controller(SimpleNamespace(handle_DATA=receive), hostname="127.0.0.1", port=port)
     server.start()
     try:
@@ -244,5 +264,6 @@ def test_three_workers_mail_one_alert_and_one_recovery(start_worker):
         eventually(lambda: len(subjects) > 1)
     finally:
         server.stop()
-    problem = "100 belay_testapp.echo jobs failed."
-    assert subjects == [f"[Django] Warning: {problem}", f"[Django] Resolved: {problem}"]
+    problem = subjects[0].removeprefix("[Django] Warning: ")
+    assert problem == "100 belay_testapp.echo jobs failed."
+    assert subjects[1:] == [f"[Django] Resolved: {problem}"]
