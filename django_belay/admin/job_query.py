@@ -187,8 +187,11 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
             queryset.plan = replace(queryset.plan, until=min(until, queryset.plan.until or until))
         return queryset
 
-    def scan(self, id_range: IdRange, limit: int) -> ScanResult:
-        """Return up to ``limit`` matching IDs in the range, in bounded time and a fixed number of queries."""
+    def scan(self, id_range: IdRange, limit: int, *, examine: int | None = None) -> ScanResult:
+        """Return up to ``limit`` matching IDs in the range, in bounded time and a fixed number of queries.
+
+        ``examine`` replaces ``INDEXED_SCAN_LIMIT``.
+        """
         id_range = id_range._replace(before=min(id_range.before, _LAST_ID))
         if self.plan.is_selective:
             return _to_result(_sorted_ids(self, id_range, limit + 1), limit)
@@ -197,11 +200,9 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         if not self.plan.has_unindexed and (is_grouped or not self.plan.groups):
             return _to_result(self._indexed_ids(id_range, limit + 1), limit)
         if is_grouped:
-            candidates = self._indexed_ids(id_range, INDEXED_SCAN_LIMIT)
-            within, end = (
-                self._filter_ids(candidates),
-                candidates[-1] if len(candidates) == INDEXED_SCAN_LIMIT else None,
-            )
+            examine = examine or INDEXED_SCAN_LIMIT
+            candidates = self._indexed_ids(id_range, examine)
+            within, end = self._filter_ids(candidates), candidates[-1] if len(candidates) == examine else None
         else:
             end = next(
                 iter(_ids_in_range(Job.objects.using(self.db), id_range)[SCAN_LIMIT - 1 : SCAN_LIMIT]), None
@@ -245,6 +246,8 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         if self.plan.has_unresolved:
             ids.update(_sorted_ids(jobs.filter(UNRESOLVED), id_range, limit))
         if self.plan.has_retrying:
+            if len(ids) >= limit:  # Later jobs would be cut off anyway.
+                id_range = _up_to(id_range, sorted(ids, reverse=not id_range.ascending)[limit - 1])
             ids.update(_ids_in_range(jobs.filter(state="ready", attempt__gt=0), id_range)[:limit])
         return sorted(ids, reverse=not id_range.ascending)[:limit]
 

@@ -103,7 +103,9 @@ def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> Stat
     newest: Sequence[int] = ()
     before, has_more = run.max_id + 1, True
     while has_more and counts.total() < limit and time.monotonic() < deadline:
-        result = jobs.scan(IdRange(before=before), min(BATCH_SIZE, limit))
+        # Most candidates for a large failure group belong to it, so a short first scan is often enough.
+        examine = limit if run.groups and before > run.max_id else None
+        result = jobs.scan(IdRange(before=before), min(BATCH_SIZE, limit), examine=examine)
         newest = [*newest, *result.ids[: BATCH_SIZE - len(newest)]]
         rows = Job.objects.filter(pk__in=result.ids).order_by().values_list("state").annotate(Count("pk"))
         counts.update(dict(rows) if result.ids else {})
