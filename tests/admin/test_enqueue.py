@@ -110,12 +110,12 @@ def continues(ctx: Any, again: bool = True) -> None:
         ctx.continue_as_new(again=False)
 
 
-@job(kind="manual.lines", queue="lines", chunk=Chunk(gather=0))
+@job(kind="manual.lines", queue="manual-lines", chunk=Chunk(gather=0))
 def lines(items: list[Line]) -> None:
     received.extend(items)
 
 
-@job(kind="manual.pages", queue="pages", chunk=Chunk(gather=0))
+@job(kind="manual.pages", queue="manual-pages", chunk=Chunk(gather=0))
 def pages(items: list[Page]) -> None:
     received.extend(items)
 

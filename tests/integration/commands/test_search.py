@@ -23,7 +23,7 @@ def run(*arguments: object) -> list[int]:
 
 def test_search_combines_with_filters_and_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(belay_jobs, "PAGE", 1)
-    exact, longer, _other = (jobs.echo.enqueue(value).id for value in (4711, "order 47110", 12))
+    exact, longer, _other = (jobs.echo.enqueue(value).id for value in (4711, "order 4711", 47110))
     receipt = jobs.send_receipt.enqueue(4711).id
     assert run("list", "--search", "4711") == [receipt, longer, exact]
     assert run("list", "--search", "value=4711") == [exact]
