@@ -21,6 +21,7 @@ from tests.prerequisites import VECTOR_SETS, VECTORS
 SLOW_PATHS = (
     "tests/compat/test_stored_data.py",
     "tests/crash/",
+    "tests/integration/contrib/test_pydantic_ai.py",
     "tests/integration/repository/",
     "tests/integration/worker/",
 )
