@@ -14,9 +14,10 @@ from datetime import timedelta
 from typing import Any, Final
 
 from asgiref.sync import async_to_sync
+from django.apps import apps
 from django.core.mail import mail_admins
 from django.db import connections
-from django.urls import reverse
+from django.urls import NoReverseMatch, reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -204,9 +205,16 @@ def build_alert(new: Sequence[Problem], resolved: Sequence[Problem], site_url: s
 
 
 def _get_urls(links: Sequence[Link], site_url: str | None) -> Iterator[str]:
-    for link in links:
-        with suppress(Exception):  # The project may have no admin. A broken URLconf must not stop an alert.
-            from django.contrib.admin.utils import quote
+    if not apps.is_installed("django.contrib.admin"):
+        return
+    from django.contrib.admin.utils import quote
 
+    for link in links:
+        try:
             path = reverse(f"admin:belay_{link.page}", args=[quote(arg) for arg in link.args])
-            yield f"{(site_url or '').rstrip('/')}{path}{'?' if link.query else ''}{urlencode(link.query)}"
+        except NoReverseMatch:  # The project does not serve this page.
+            continue
+        except Exception as error:  # Importing the URLconf runs the project's code. Send the alert anyway.
+            logger.warning("Could not build an alert's link, because the URLconf does not load: %r", error)
+            continue
+        yield f"{(site_url or '').rstrip('/')}{path}{'?' if link.query else ''}{urlencode(link.query)}"

@@ -18,7 +18,7 @@ from django_belay.registry import registry
 MIN_ATTEMPTS: Final = 3
 MIN_RETRYING: Final = 10
 #: The number of retrying jobs to read.
-MAX_RETRYING: Final = 5_000
+MAX_EXAMINED: Final = 5_000
 
 
 @dataclass(slots=True)
@@ -60,13 +60,13 @@ def find_failing_kinds() -> list[FailingKind]:
     if registry.extensions:  # Only they mark errors as expected, and reading the errors is slow.
         jobs = jobs.filter(IsUnresolved("errors"))
     # Jobs that are due or running count too, or the problem would end whenever they are tried again.
-    waiting = list(jobs.retrying(EARLIEST).values_list("kind", "queue", "attempt")[:MAX_RETRYING])
+    waiting = list(jobs.retrying(EARLIEST).values_list("kind", "queue", "attempt")[:MAX_EXAMINED])
     running = jobs.running().filter(attempt__gt=MIN_ATTEMPTS).values_list("kind", "queue", "attempt")
     for kind, queue, attempt in (*waiting, *running):
         item = kinds.setdefault(kind, FailingKind(kind))
         item.retrying += 1
         item.attempts = max(item.attempts, attempt)
-        item.has_more = len(waiting) == MAX_RETRYING
+        item.has_more = len(waiting) == MAX_EXAMINED
         item.queues.add(queue)
     failing = [item for item in kinds.values() if item.failed or item.keeps_retrying]
     return sorted(failing, key=lambda item: (-item.failed - item.retrying, item.kind))

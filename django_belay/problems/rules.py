@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from datetime import UTC, timedelta
 from typing import Any, Final
 
-from django.db import DatabaseError
+from django.db import DatabaseError, InterfaceError
 from django.template.defaultfilters import filesizeformat
 from django.utils import formats
 from django.utils.translation import gettext as _
@@ -46,7 +46,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
     """Return the current state, or ``None`` if the storage backend is unavailable, and its problems."""
     try:
         metrics = read_metrics()
-    except (BelayError, DatabaseError) as error:
+    except (BelayError, DatabaseError, InterfaceError) as error:
         return None, [describe_outage(error)]
     rules = (_workers, _sweeper, _failing, _queues, _schedules, _storage)
     problems = [problem for rule in rules for problem in rule(metrics)]

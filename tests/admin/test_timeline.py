@@ -9,7 +9,7 @@ from django import forms
 from django.contrib.auth.models import User
 from django.urls import reverse
 
-from django_belay import Workflow, approvals, client, job, queues, step
+from django_belay import Chunk, Workflow, approvals, client, job, queues, step
 from django_belay._api import control
 from django_belay.admin.actions import repair
 from django_belay.admin.detail import queries
@@ -18,7 +18,7 @@ from django_belay.testing import drain
 from tests.admin.helpers import page_text, run_action, user_with
 from tests.admin.test_detail import in_order, read
 from tests.app import jobs
-from tests.integration.manual_worker import storage
+from tests.integration.manual_worker import claim, storage
 
 pytestmark = pytest.mark.django_db
 
@@ -243,3 +243,16 @@ def test_only_an_approver_is_offered_to_end_a_request(admin_client):
     drain()
     assert "Run now" in read(admin_client, job_id)
     assert "Run now" not in read(user_with("view_job", "reschedule_job"), job_id)
+
+
+@job(kind="timeline.chunked", queue="timeline-chunks", chunk=Chunk(size=2, gather=0))
+def chunked(items: list[dict]) -> None:
+    pass
+
+
+def test_a_chunk_takes_one_slot_of_a_partition(viewer, belay_clock):
+    queues.put("timeline-chunks", limit=1, partition=("meta", "tenant"))
+    ids = [client.enqueue_job("timeline.chunked", {}, meta={"tenant": "a"}).id for _ in range(3)]
+    for is_full in False, True:
+        claim("timeline-chunks", take=1, now=belay_clock.now())
+        assert ("its concurrency limit" in read(viewer, ids[-1])) == is_full

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from django.db.models import F
-from django.db.models.fields.json import KeyTransform
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
@@ -16,6 +14,7 @@ from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
 from django_belay.exceptions import BelayError
 from django_belay.models import Job
 from django_belay.problems.rates import is_exhausted, read_units_spent
+from django_belay.registry import registry
 
 
 def describe_obstacle(job: Job, now: datetime) -> str:
@@ -41,10 +40,12 @@ def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> boo
     running = Job.objects.running().filter(queue=job.queue, lease_until__gt=now).order_by()
     if partition is None:
         return limit is not None and running.count() >= limit
-    values = running.values_list(KeyTransform(partition.key, F(partition.column)), flat=True)
-    keys = [partition.get_key({partition.key: value}) for value in values[:MAX_LIMIT]]
+    keys = [partition.get_key(data) for data in running.values_list(partition.column, flat=True)[:MAX_LIMIT]]
     own = partition.get_key(getattr(client.get_row(job.pk), partition.column))
-    return keys.count(own) >= (limit or (options.limit[1] if options.limit else MAX_LIMIT))
+    # Without a global limit, each key gets the queue's slots, and a whole chunk takes one.
+    slots = options.limit[1] if options.limit else MAX_LIMIT
+    chunk = definition.options.chunk if (definition := registry.find(job.kind)) else None
+    return keys.count(own) >= (limit or slots * (chunk.size if chunk else 1))
 
 
 def _is_at_rate_limit(job: Job, limits: Limits) -> bool:

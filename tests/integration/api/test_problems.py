@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import OperationalError, connection
+from django.db import InterfaceError, OperationalError, connection
 from django.utils import timezone
 
 from django_belay import client, conf, queues, schedules
@@ -247,9 +247,10 @@ def test_stats_command_reports_the_same_problems():
     assert json.loads(stats("--format=json", "--queue=mail"))["problems"] == []
 
 
-def test_stats_command_reports_a_database_outage(monkeypatch):
+@pytest.mark.parametrize("error", [OperationalError, InterfaceError])
+def test_stats_command_reports_a_database_outage(monkeypatch, error):
     def refuse():
-        raise OperationalError("connection refused")
+        raise error("connection refused")
 
     monkeypatch.setattr("django_belay.problems.metrics.count_retrying", refuse)
     with pytest.raises(CommandError, match=r"^The storage backend is unavailable: connection refused$"):

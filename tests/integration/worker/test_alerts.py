@@ -192,6 +192,14 @@ def test_async_handler(cluster, settings):
     assert len(Cluster(cluster.clock).run(90)) == 1
 
 
+def test_broken_urlconf_is_logged_and_does_not_stop_an_alert(cluster, settings, caplog):
+    settings.ROOT_URLCONF = "no.such.urls"
+    cluster.fail()
+    cluster.run(90)
+    assert [alert.text for alert in sent] == ["Warning: 1 shop.payout job failed."]
+    assert "Could not build an alert's link" in caplog.text
+
+
 def test_message_is_bounded_and_its_subject_is_one_line(cluster):
     cluster.fail("a\nBcc: " + "x" * 200)
     [subject] = cluster.run(90)
@@ -248,7 +256,10 @@ def test_three_workers_mail_one_alert_and_one_recovery(start_worker):
     bad = [NewJob(kind="belay_testapp.echo", queue="work", max_attempts=1) for _ in range(100)]
     storage().insert_jobs(bad, now=conf.clock().now())
     eventually(lambda: sum(queue.failed for queue in client.stats()) == 100)
-    count_refusals = lambda: sum(worker.log.count("Could not send an alert") for worker in workers)  # noqa: E731
+
+    def count_refusals():
+        return sum(worker.log.count("Could not send an alert") for worker in workers)
+
     before = count_refusals()
     eventually(lambda: count_refusals() > before + 1)  # The next attempt sees all failures.
     server = Controller(SimpleNamespace(handle_DATA=receive), hostname="127.0.0.1", port=port)
