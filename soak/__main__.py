@@ -157,13 +157,16 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--minutes", type=float, default=2.0, help="how long to inject faults (default: 2)")
     parser.add_argument("--storage", choices=("postgres", "failover", "journal"), default="postgres")
     parser.add_argument("--workers", type=int, default=3, help="the number of workers (default: 3)")
+    parser.add_argument("--load", type=float, default=1.0, help="multiply the rate of new jobs (default: 1)")
     parser.add_argument("--seed", type=int, help="the random seed for jobs and faults (default: a new seed)")
     parser.add_argument("--report", type=Path, help="save the report to this Markdown file")
     parser.add_argument("--keep", type=Path, help="keep the worker logs and the journal in this directory")
     options = parser.parse_args(argv)
+    if options.load <= 0:
+        parser.error("--load must be greater than 0.")
     seed = time.time_ns() % 2**32 if options.seed is None else options.seed
     rng = random.Random(seed)
-    plan = Plan.for_duration(options.minutes, options.workers)
+    plan = Plan.for_duration(options.minutes, options.workers, options.load)
     command = os.environ.get("SOAK_WORKER", DEFAULT_WORKER)
     has_own_worker = any("soak.worker" in words for words in split_commands(command)[: plan.workers])
     if options.storage == "failover" or not has_own_worker:  # A failover loses records that the checks need.
@@ -195,7 +198,10 @@ def main(argv: list[str] | None = None) -> int:
             storage=backend.name,
             seed=seed,
             plan=plan,
-            command=f"python -m soak --minutes {plan.minutes:g} --storage {options.storage} --seed {seed}",
+            command=(
+                f"python -m soak --minutes {plan.minutes:g} --load {options.load:g} "
+                f"--storage {options.storage} --seed {seed}"
+            ),
             started_at=started_at,
             elapsed_s=time.monotonic() - start,
             drain_s=drain_s,

@@ -32,9 +32,10 @@ class Plan:
     power_s: float = 240.0  # simulated power failures (journal only)
 
     @classmethod
-    def for_duration(cls, minutes: float, workers: int) -> Plan:
-        """Return a plan that injects rare faults more often if the run is short."""
+    def for_duration(cls, minutes: float, workers: int, load: float) -> Plan:
+        """Return a plan that enqueues ``load`` times the usual jobs, with more faults if the run is short."""
         plan = cls(minutes=minutes, workers=workers)
+        plan = replace(plan, wave_s=plan.wave_s / load, feature_wave_s=plan.feature_wave_s / load)
         scale = min(1.0, max(minutes / 10, 0.2))
         rare = ("restart_s", "cut_s", "network_s", "failover_s", "power_s")
         return replace(plan, **{name: getattr(plan, name) * scale for name in rare})
