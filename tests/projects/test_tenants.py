@@ -1,4 +1,4 @@
-"""django-tenants, set up as in docs/how-to/jobs.md."""
+"""django-tenants, set up as in docs/how-to/middleware.md."""
 
 import pytest
 
