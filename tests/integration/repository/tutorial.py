@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -22,6 +23,18 @@ _BLOCK = re.compile(
     r'^```(?P<language>\w+)(?: title="(?P<title>[^"]+)")?(?: at="(?P<at>\w+)")?\n(?P<text>.*?)^```$',
     re.M | re.S,
 )
+
+_REQUEST = """
+import json
+from django.contrib.auth.models import User
+from django.test import Client
+
+client = Client(headers={{"host": "127.0.0.1"}})
+client.force_login(User.objects.get_or_create(username="reader", is_staff=True, is_superuser=True)[0])
+url, data = {url!r}, {data!r}
+response = client.get(url) if data is None else client.post(url, data, follow=True)
+print("response:", json.dumps([response.status_code, response.content.decode()]))
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,17 +76,31 @@ class Tutorial:
         elif block.title:
             self._write(block)
 
+    @property
+    def job_id(self) -> str:
+        """The ID that ``belay_enqueue`` printed last."""
+        return str(re.findall(r"^(\d+) ready$", self.output, re.M)[-1])
+
+    def request(self, url: str, data: dict[str, str] | None = None) -> str:
+        """Get a page of the project as a superuser, or post ``data`` to it, and return the response body."""
+        code = _REQUEST.format(url=url, data=data)
+        output = self._run(shlex.join(["python", "manage.py", "shell", "--command", code]))
+        status, body = json.loads(re.findall(r"^response: (.*)$", output, re.M)[0])
+        assert status == 200, output
+        return str(body)
+
     def _write(self, block: Block) -> None:
         """Add the block to the file named in its title, creating the file if necessary."""
         path = self.folder / block.title
         before = path.read_text(encoding="utf-8") if path.exists() else ""
         text = block.text + before if block.at == "top" else f"{before}\n{block.text}"
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
 
     def _run(self, line: str) -> str:
         words = shlex.split(line)
         if "12345" in words:  # A placeholder for the ID that belay_enqueue printed.
-            words[words.index("12345")] = re.findall(r"^(\d+) ready$", self.output, re.M)[-1]
+            words[words.index("12345")] = self.job_id
         if words[0] == "pip":
             return ""  # The package is provided through PYTHONPATH.
         if words[0] == "django-admin":
