@@ -8,9 +8,13 @@ theme:
 
 nav:
   - Overview: index.md
-  - Tutorial: tutorial/first-job.md
+  - Tutorial:
+      - tutorial/first-job.md
+      - tutorial/approval-and-progress.md
   - Writing jobs:
       - how-to/jobs.md
+      - how-to/retries.md
+      - how-to/debounce.md
       - how-to/steps.md
       - how-to/budgets.md
       - how-to/approvals.md
@@ -19,9 +23,15 @@ nav:
       - how-to/signals.md
       - how-to/messages.md
       - how-to/progress.md
+      - how-to/child-jobs.md
       - how-to/workflows.md
       - how-to/schedules.md
       - how-to/execution.md
+      - how-to/cancellation.md
+      - how-to/async.md
+      - how-to/chunks.md
+      - how-to/middleware.md
+      - how-to/encryption.md
       - how-to/testing.md
       - how-to/django-tasks.md
       - how-to/migrating.md
@@ -35,21 +45,27 @@ nav:
       - patterns/progress-bar.md
   - Running jobs:
       - how-to/deploy.md
+      - how-to/upgrading.md
       - how-to/changing-code.md
       - how-to/forks.md
       - how-to/queues.md
+      - how-to/rate-limits.md
       - how-to/admin.md
+      - how-to/commands.md
       - how-to/history.md
       - how-to/admin-themes.md
       - how-to/mcp.md
       - how-to/alerts.md
       - how-to/monitoring.md
+      - how-to/troubleshooting.md
       - how-to/postgresql.md
       - how-to/elixir.md
       - how-to/journal.md
       - how-to/journal-recovery.md
   - Background:
       - explanation/guarantees.md
+      - explanation/choosing.md
+      - explanation/comparison.md
       - explanation/postgresql-or-journal.md
       - explanation/failure-modes.md
       - explanation/architecture.md
@@ -64,6 +80,30 @@ nav:
           - reference/api/management.md
           - reference/api/testing.md
           - reference/api/integrations.md
+      - Features:
+          - reference/admin.md
+          - reference/approvals.md
+          - reference/budgets.md
+          - reference/celery.md
+          - reference/django-tasks.md
+          - reference/elixir.md
+          - reference/execution.md
+          - reference/history.md
+          - reference/jobs.md
+          - reference/journal.md
+          - reference/monitoring.md
+          - reference/postgresql.md
+          - reference/progress.md
+          - reference/pydantic-ai.md
+          - reference/queues.md
+          - reference/replay.md
+          - reference/schedules.md
+          - reference/steps.md
+          - reference/testing.md
+          - reference/upgrade-notes.md
+          - reference/waits.md
+          - reference/workers.md
+          - reference/workflows.md
       - reference/settings.md
       - reference/commands.md
       - reference/concurrency.md

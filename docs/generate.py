@@ -34,7 +34,7 @@ ERRORS_HEAD = f"""# Exceptions
 Import these classes from `django_belay.exceptions`. Indentation shows inheritance. `Interrupt` derives from
 `BaseException`, so `except Exception` in a job does not catch it.
 
-An isolated job can also fail with [`ProcessDied`](../how-to/execution.md#handle-crashes).
+An isolated job can also fail with [`ProcessDied`](execution.md#handle-crashes).
 """
 
 FAILURE_MODES_HEAD = f"""# Failure modes

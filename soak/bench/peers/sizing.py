@@ -49,7 +49,7 @@ def _processes(results: Results) -> Iterator[str]:
         yield (
             f"**Connections.** A busy worker with `--processes {count}` held {connections[count]:.0f} connections, "
             f"or {connections[count] / count:.1f} per process. Steps and ORM queries use more, so set "
-            "`max_connections` from the [upper limits](../how-to/postgresql.md#connections)."
+            "`max_connections` from the [upper limits](postgresql.md#connections)."
         )
 
 
