@@ -1,0 +1,131 @@
+"""Follows a how-to guide in a temporary project, with a real worker.
+
+- A block with a ``title`` is appended to that file. In ``settings.py``, ``BELAY`` keeps its earlier keys.
+- Other ``python`` blocks and ``sh`` blocks run in order, in one shell process that has the names of ``shop/jobs.py``.
+- ``console`` blocks show commands that run forever or need another program. ``test_docs.py`` checks their syntax.
+
+The project's ``shop`` app stands for the reader's code: a test writes the models and services that its page uses.
+"""
+
+import json
+import re
+import subprocess
+import sys
+from textwrap import dedent
+
+from tests.integration.repository.tutorial import blocks
+from tests.prerequisites import ROOT
+
+GUIDES = ROOT / "docs" / "how-to"
+#: Stands for a job's ID in the guides.
+PLACEHOLDER = "12345"
+SHELL = """
+import json, os, sys, traceback
+from django.core.management import call_command
+
+responses = os.fdopen(os.dup(1), "w")
+os.dup2(2, 1)
+call_command("migrate", run_syncdb=True, verbosity=0)
+from shop.jobs import *
+
+for _line in sys.stdin:
+    _mode, _code = json.loads(_line)
+    try:
+        _response = {"value": eval(compile(_code, "<guide>", _mode), globals())}
+    except BaseException:
+        _response = {"error": traceback.format_exc()}
+    print(json.dumps(_response, default=str), file=responses, flush=True)
+"""
+
+
+def is_runnable(block):
+    return block.language in ("python", "sh") and not block.title
+
+
+class Guide:
+    def __init__(self, project):
+        self.project = project
+        self.until = project.until
+        self.notes = project.notes
+        #: Replaces the placeholder in the blocks that run from now on.
+        self.job_id = PLACEHOLDER
+        self.remaining = []
+        self._shell = None
+
+    def open(self, page, *, files=None, jobs="", settings="", worker=True):
+        """Write the project. ``files``, ``jobs`` and ``settings`` come before the page's own code."""
+        project = self.project
+        project.create(jobs, settings, migrate=False, IDLE_POLL=0.05)
+        for name, text in (files or {}).items():
+            project.write(name, text)
+        for block in blocks(GUIDES / page):
+            if is_runnable(block):
+                self.remaining.append(block)
+            elif block.title:
+                self._append(block.title, block.text)
+        project.write("guide_shell.py", SHELL)
+        self._shell = subprocess.Popen(
+            [sys.executable, "manage.py", "shell", "-v0", "-c", "import guide_shell"],
+            cwd=project.path,
+            env=project.environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self.execute("pass")  # Wait for the migrations.
+        if worker:
+            project.start_worker()
+
+    def __call__(self, expression):
+        """Return the value of an expression in the shell, as JSON."""
+        return self._send("eval", expression)
+
+    def execute(self, code):
+        """Run the test's own statements in the shell."""
+        self._send("exec", dedent(code))
+
+    def run_next(self):
+        """Run the page's next block. Return its output if it has commands."""
+        block = self.remaining.pop(0)
+        text = re.sub(rf"\b{PLACEHOLDER}\b", str(self.job_id), block.text)
+        return self._run_commands(text) if block.language == "sh" else self.execute(text)
+
+    def run_rest(self):
+        """Run the page's remaining blocks, and return the output of their commands."""
+        return "".join(self.run_next() or "" for _ in list(self.remaining))
+
+    def close(self):
+        if self._shell is not None:
+            self._shell.kill()
+            self._shell.communicate()
+
+    def _append(self, name, text):
+        if name == "settings.py":
+            text = f"EARLIER = BELAY\n{text}\nBELAY = EARLIER | BELAY\n"
+        path = self.project.path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a") as file:
+            file.write(f"\n{text}")
+
+    def _run_commands(self, text):
+        # The tests' environment already has the packages.
+        functions = 'pip() { :; }; python() { "$0" "$@"; }\n'
+        done = subprocess.run(
+            ["bash", "-eo", "pipefail", "-c", functions + text, sys.executable],
+            cwd=self.project.path,
+            env=self.project.environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+        assert done.returncode == 0, f"{text}\n{done.stdout}\n{done.stderr}"
+        return done.stdout
+
+    def _send(self, mode, code):
+        print(json.dumps([mode, code]), file=self._shell.stdin, flush=True)
+        line = self._shell.stdout.readline()
+        assert line, "The shell exited. See the captured output."
+        response = json.loads(line)
+        assert "error" not in response, f"{code}\n{response['error']}"
+        return response["value"]
