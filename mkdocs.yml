@@ -100,7 +100,6 @@ nav:
           - reference/schedules.md
           - reference/steps.md
           - reference/testing.md
-          - reference/upgrade-notes.md
           - reference/waits.md
           - reference/workers.md
           - reference/workflows.md
