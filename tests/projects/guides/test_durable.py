@@ -1,0 +1,395 @@
+"""The guides to steps, waits, child jobs and workflows run as written."""
+
+import os
+import re
+import sys
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from tests.integration.repository.tutorial import blocks
+from tests.projects.guides.guide import GUIDES, PLACEHOLDER
+
+pytestmark = pytest.mark.slow
+
+RESEARCH_STEPS = dedent("""
+    from django_belay import Cost, step
+
+    @step(cost=Cost(usd="0.40"))
+    def transcribe():
+        note("transcribe")
+
+    @step(cost=Cost(usd="0.10"))
+    def summarize() -> str:
+        return "good" if Path("deployed").exists() else "bad"
+""")
+
+
+def make_steps(*names):
+    """Return a module of steps that note their names and positional arguments."""
+    template = "@step\ndef {0}(*args, **kwargs):\n    note(' '.join(['{0}', *map(str, args)]))\n"
+    return "from django_belay import step\nfrom shop.jobs import note\n" + "".join(
+        map(template.format, names)
+    )
+
+
+def wait_for_state(guide, state, handle="handle"):
+    guide.until(lambda: guide(f"{handle}.refresh().state") == state)
+
+
+def get_result(guide, handle="handle"):
+    return guide(f"{handle}.result(timeout=60)")
+
+
+def get_error(guide):
+    """Return the name of the exception that ``handle.result()`` raises."""
+    guide.execute("""
+        try:
+            raised = None
+            handle.result(timeout=60)
+        except Exception as error:
+            raised = type(error).__name__
+    """)
+    return guide("raised")
+
+
+def test_steps(guide):
+    files = {
+        "shop/models.py": """
+            from django.db import models
+
+            class Order(models.Model):
+                paid = models.BooleanField(default=False)
+
+            class Invoice(models.Model):
+                order = models.ForeignKey(Order, models.CASCADE)
+        """,
+        "shop/ai.py": """
+            from shop.jobs import Path, note
+
+            def transcribe(url):
+                note(url)
+                return f"text of {url}"
+
+            def summarize(text):
+                Path("available").stat()
+                return text.upper()
+
+            async def translate(text):
+                return text[::-1]
+        """,
+        "shop/payments.py": """
+            from shop.jobs import Path, note
+            from shop.models import Order
+
+            def charge(order_id, idempotency_key):
+                note(idempotency_key)
+                if Order.objects.filter(paid=True).exists():
+                    Path("available").stat()
+                Order.objects.filter(pk=order_id).update(paid=True)
+                return "charge"
+
+            def refund(order_id, idempotency_key):
+                raise ConnectionError
+        """,
+    }
+    jobs = """
+        @job
+        def invoice_and_refund(order_id: int):
+            create_invoice(order_id)
+            refund(order_id)
+    """
+    guide.open("steps.md", files=files, jobs=jobs)
+    guide.execute("""
+        orders = [Order.objects.create().pk for _ in range(2)]
+        researching = research.using(max_attempts=1).enqueue(["a", "b"])
+    """)
+    wait_for_state(guide, "failed", "researching")
+    guide.execute("collecting = collect.using(max_attempts=1).enqueue()")
+    wait_for_state(guide, "failed", "collecting")
+
+    # The retries repeat only the calls that failed, and the second charge keeps its key.
+    guide.project.write("available")
+    guide.execute("researching.retry()")
+    assert get_result(guide, "researching") == ["TEXT OF A", "TEXT OF B"]
+    guide.execute("collecting.retry()")
+    get_result(guide, "collecting")
+    _, first_key, second_key, *_ = guide.notes()
+    assert guide.notes() == ["a", first_key, second_key, "b", second_key]
+    assert first_key != second_key
+
+    assert get_result(guide, "translate_all.enqueue(['abc', 'de'])") == ["cba", "ed"]
+
+    guide.execute("handle = invoice_and_refund.enqueue(orders[0])")
+    guide.until(lambda: "ConnectionError on attempt 1 of 3; retrying in 5.0 s" in guide.project.log())
+    guide.until(lambda: guide("handle.refresh().state, handle.job.attempt") == ["ready", 0])
+    assert guide("Invoice.objects.count()") == 1
+
+
+def test_budgets(guide):
+    ai = """
+        from shop.jobs import note
+
+        def transcribe(url):
+            note("transcribe")
+            return "text"
+
+        def complete(prompt):
+            note("complete")
+            return {"text": "summary", "tokens": 150_000}
+    """
+    jobs = """
+        @job
+        def delegate(ctx):
+            return ctx.call(research, "url")
+    """
+    guide.open("budgets.md", files={"shop/ai.py": ai}, jobs=jobs)
+    guide.run_next()
+    assert get_error(guide) == "BudgetExceeded"
+    assert guide("[(float(step.usd), step.tokens) for step in handle.steps()]") == [[0.4, 0], [0, 150_000]]
+    guide.job_id = guide("handle.id")
+
+    guide.run_next()
+    assert get_result(guide) == "summary"
+    guide.execute("handle = delegate.using(budget=Budget(usd='0.30', include_children=True)).enqueue()")
+    assert get_error(guide) == "BudgetExceeded"
+
+    guide.run_rest()
+    assert get_result(guide) == get_result(guide, f"get_job({guide.job_id})") == "summary"
+    assert guide.notes() == ["transcribe", "complete"] * 3
+
+
+def test_changing_code(guide):
+    project = guide.project
+    # xargs looks for python on the path.
+    project.environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    old_jobs = """
+        from shop.steps import charge
+
+        @job
+        def fulfill(order_id: int):
+            charge(order_id)
+            raise ConnectionError
+
+        @job
+        def unguarded(order_id: int):
+            fulfill(order_id)
+    """
+    jobs = """
+        @job
+        def unguarded(order_id: int):
+            check_fraud(order_id)
+            charge(order_id)
+
+        @job
+        def research(ctx):
+            transcribe()
+            summarize()
+            ctx.wait_signal("approval", timeout=3600)
+    """
+    files = {"shop/steps.py": make_steps("charge", "check_fraud")}
+    guide.open("changing-code.md", files=files, jobs=RESEARCH_STEPS + dedent(jobs), worker=False)
+    new_jobs = (project.path / "shop/jobs.py").read_text()
+    project.write_jobs(old_jobs)
+    guide.execute("charged, handle = [f.using(max_attempts=1).enqueue(1) for f in (fulfill, unguarded)]")
+    project.work()
+    project.write("shop/jobs.py", new_jobs)
+    project.start_worker()
+
+    guide.execute("charged.retry()")
+    get_result(guide, "charged")
+    get_result(guide, "fulfill.enqueue(2)")
+    assert guide.notes() == ["charge 1", "charge 1", "check_fraud 2", "charge 2"]
+
+    report, mismatch = (
+        block.text for block in blocks(GUIDES / "changing-code.md") if block.language == "text"
+    )
+    guide.execute("handle.retry()")
+    assert get_error(guide) == "JobFailed"
+    error = guide("handle.refresh().job.errors[-1]['error']")
+    assert mismatch.strip().replace(PLACEHOLDER, str(guide("handle.id"))) in error
+
+    guide.execute("handle = research.enqueue()")
+    wait_for_state(guide, "awaiting")
+    guide.job_id = guide("handle.id")
+    expected = re.sub("until .*", "", report.replace(PLACEHOLDER, str(guide.job_id)))
+    assert re.sub("until .*", "", guide.run_rest()) == expected * 2
+
+
+def test_forks(guide):
+    jobs = """
+        @job
+        def research():
+            transcribe()
+            return summarize()
+    """
+    guide.open("forks.md", jobs=RESEARCH_STEPS + dedent(jobs))
+    guide.execute("handle = research.enqueue()")
+    assert get_result(guide) == "bad"
+    guide.job_id = guide("handle.id")
+    assert re.search("transcribe#1.*summarize#2", guide.run_next(), re.S)
+
+    guide.project.write("deployed")
+    (fork_id,) = re.findall(r"as job (\d+)", guide.run_rest())
+    for fork in (f"get_job({fork_id})", "fork"):
+        assert get_result(guide, fork) == "good"
+        assert guide(f"{fork}.refresh().job.spent_usd_micros") == 100_000
+        assert guide(f"{fork}.job.budget_usd_micros") == 5_000_000
+    assert get_result(guide) == "bad"
+    assert guide.notes() == ["transcribe"]
+
+
+def test_signals(guide):
+    steps = make_steps("publish", "report_delay", "send_survey", "ship", "submit")
+    guide.open("signals.md", files={"shop/steps.py": steps})
+    guide.execute("handle = transcode.enqueue(6); job_id, url = handle.id, '/media/6.mp4'")
+    wait_for_state(guide, "awaiting")
+    guide.run_next()
+    get_result(guide)
+    assert guide.notes() == ["submit 6", "publish 6 /media/6.mp4"]
+
+    guide.execute("handle = transcode.enqueue(7)")
+    wait_for_state(guide, "awaiting")
+    guide.execute("handle.reschedule(timedelta(0))")  # Time out the wait.
+    guide.until(lambda: "report_delay 7" in guide.notes())
+    guide.job_id = guide("handle.id")
+    guide.run_next()
+    get_result(guide)
+    assert guide.notes()[2:] == ["submit 7", "report_delay 7", "publish 7 /media/7.mp4"]
+
+    guide.execute("handle = follow_up.enqueue(8)")
+    guide.until(lambda: guide("handle.refresh().job.ready_at >= handle.job.inserted_at + timedelta(hours=1)"))
+
+    guide.execute("paid, withdrawn = fulfill.enqueue(9), fulfill.enqueue(10)")
+    wait_for_state(guide, "awaiting", "paid")
+    guide.execute("""
+        paid.signal("paid", {"reference": "A1"})
+        withdrawn.signal("withdrawn")
+        withdrawn.signal("paid", {"reference": "A2"})
+    """)
+    get_result(guide, "paid")
+    get_result(guide, "withdrawn")
+    assert guide.notes()[5:] == ["ship 9 A1"]
+
+
+def test_messages(guide):
+    guide.open("messages.md", files={"shop/ai.py": "def chat(room, text): return f'{text}, room {room}'"})
+    guide.run_next()
+    assert guide("receipt.reply()") == "Hello, room 7"
+    guide.execute("request_id = 'request-1'")
+    guide.run_next()
+    assert guide("client.send('chat:7', 'Hello', key=request_id).duplicate")
+
+    # The continuation receives the last of these messages.
+    guide.execute("""
+        first = client.find("chat:7")
+        receipts = [client.send("chat:7", str(number)) for number in range(3, 102)]
+    """)
+    assert guide("receipts[-1].reply(timeout=60)") == "101, room 7"
+    guide.execute("handle = client.find('chat:7')")
+    assert guide("handle.id") != guide("first.id")
+
+    # Rescheduling times out the wait, once the job has parked.
+    guide.execute("from datetime import timedelta")
+    guide.until(lambda: guide("handle.reschedule(timedelta(0)).state") == "succeeded")
+    assert get_result(guide) == 101
+
+
+def test_cancellation(guide):
+    travel = """
+        from shop.jobs import note
+
+        def book(item):
+            note(f"book {item}")
+            return item.upper()
+
+        def cancel(booking):
+            note(f"cancel {booking}")
+    """
+    guide.open("cancellation.md", files={"shop/travel.py": travel}, settings="BELAY['SWEEP_INTERVAL'] = 0.2")
+    guide.execute("handle = book_trip.enqueue(['flight', 'hotel']); job_id = handle.id")
+    wait_for_state(guide, "awaiting")
+    guide.run_next()
+    assert guide("handle.refresh().state") == "cancelled"
+    guide.until(lambda: len(guide.notes()) == 4)
+    assert guide.notes() == ["book flight", "book hotel", "cancel HOTEL", "cancel FLIGHT"]
+
+    guide.execute("handle.retry()")
+    assert get_error(guide) == "JobFailed"
+    guide.execute("fork = handle.fork('book#1')")
+    wait_for_state(guide, "awaiting", "fork")
+    assert guide.notes()[4:] == ["book flight", "book hotel"]
+
+
+def test_child_jobs(guide):
+    files = {
+        "shop/steps.py": make_steps("charge"),
+        "shop/pricing.py": "from decimal import Decimal\ndef total(order_id): return Decimal('9.90')",
+        "links/__init__.py": "",
+        "links/crawler.py": """
+            def find_links(url):
+                return url.split()
+
+            def get_status(url):
+                return int(url)
+        """,
+    }
+    jobs = """
+        from datetime import timedelta
+
+        @job
+        def delegate(ctx):
+            ctx.call(quote.using(run_after=timedelta(hours=1)), 1)
+    """
+    settings = "INSTALLED_APPS += ['links']\nBELAY['MAX_ATTEMPTS'] = 1"
+    guide.open("child-jobs.md", files=files, jobs=jobs, settings=settings)
+    get_result(guide, "checkout.enqueue(7)")
+    assert guide.notes() == ["charge 7 9.90"]
+
+    guide.execute("from links.jobs import *")
+    assert get_result(guide, "check_page.enqueue('200 200')") is True
+    assert get_result(guide, "check_page.enqueue('200 404')") is False
+    guide.execute("handle = check_page.enqueue('200 unreachable')")
+    assert get_error(guide) == "JobFailed"
+    assert "ChildrenFailed" in guide("str(handle.refresh().job.errors)")
+    (failed_id,) = get_result(guide, "find_failed_checks.enqueue(['200', 'unreachable'])")
+    assert guide(f"get_job({failed_id}).job.input") == {"url": "unreachable"}
+
+    guide.execute("handle = delegate.enqueue()")
+    wait_for_state(guide, "awaiting")
+    guide.run_next()
+    family = "SELECT state FROM belay_jobs WHERE %s IN (id, parent_id)"
+    assert guide.project.sql(family, guide("handle.id")) == [("cancelled",)] * 2
+
+
+def test_workflows(guide):
+    jobs = """
+        @job(max_attempts=1)
+        def fetch(url: str):
+            wait_for("requested")
+            Path("available").stat()
+            return [" 1.50 "]
+
+        @job
+        def publish():
+            return "published"
+
+        @job
+        def report():
+            return "reported"
+    """
+    guide.open("workflows.md", jobs=jobs)
+    guide.run_next()
+    assert guide("handle.status().counts['held']") == 3
+    guide.project.write("requested")
+    states = {"fetch": "failed", "clean": "cancelled", "publish": "cancelled", "report": "succeeded"}
+    assert guide("handle.wait(timeout=60).states") == states
+
+    guide.project.write("available")
+    guide.execute("handle.retry_failed(); workflow_id = handle.id")
+    guide.run_next()
+    results = {"fetch": [" 1.50 "], "clean": ["1.50"], "publish": "published", "report": "reported"}
+    assert guide("handle.results()") == results
+
+    assert get_result(guide, "start_newsletter([1, 2, 3]).on_complete") == "Sent 3 of 3 emails."
