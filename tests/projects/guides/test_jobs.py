@@ -1,0 +1,316 @@
+"""The guides to jobs, queues and schedules run as written."""
+
+import re
+import subprocess
+import sys
+from collections import Counter
+from datetime import timedelta
+
+import django
+import pytest
+
+from tests.projects import test_tenants
+
+pytestmark = pytest.mark.slow
+
+#: Settings for a page whose jobs have ``...`` as their body. The test's ``body()`` runs in its place.
+WITH_BODIES = """
+    BELAY["MIDDLEWARE"] = ["shop.jobs.body"]
+"""
+#: Settings for a page with several examples of ``QUEUES`` or ``CRONS``, so that all of them apply.
+MERGED = """
+    class Merged(dict):
+        def __or__(self, other):
+            both = {key: self[key] | other[key] for key in ("QUEUES", "CRONS") if key in self and key in other}
+            return Merged({**self, **other, **both})
+
+    BELAY = Merged(BELAY)
+"""
+
+
+def wait_for_error(guide, handle):
+    """Return the state of a job and the type of its first error, once it has one."""
+    guide.until(lambda: guide(f"{handle}.refresh().job.errors"))
+    return guide(f"{handle}.state, {handle}.job.errors[0].get('type')")
+
+
+def test_jobs(guide):
+    models = """
+        from django.db import models
+
+        class Order(models.Model):
+            receipts = models.IntegerField(default=0)
+
+            def email_receipt(self):
+                self.receipts += 1
+                self.save()
+    """
+    guide.open("jobs.md", files={"shop/models.py": models})
+    guide.execute("order = Order(); Order.objects.bulk_create([Order(pk=7), Order(pk=8)])")
+    guide.run_next()
+    guide.run_next()
+    assert guide("len(report.ids), report.duplicates") == [2, []]
+    guide.until(lambda: guide.project.sql("SELECT state FROM belay_jobs") == [("succeeded",)] * 3)
+    assert guide("[order.receipts for order in Order.objects.all()]") == [1, 1, 1]
+
+    guide.run_next()
+    reminders = "SELECT queue, priority, ready_at - inserted_at FROM belay_jobs WHERE kind = %s"
+    assert guide.project.sql(reminders, "shop.send_reminder") == [("mail", 5, timedelta(days=1))]
+
+    guide.execute("job_id = report.ids[0]")
+    guide.run_next()
+    assert guide("value, handle.refresh().state") == [None, "succeeded"]
+
+
+def test_retries(guide):
+    errors = """
+        class PaymentError(Exception): ...
+        class CardDeclined(PaymentError): ...
+    """
+    jobs = """
+        def body(ctx, call_next):
+            if ctx.kind == "shop.notify_support":
+                note(sorted(ctx.job.input.items()))
+            elif ctx.attempt == 1:
+                raise [PaymentError, CardDeclined, KeyError, ValueError][ctx.job.input["order_id"]]("No.")
+            return call_next(ctx)
+    """
+    guide.open("retries.md", files={"shop/errors.py": errors}, jobs=jobs, settings=WITH_BODIES)
+    guide.execute("""
+        retried, declined, unlisted = (charge.enqueue(order_id) for order_id in range(3))
+        shipment = ship.using(max_attempts=1).enqueue(3)
+    """)
+    assert wait_for_error(guide, "declined") == ["failed", "shop.errors.CardDeclined"]
+    assert wait_for_error(guide, "unlisted") == ["failed", "KeyError"]
+    assert guide("retried.result(60), retried.refresh().job.attempt, retried.job.max_attempts") == [
+        None,
+        2,
+        8,
+    ]
+    guide.until(guide.notes)
+    assert guide.notes() == [str([("error", "No."), ("job_id", guide("shipment.id")), ("kind", "shop.ship")])]
+
+    guide.execute("job_id = shipment.id")
+    guide.run_next()
+    assert guide("shipment.result(60), shipment.refresh().job.attempt") == [None, 2]
+
+
+def test_execution(guide):
+    jobs = """
+        def body(ctx, call_next):
+            if ctx.kind == "shop.parse_upload":
+                bytes(600 * 1024 * 1024)
+            if ctx.kind == "shop.make_thumbnail":
+                os._exit(1)
+            return os.getpid()
+    """
+    guide.open("execution.md", jobs=jobs, settings=WITH_BODIES)
+    assert guide("[one.options.timeout for one in (convert, render, parse_upload)]") == [300, 120, 30]
+    guide.execute("thumbnail = make_thumbnail.enqueue('a.png')")
+    assert wait_for_error(guide, "thumbnail") == ["failed", "django_belay.engine.isolation.ProcessDied"]
+    processes = guide("[one.enqueue(1).result(60) for one in (convert, render, render)]")
+    assert len(set(processes)) == 3
+    if sys.platform == "linux":
+        guide.execute("upload = parse_upload.using(max_attempts=1).enqueue('a.csv')")
+        assert wait_for_error(guide, "upload") == ["failed", "MemoryError"]
+
+
+def test_async(guide):
+    # No request returns until more of them are open than the default CONCURRENCY allows.
+    httpx = """
+        import asyncio, contextlib, types
+
+        everyone = asyncio.Barrier(101)
+
+        class AsyncClient(contextlib.AsyncExitStack):
+            async def get(self, url):
+                await everyone.wait()
+                return types.SimpleNamespace(text="Hello")
+    """
+    guide.open("async.md", files={"httpx.py": httpx})
+    guide.execute("""
+        from asgiref.sync import async_to_sync
+        handles = fetch.enqueue_many([{"url": "https://example.com/"}] * 100).handles()
+        handles.append(async_to_sync(fetch.aenqueue)(url="https://example.com/"))
+    """)
+    assert guide("[handle.result(60) for handle in handles]") == [5] * 101
+    assert guide("[step.name for step in handles[0].steps()]") == ["download"]
+
+
+def test_middleware(guide):
+    jobs = """
+        from django_belay import Chunk
+        from django_tenants.utils import schema_context
+
+        @job
+        def schema():
+            return query("SELECT current_schema()")
+
+        @job(queue="chunks", chunk=Chunk(size=1))
+        def tenants(ctx, items: list[dict]):
+            return [member.meta["tenant"] for member in ctx.jobs]
+    """
+    settings = test_tenants.SETTINGS + "    BELAY['QUEUES'] = {'default': 10, 'chunks': 1}\n"
+    guide.project.sql("CREATE SCHEMA north; CREATE SCHEMA south")
+    guide.open("middleware.md", files={"shop/models.py": test_tenants.MODELS}, jobs=jobs, settings=settings)
+    guide.execute("""
+        with schema_context("north"):
+            handles = [schema.enqueue(), schema.using(meta={"tenant": "south"}).enqueue(), tenants.enqueue()]
+    """)
+    assert guide("[handle.result(60) for handle in handles]") == ["north", "south", "north"]
+
+
+def test_django_tasks(guide):
+    tasks = """
+        def fetch(url):
+            return f"Text of {url}"
+
+        summarize = str.upper
+    """
+    backport = """
+        import sys, django_tasks
+        INSTALLED_APPS.append("django_tasks")
+        sys.modules["django.tasks"] = django_tasks
+    """
+    settings = backport if django.VERSION < (6, 0) else ""
+    guide.open("django-tasks.md", files={"shop/tasks.py": tasks}, settings=settings, worker=False)
+    guide.run_next()
+    assert guide("result.status, get_job(int(result_id)).job.max_attempts") == ["READY", 5]
+
+    guide.project.start_worker()
+    guide.until(lambda: guide("send_receipt.get_result(result_id).status") == "SUCCESSFUL")
+    guide.execute("from shop.tasks import research; handle = get_job(int(research.enqueue('a').id))")
+    assert guide("handle.result(60)") == "TEXT OF A"
+    assert "fetch" in guide("[step.name for step in handle.steps()]")
+
+
+def test_chunks(guide):
+    search_engine = """
+        from types import SimpleNamespace
+
+        def bulk(urls):
+            return [SimpleNamespace(ok=bool(url), id=f"{url} of {len(urls)}", reason="No URL.") for url in urls]
+    """
+    guide.open("chunks.md", files={"shop/search_engine.py": search_engine}, worker=False)
+    guide.run_next()
+    guide.execute("invalid = index.enqueue(url='')")
+    guide.project.start_worker()
+    [(first,)] = guide.project.sql("SELECT min(id) FROM belay_jobs")
+    assert guide(f"get_job({first}).result(60)") == "https://example.com/ of 2"
+    state, error = wait_for_error(guide, "invalid")
+    assert state in ("ready", "running")
+    assert error == "ValueError"
+
+
+def test_debounce(guide):
+    models = """
+        from django.db import models
+
+        class Article(models.Model):
+            indexed = models.IntegerField(default=0)
+
+            def update_search_index(self):
+                self.indexed += 1
+                self.save()
+    """
+    guide.open("debounce.md", files={"shop/models.py": models}, worker=False)
+    guide.execute("article = Article()")
+    guide.run_next()
+    [(delay,)] = guide.project.sql("SELECT ready_at - inserted_at FROM belay_jobs")
+    assert delay >= timedelta(seconds=5)
+    assert guide("[update_totals.enqueue(7).duplicate for _ in range(2)]") == [False, True]
+    assert guide("[bill.enqueue(7).duplicate for _ in range(2)]") == [False, True]
+    guide.execute("drafts = [save_draft.enqueue(7, text) for text in ('Hel', 'Hello')]")
+    assert guide("drafts[0].refresh().job.input") == {"user_id": 7, "text": "Hello"}
+
+    guide.execute("handle = reindex.using(debounce=0).enqueue(article.pk)")
+    guide.project.start_worker()
+    assert guide("handle.result(60), handle.duplicate, Article.objects.get().indexed") == [None, True, 1]
+
+    tests = subprocess.run(
+        [sys.executable, "-m", "pytest", "--ds=settings", "shop/tests.py"],
+        cwd=guide.project.path,
+        env=guide.project.environment,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+    assert "1 passed" in tests.stdout, tests.stdout + tests.stderr
+
+
+def test_queues(guide):
+    jobs = """
+        @job
+        def work(tenant: str = ""): ...
+
+        def body(ctx, call_next):
+            wait_for("never")
+    """
+    guide.open("queues.md", jobs=jobs, settings=MERGED + WITH_BODIES, worker=False)
+    guide.execute("""
+        send_receipt.enqueue_many([{"order_id": 7}] * 3)
+        work.using(queue="reports").enqueue_many([{}] * 5)
+        work.using(queue="imports").enqueue_many([{"tenant": "north"}, {"tenant": "south"}] * 3)
+    """)
+    guide.project.start_worker()
+    running = "SELECT coalesce(input->>'tenant', queue) FROM belay_jobs WHERE state = 'running'"
+    guide.until(lambda: len(guide.project.sql(running)) >= 10)
+    groups = Counter(group for (group,) in guide.project.sql(running))
+    assert groups == {"mail": 2, "reports": 4, "north": 2, "south": 2}
+
+    assert re.search(r"^ai +no +20 +40 .*100.* override", guide.run_next(), re.M)
+    assert guide.run_next() == "Queue 'mail' paused.\nQueue 'mail' resumed.\n"
+    guide.execute("from django_belay import queues")
+    assert guide("[queue.name for queue in queues.list() if queue.is_paused or not queue.in_settings]") == []
+
+
+def test_rate_limits(guide):
+    ai = """
+        from types import SimpleNamespace
+
+        def llm(text):
+            return SimpleNamespace(text="Short.", tokens=120)
+    """
+    jobs = """
+        @job
+        def call(shop: str = ""): ...
+    """
+    guide.open("rate-limits.md", files={"shop/ai.py": ai}, jobs=jobs, settings=MERGED, worker=False)
+    guide.execute("""
+        call.using(queue="mail").enqueue()
+        call.using(queue="crm").enqueue_many([{}] * 11)
+        call.using(queue="sync").enqueue_many([{"shop": "north"}] * 41 + [{"shop": "south"}])
+    """)
+    guide.project.start_worker()
+    assert guide("summarize.enqueue('Long.').result(60)") == "Short."
+    usage = "SELECT sum(count) FROM belay_rate WHERE bucket = %s"
+    assert guide.project.sql(usage, "resource:llm_tokens") == [(120,)]
+
+    def list_starts(queue, shop=None):
+        rows = guide.project.sql("SELECT started_at, input->>'shop' FROM belay_jobs WHERE queue = %s", queue)
+        return sorted(started_at for started_at, key in rows if started_at and key == shop)
+
+    guide.until(lambda: list_starts("mail") and list_starts("crm")[9:] and list_starts("sync", "south"))
+    assert guide.project.sql(usage, "queue:mail") == [(1,)]
+    for starts, allowed, period_s in (list_starts("crm"), 10, 10), (list_starts("sync", "north"), 40, 60):
+        assert len(starts) == allowed or starts[allowed] - starts[0] >= timedelta(seconds=period_s)
+
+
+def test_schedules(guide):
+    jobs = """
+        @job
+        def digest(audience: str):
+            note(audience)
+            return audience
+    """
+    guide.open("schedules.md", jobs=jobs, settings=MERGED)
+    assert re.fullmatch(r"\S+T0[67]:00:00Z \((Mon|Tue|Wed|Thu|Fri) 08:00 Europe/Berlin\)\n", guide.run_next())
+    guide.run_next()
+    guide.until(lambda: "staff" in guide.notes())
+    assert guide("schedules.get('digest').origin, schedules.get('digest').paused") == ["settings", False]
+
+    guide.execute(
+        "handle = schedules.run_now('digest'); first, second = schedules.next_runs('often', count=2)"
+    )
+    assert guide("handle.result(60), handle.job.queue, handle.job.priority") == ["staff", "mail", 5]
+    assert guide("first.timestamp() % 90, (second - first).total_seconds()") == [0, 90]
