@@ -1,0 +1,371 @@
+"""The guides to deploying and operating django_belay run as written."""
+
+import configparser
+import email
+import email.policy
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import pytest
+
+from django_belay.contract.encryption import decrypt_if_needed
+from tests.integration.repository.tutorial import blocks, matches
+from tests.integration.workers import stop_owner
+from tests.projects.guides.guide import GUIDES
+
+pytestmark = pytest.mark.slow
+
+ADD = """
+    @job
+    def add(a=1, b=2):
+        return a + b
+"""
+ADMIN = """
+    INSTALLED_APPS += [f"django.contrib.{app}" for app in ("admin", "auth", "contenttypes", "staticfiles")]
+    SILENCED_SYSTEM_CHECKS = [f"admin.E{number}" for number in range(403, 411)]
+    STATIC_URL, STATIC_ROOT = "static/", BASE_DIR / "static"
+"""
+KEY = bytes(range(32))
+
+
+def adapt(guide, page, replacements):
+    """Return a copy of a page with the test's own paths and hosts in place of the reader's."""
+    text = (GUIDES / page).read_text()
+    for old, new in replacements.items():
+        assert old in text
+        text = text.replace(old, str(new))
+    guide.project.write(page, text)
+    return guide.project.path / page
+
+
+def find_block(page, language):
+    return next(block.text for block in blocks(GUIDES / page) if block.language == language)
+
+
+def start_documented_worker(project, page):
+    _, found, arguments = find_block(page, "console").partition("$ python manage.py belay_worker")
+    assert found
+    return project.start_worker(*shlex.split(arguments))
+
+
+def add_settings(project, text):
+    with (project.path / "settings.py").open("a") as settings:
+        settings.write(f"\n{text}\n")
+
+
+def stop(worker):
+    worker.terminate()
+    assert worker.wait(90) == 0
+
+
+@pytest.fixture
+def stop_owners(project):
+    """Stop the owners of the journals that a page creates."""
+    yield
+    project.close()
+    for run in project.path.rglob("run"):
+        stop_owner(run.parent)
+
+
+@pytest.fixture
+def chat(project):
+    """Serve a webhook, and return the list of texts that it has received."""
+    texts = []
+
+    class Webhook(BaseHTTPRequestHandler):
+        def do_POST(self):
+            texts.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["text"])
+            self.send_response(204)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Webhook) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        project.environment |= {
+            "CHAT_WEBHOOK_URL": f"http://127.0.0.1:{server.server_port}/",
+            "no_proxy": "*",
+        }
+        yield texts
+        server.shutdown()
+
+
+def test_alerts(guide, project, chat):
+    jobs = """
+        @job(max_attempts=1)
+        def payout():
+            raise ValueError("secret")
+    """
+    settings = f"""{ADMIN}
+    import django
+    ROOT_URLCONF, ALLOWED_HOSTS = "urls", ["shop.example.org"]
+    backend = "django.core.mail.backends.filebased.EmailBackend"
+    ADMINS = ["ops@example.org"] if django.VERSION >= (6, 0) else [("Ops", "ops@example.org")]
+    if django.VERSION >= (6, 1):
+        MAILERS = {{"default": {{"BACKEND": backend, "OPTIONS": {{"file_path": BASE_DIR / "mail"}}}}}}
+    else:
+        EMAIL_BACKEND, EMAIL_FILE_PATH = backend, BASE_DIR / "mail"
+    """
+    urls = """
+        from django.contrib import admin
+        from django.urls import path
+        urlpatterns = [path("admin/", admin.site.urls)]
+    """
+    # The handler replaces the email, so its setting is applied later.
+    page = adapt(guide, "alerts.md", {'settings.py"\nBELAY = {"ALERTS": {': 'chat.py"\nBELAY = {"ALERTS": {'})
+    guide.open(page, jobs=jobs, settings=settings, files={"urls.py": urls}, worker=False)
+    guide.execute("handle = payout.enqueue()")
+    project.work()  # With the short delay below, a job that waits for the worker to start would be a problem too.
+    add_settings(project, "assert BELAY['ALERTS'] is True\nBELAY['ALERTS'] = {'DELAY': 0.2}")
+    worker = project.start_worker()
+    guide.until(lambda: any(file.stat().st_size for file in project.path.glob("mail/*")))
+    stop(worker)
+    (file,) = project.path.glob("mail/*")
+    message = email.message_from_bytes(file.read_bytes(), policy=email.policy.default)
+    text = f"Subject: {message['Subject']}\n\n{message.get_content()}"
+    assert message["To"] == "ops@example.org"
+    assert matches(find_block(page, "text").replace("1,000 shop.payout jobs", "1 shop.payout job"), text), (
+        text
+    )
+    assert "secret" not in text
+
+    add_settings(project, "import chat\nBELAY['ALERTS'] |= chat.BELAY['ALERTS']")
+    guide.execute("call_command('belay_jobs', 'dismiss', str(handle.id))")
+    project.start_worker()
+    guide.until(lambda: any("Resolved: 1 shop.payout job failed." in text for text in chat))
+    assert list(project.path.glob("mail/*")) == [file]
+
+
+def test_commands(guide, project):
+    jobs = """
+        @job(max_attempts=1)
+        def fetch(order_id):
+            raise ValueError
+
+        @job
+        def export(customer=""): ...
+    """
+    queues = "BELAY['QUEUES'] = dict.fromkeys(['default', 'mail', 'ai', 'slow'], 1)"
+    guide.open("commands.md", jobs=jobs, settings=queues, worker=False)
+    guide.execute("for order_id in (40, 41, 42): fetch.enqueue(order_id=order_id)")
+    project.work()
+    project.sql("UPDATE belay_jobs SET inserted_at = now() - interval '3 hours' WHERE id > 1")
+    guide.execute("""
+        for queue in ("mail", "ai"):  # Jobs 4 and 5
+            fetch.using(queue=queue).enqueue(order_id=1)
+        for _ in range(4):  # Jobs 6 to 9
+            export.enqueue(customer="Ada")
+    """)
+
+    def select(column, *ids):
+        rows = project.sql(f"SELECT {column} FROM belay_jobs WHERE id = ANY(%s) ORDER BY id", list(ids))
+        return [value for (value,) in rows]
+
+    guide.run_next()
+    assert select("state", 1, 2, 3) == ["ready", "failed", "failed"]
+
+    guide.run_next()
+    assert select("state", 5, 7, 8, 9) == ["paused", "cancelled", "cancelled", "cancelled"]
+    assert timedelta(minutes=30) <= select("ready_at - inserted_at", 4)[0] < timedelta(hours=1)
+    assert select("queue || ' ' || priority", 6) == ["slow 5"]
+    guide.execute("from django_belay.models import Job")
+    assert guide("[job.id for job in Job.objects.unresolved()]") == [2]
+
+    guide.execute("get_job(7).retry()")
+    guide.run_next()
+    assert select("queue || ' ' || priority", 7) == ["slow 5"]
+
+    guide.run_next()
+    assert select("state", 2, 3) == ["ready", "ready"]
+
+    guide.execute("get_job(7).cancel()")
+    assert select("input::text LIKE '%%Ada%%'", 7, 8, 9) == [True] * 3
+    guide.run_next()
+    assert select("input::text LIKE '%%Ada%%'", 7, 8, 9) == [False] * 3
+
+
+def test_deploy(guide, project):
+    jobs = """
+        from django_belay import JobContext
+
+        @job
+        def report(ctx: JobContext):
+            ctx.step("first", lambda: note("step"))
+            note("running")
+            wait_for("finish")
+    """
+    page = adapt(guide, "deploy.md", {"/tmp/alive": "./alive", "/srv/shop/venv/bin/": ""})
+    guide.open(page, jobs=jobs, settings="BELAY['SHUTDOWN_GRACE'] = 0.1", worker=False)
+    unit = configparser.ConfigParser()
+    unit.read(project.path / "shop-worker.service")
+    service, pod = unit["Service"], find_block(page, "yaml")
+    command = re.findall(r"^ {8}- (.*)", pod, re.M)
+    probe = json.loads(re.search(r"command: (\[.*)", pod)[1])
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    options = {"cwd": project.path, "env": project.environment | {"PATH": path}}
+
+    def is_alive():
+        return subprocess.run(probe, **options).returncode == 0
+
+    assert not is_alive()
+    guide.execute("report.enqueue()")
+    with subprocess.Popen(command, start_new_session=True, **options) as worker:
+        try:
+            guide.until(lambda: "running" in project.notes() and is_alive())
+            stop(worker)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(worker.pid, signal.SIGKILL)
+    assert project.sql("SELECT state, attempt FROM belay_jobs") == [("ready", 0)]
+
+    project.write("finish")
+    subprocess.run(shlex.split(service["ExecStartPre"]), check=True, **options)
+    assert find_block(page, "console") == f"$ {service['ExecStart']}\n"
+    start_documented_worker(project, page)
+    guide.until(lambda: project.sql("SELECT state, attempt FROM belay_jobs") == [("succeeded", 1)])
+    assert project.notes() == ["step", "running", "running"]
+
+
+def test_elixir(guide, project):
+    settings = f"BELAY |= {{'ENCRYPTION_KEYS': [{KEY!r}], 'QUEUES': {{'default': 1, 'mail': 1}}}}"
+    guide.open("elixir.md", settings=settings, worker=False)
+    start_documented_worker(project, "elixir.md")
+
+    # These statements stand for the Elixir application.
+    project.sql("""
+        INSERT INTO belay_jobs (kind, queue, state, input, max_attempts, ready_at, inserted_at)
+        VALUES ('Shop.Receipt', 'mail', 'ready', '{"order_id": 7}', 10, now(), now())
+    """)
+    guide.until(lambda: project.sql("SELECT state FROM belay_jobs") == [("succeeded",)])
+    finish = """
+        UPDATE belay_jobs SET state = 'succeeded', finished_at = now(), result = %s
+        WHERE kind = 'MyApp.Mailer' AND state = 'ready' RETURNING queue, max_attempts, input
+    """
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(guide.run_next)
+        ((queue, max_attempts, input),) = guide.until(lambda: project.sql(finish, b"\x83\x77\x04sent"))
+        waiting.result()
+    assert (queue, max_attempts, list(input)) == ("elixir", 3, ["$enc"])
+    assert decrypt_if_needed(input, [KEY]) == {"to": 7}
+    assert guide("handle.result()") == "sent"
+
+
+def test_encryption(guide, project):
+    project.environment["BELAY_KEY"] = KEY.hex()
+    guide.open("encryption.md", worker=False)
+    new_key = bytes.fromhex(guide.run_next())
+    job_id = guide("open_account.enqueue(name='Ada', iban='DE89 3704').id")
+    ((input,),) = project.sql("SELECT input FROM belay_jobs")
+    assert list(input) == ["$enc"]
+    assert decrypt_if_needed(input, [KEY]) == {"name": "Ada", "iban": "DE89 3704"}
+
+    add_settings(project, f"BELAY['ENCRYPTION_KEYS'].insert(0, {new_key!r})")
+    log = project.work("-v2")
+    assert project.sql("SELECT state FROM belay_jobs") == [("succeeded",)]
+    assert "DE89 3704" not in log + project.manage("belay_jobs", "show", str(job_id)).stdout
+
+
+@pytest.mark.usefixtures("stop_owners")
+def test_journal(guide, project):
+    sqlite = "DATABASES['default'] = dict(ENGINE='django.db.backends.sqlite3', NAME=BASE_DIR / 'db.sqlite3')"
+    # STORAGE replaces the default journal, so it is applied last.
+    replacements = {"/var/lib/shop": project.path, 'settings.py"\nBELAY': 'elsewhere.py"\nBELAY'}
+    page = adapt(guide, "journal.md", replacements)
+    guide.open(page, jobs=ADD, settings=sqlite, worker=False)
+    guide.run_next()
+    worker = start_documented_worker(project, page)
+    assert guide("add.enqueue().result(timeout=90)") == 3
+    stop(worker)
+    journal = project.path / "db.sqlite3.belay"
+    assert journal.stat().st_mode & 0o777 == 0o700
+    assert (journal / ".gitignore").exists()
+    assert guide("connection.settings_dict['OPTIONS']['transaction_mode']") == "IMMEDIATE"
+    guide.run_next()
+
+    guide.execute("unfinished = add.enqueue(); connection.close()")
+    (project.path / "db.sqlite3").unlink()
+    project.manage("migrate")
+    assert "belay_journal adopt" in project.manage("belay_enqueue", "shop.add", check=False).stderr
+    guide.run_next()
+    assert [job["state"] for job in project.jobs()] == ["succeeded", "cancelled"]
+
+    add_settings(project, "from elsewhere import BELAY\nBELAY['STORAGE']['OPTIONS']['durability'] = 'write'")
+    project.manage("belay_enqueue", "shop.add")
+    assert (project.path / "belay/store").is_dir()
+
+
+def test_journal_recovery(guide, project):
+    options = {"directory": str(project.path / "var/belay"), "durability": "write", "auto_serve": False}
+    storage = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
+    # Only a backup inside the journal's directory may be in a temporary directory.
+    page = adapt(guide, "journal-recovery.md", {"/backup/": "var/belay/"})
+    guide.open(page, jobs=ADD, settings=f"BELAY['STORAGE'] = {storage!r}", worker=False)
+    guide.execute("add.enqueue(); add.enqueue()")
+    segment = max(project.path.glob("var/belay/store/**/segments/*.tay"))
+    os.truncate(segment, segment.stat().st_size - 5)
+    damaged = project.manage("belay_journal", "verify", "var/belay/store", check=False)
+    assert damaged.returncode == 1
+    assert "salvage --replace" in damaged.stderr
+
+    guide.run_next()
+    assert "jobs: 1\n" in guide.run_next()
+    project.python("add.enqueue()")  # This job is not in the backup.
+    guide.run_next()
+    assert "verify: ok" in guide.run_next()
+    assert [job["state"] for job in project.jobs()] == ["ready"]
+
+
+def test_postgresql(guide, project):
+    # The test's server stands for the pooler and for the second host. The first host is down.
+    host, port = project.database["HOST"], project.database["PORT"]
+    hosts = {'"pgbouncer"': f'"{host}"', "6432": port, "db1,db2": f"{project.path},{host}"}
+    page = adapt(guide, "postgresql.md", hosts)
+    guide.open(page, jobs=ADD, worker=False)
+    guide.run_next()
+    start_documented_worker(project, page)
+    assert guide("add.enqueue().result(timeout=90)") == 3
+
+    index = drop_an_index(project)
+    plan, applied = guide.run_next().splitlines()
+    assert matches(f"Would apply …{index}…\nApplied …{index}…", f"{plan}\n{applied}")
+
+    project.sql("VACUUM belay_jobs")
+    with project.connect() as report:
+        report.execute("SET application_name = pg_dump; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        output = guide.run_next()
+        assert matches(re.sub(r"\d+([,.]\d+)?", "…", find_block(page, "text")), output), output
+        assert f"process {report.info.backend_pid}" in output
+
+
+def test_upgrading(guide, project):
+    guide.open("upgrading.md", jobs=ADD, settings=ADMIN)
+    guide.execute("""
+        from django.contrib.auth.models import Group, Permission
+        call_command("belay_roles")
+        Permission.objects.get(codename="dismiss_job").delete()
+        operators = Group.objects.get(name="belay operators")
+        operators.permissions.add(Permission.objects.get(codename="view_user"))
+    """)
+    index = drop_an_index(project)
+    assert index in guide.run_next()
+    assert {"dismiss_job", "view_user"} <= set(guide("[p.codename for p in operators.permissions.all()]"))
+    assert (project.path / "static/django_belay/admin.css").exists()
+    assert guide("add.enqueue().result(timeout=90)") == 3
+
+
+def drop_an_index(project):
+    """Drop an index, as if an older release had created the tables, and return its name."""
+    ((index,),) = project.sql(
+        "SELECT min(indexname) FROM pg_indexes WHERE tablename = 'belay_jobs' AND indexname LIKE 'belay_x_%'"
+    )
+    project.sql(f"DROP INDEX {index}")
+    return index
