@@ -361,7 +361,8 @@ def test_command_does_not_drop_fields_for_a_request_that_it_has_not_read(monkeyp
 
 def test_documented_view(rf, settings):
     page = (Path(__file__).parents[3] / "docs/how-to/approvals.md").read_text()
-    _, view, template, _ = re.findall(r"```(?:python|html)\n(.*?)```", page, re.S)
+    files = dict(re.findall(r'title="(.+?)"\n(.*?)```', page, re.S))
+    view, template = files["shop/views.py"], files["shop/templates/review.html"]
     loaders = [("django.template.loaders.locmem.Loader", {"review.html": template})]
     settings.TEMPLATES = [{"BACKEND": settings.TEMPLATES[0]["BACKEND"], "OPTIONS": {"loaders": loaders}}]
     exec(view, namespace := {})

@@ -1,0 +1,364 @@
+"""The guides to the admin, testing, progress and other packages run as written."""
+
+import asyncio
+import json
+import re
+import subprocess
+import sys
+
+import pytest
+from mcp import Client, StdioServerParameters
+
+from tests import provider as replies
+from tests.integration.repository.tutorial import blocks
+from tests.prerequisites import ROOT
+from tests.projects.guides.guide import GUIDES
+
+pytestmark = pytest.mark.slow
+
+WEB_SETTINGS = """
+INSTALLED_APPS += [f"django.contrib.{app}" for app in "admin auth contenttypes sessions messages".split()]
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+]
+from tests.settings import STATIC_URL, TEMPLATES
+ROOT_URLCONF = "urls"
+ALLOWED_HOSTS = ["testserver"]
+"""
+ADMIN_URLS = """
+    from django.contrib import admin
+    from django.urls import path
+    urlpatterns = [path("admin/", admin.site.urls)]
+"""
+BROWSER = """
+    from django.contrib.auth.models import Group, Permission, User
+    from django.test import Client
+
+    def log_in(name, **fields):
+        client = Client()
+        client.force_login(User.objects.get_or_create(username=name, **fields)[0])
+        return client
+"""
+FAILING_JOB = """
+    @job(max_attempts=1)
+    def send_receipt(order_id):
+        raise KeyError("email")
+"""
+
+
+def find_blocks(page, language):
+    return [block.text for block in blocks(GUIDES / page) if block.language == language]
+
+
+def wait_for_state(guide, handle, state):
+    guide.until(lambda: guide(f"{handle}.refresh().state") == state)
+
+
+def run_pytest(project, name):
+    command = [sys.executable, "-m", "pytest", "--ds=settings", name]
+    done = subprocess.run(
+        command, cwd=project.path, env=project.environment, capture_output=True, text=True, timeout=120
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_progress(guide):
+    """The page's JavaScript runs in tests/browser/test_progress.py."""
+    files = {
+        "shop/video.py": "def encode(video_id): return ['start', 'end']",
+        "shop/models.py": """
+            from django.db import models
+            class Video(models.Model):
+                job_id = models.BigIntegerField()
+                owner = models.ForeignKey("auth.User", models.CASCADE, db_constraint=False)
+        """,
+    }
+    guide.open("progress.md", files=files, settings=WEB_SETTINGS, worker=False)
+    with (guide.project.path / "shop/jobs.py").open("a") as jobs:  # Fill in the page's empty step.
+        jobs.write("@step\ndef import_page(url): url == 'd' and wait_for('go')\n")
+    guide.project.start_worker()
+    guide.execute(BROWSER)
+    guide.execute("""
+        import io
+        from shop.models import Video
+        owner, importing, job_id = log_in("owner"), import_pages.enqueue(list("abcd")), transcode.enqueue(1).id
+        for pk in importing.id, job_id:
+            Video.objects.create(job_id=pk, owner=User.objects.get())
+        sys.stdout = io.StringIO()
+    """)
+    guide.run_rest()
+    assert guide("sys.stdout.getvalue()") == "1 {'line': 'start'}\n2 {'line': 'end'}\n"
+    stream = guide("owner.get(f'/jobs/{job_id}/events/').getvalue().decode()")
+    assert re.findall("data: (.*)", stream) == ['{"line":"start"}', '{"line":"end"}', '{"state":"succeeded"}']
+
+    [status] = map(json.loads, find_blocks("progress.md", "json"))
+    guide.until(lambda: guide("owner.get(f'/jobs/{importing.id}/').json()") == status)
+    assert guide("[c.get(f'/jobs/{job_id}/').status_code for c in (Client(), log_in('other'))]") == [403, 403]
+    guide.project.write("go")
+    wait_for_state(guide, "importing", "succeeded")
+    assert guide("importing.published()") == {"done": 4, "total": 4}
+
+
+def test_testing(guide):
+    urls = """
+        from django.http import HttpResponse
+        from django.urls import path
+        from shop.jobs import send_receipt
+        urlpatterns = [path("orders/", lambda request: HttpResponse(send_receipt.enqueue(order_id=1).id))]
+    """
+    jobs = """
+        from django.core.mail import send_mail
+
+        @job(queue="mail")
+        def send_receipt(order_id):
+            send_mail("Receipt", "Thank you.", None, ["ada@example.com"])
+
+        @job
+        def send_reminder(order_id): ...
+
+        @job
+        def flaky(ctx):
+            if ctx.attempt < 3:
+                raise ConnectionError
+    """
+    settings = 'ROOT_URLCONF = "urls"\nEMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"'
+    guide.open("testing.md", files={"urls.py": urls}, jobs=jobs, settings=settings, worker=False)
+    assert "Ran 1 test" in guide.project.manage("test", "shop.tests").stderr
+    assert "2 passed" in run_pytest(guide.project, "shop/test_jobs.py")
+    guide.execute("for order_id in 1, 3: send_receipt.enqueue(order_id).cancel()")
+    guide.run_next()
+    guide.execute("handle = flaky.enqueue()")
+    guide.run_next()
+    assert guide("handle.refresh().state") == "succeeded"
+
+
+def call_tool(name, **arguments):
+    """Return a reply of OpenAI's Responses API that calls a tool."""
+    call = {"type": "function_call", "call_id": name, "name": name, "arguments": json.dumps(arguments)}
+    return replies.Reply(replies.background("").body | {"id": name, "output": [call]})
+
+
+def test_pydantic_ai(guide):
+    files = {
+        "shop/payments.py": """
+            def refund(order_id, idempotency_key):
+                from shop.jobs import note
+                note(f"{order_id} {bool(idempotency_key)}")
+                return "refunded"
+        """,
+        "shop/models.py": """
+            from django.db import models
+            class Order(models.Model):
+                customer_id = models.IntegerField()
+                total = models.IntegerField()
+        """,
+    }
+    with replies.serve() as provider:
+        provider.replies = [
+            call_tool("list_orders"),
+            call_tool("refund", order_id=1),
+            replies.background("Refunded."),
+        ]
+        guide.project.environment |= {
+            "OPENAI_BASE_URL": provider.url,
+            "OPENAI_API_KEY": "test",
+            "no_proxy": "*",
+        }
+        guide.open("pydantic-ai.md", files=files)
+        guide.execute("""
+            from django_belay import approvals
+            Order.objects.create(customer_id=5, total=20)
+            handle = answer.enqueue(5, "Refund my order.")
+        """)
+        assert "1 passed" in run_pytest(guide.project, "shop/test_agent.py")
+        wait_for_state(guide, "handle", "awaiting")
+        assert guide("[asked.prompt for asked in approvals.pending()]") == [
+            'Call refund with {"order_id": 1}?'
+        ]
+        assert guide.notes() == []
+        guide.execute("approvals.approve(handle.id, by='finance')")
+        assert guide("handle.result(timeout=90)") == "Refunded."
+    assert (len(provider.requests), guide.notes()) == (3, ["1 True"])
+    assert guide("handle.refresh().job.spent_usd_micros, handle.job.spent_tokens") == [6000, 1500]
+    assert "'total': 20" in guide("str([record.value for record in handle.steps()])")
+
+
+def test_migrating(guide):
+    files = {
+        "mysite/celery.py": """
+            from celery import Celery
+            app = Celery(broker="memory://", include=["shop.tasks"])
+            app.conf.worker_send_task_events = True
+        """,
+        "shop/tasks.py": """
+            from celery import shared_task
+            @shared_task
+            def add(a, b): return a + b
+            @shared_task(name="reports.build")
+            def build(): ...
+        """,
+    }
+    project = guide.project
+    guide.open("migrating.md", files=files, settings='INSTALLED_APPS = ["shop"]', worker=False)
+    guide.run_rest()
+
+    # The shell has the last settings, which move only some tasks.
+    guide.execute("""
+        from shop.tasks import add, build
+        add.delay(1, 2), build.delay(), build.apply_async(queue="mail")
+        with transaction.atomic():
+            add.delay(3, 4)
+            transaction.set_rollback(True)
+    """)
+    assert project.sql("SELECT kind, queue FROM belay_jobs ORDER BY id") == [
+        ("shop.tasks.add", "celery"),
+        ("reports.build", "mail"),
+    ]
+
+    first, threads, *_ = find_blocks("migrating.md", "python")
+    project.write("first.py", f"from settings import *\nINSTALLED_APPS = ['shop']\n{first}")
+    project.write("threads.py", f"from first import *\n{threads}")
+    project.start_worker("--settings=first")
+    assert "worker_send_task_events" in project.manage("check", "--settings=threads").stderr
+    code = "from shop.tasks import add; print(add.delay(5, 6).get(timeout=90))"
+    assert project.manage("shell", "--settings=first", "-v0", "-c", code).stdout == "11\n"
+    assert guide("send_receipt.enqueue(order_id=1).result(timeout=90)") is None
+
+
+def test_admin(guide):
+    guide.open("admin.md", files={"urls.py": ADMIN_URLS}, jobs=FAILING_JOB, settings=WEB_SETTINGS)
+    guide.run_rest()
+    guide.execute(BROWSER)
+    guide.execute("""
+        viewer, operator = (log_in(name, is_staff=True) for name in ("viewer", "operator"))
+        for user in User.objects.all():
+            user.groups.add(Group.objects.get(name=f"belay {user.username}s"))
+        handle = send_receipt.enqueue(order_id=42)
+        url = f"/admin/belay/job/{handle.id}/change/"
+    """)
+    wait_for_state(guide, "handle", "failed")
+    withheld = (
+        "Permission.objects.filter(content_type__app_label='belay').exclude(group__name='belay operators')"
+    )
+    assert {"replay_job", "erase_payload", "enqueue_job"} <= set(guide(f"[p.codename for p in {withheld}]"))
+    assert "Background jobs" in guide("viewer.get('/admin/').text")
+    assert "KeyError" in guide("operator.get('/admin/belay/failure/').text")
+    assert guide("['order_id' in user.get(url).text for user in (viewer, operator)]") == [False, True]
+    for search in f"#{guide('handle.id')}", "send_receipt", "KeyError", "order_id=42", "order_id=43":
+        is_listed = guide(f"url in operator.get('/admin/belay/job/', {{'q': {search!r}}}).text")
+        assert is_listed == (search != "order_id=43"), search
+
+
+def test_admin_themes(guide):
+    page = "admin-themes.md"
+    guide.open(page, files={"default_urls.py": ADMIN_URLS}, settings=WEB_SETTINGS, worker=False)
+    guide.execute(BROWSER)
+    guide.execute("""
+        from django.test import modify_settings, override_settings
+        browser = log_in("operator", is_staff=True, is_superuser=True)
+        with override_settings(ROOT_URLCONF="default_urls"):
+            themed = browser.get("/admin/belay/overview/").text
+        with modify_settings(INSTALLED_APPS={"remove": "unfold"}):  # Unfold needs its own site class.
+            ops = browser.get("/ops/belay/overview/").text
+    """)
+    assert guide("'unfold-theme-colors' in themed, 'href=\"/admin/belay/job/' in themed") == [True, True]
+    assert guide("'href=\"/admin/' in ops, 'href=\"/ops/belay/job/' in ops") == [False, True]
+
+    [rule] = find_blocks(page, "css")
+    assert rule.split()[0].removeprefix(".") in guide("themed.partition('<body')[2].partition('>')[0]")
+    stylesheet = (ROOT / "django_belay/static/django_belay/admin.css").read_text()
+    for variable in re.findall(r"--belay-\w+", (GUIDES / page).read_text()):
+        assert f"var({variable})" in stylesheet
+
+
+def test_mcp(guide):
+    project = guide.project
+    guide.open("mcp.md", files={"urls.py": ADMIN_URLS}, jobs=FAILING_JOB, settings=WEB_SETTINGS, worker=False)
+    guide.execute("from django_belay.testing import drain; handle = send_receipt.enqueue(4711); drain()")
+    job_id = guide("handle.id")
+    guide.run_rest()  # The server exits at the end of its input.
+    [config] = find_blocks("mcp.md", "json")
+    config = config.replace("/srv/shop/.venv/bin/python", sys.executable).replace(
+        "/srv/shop", str(project.path)
+    )
+    server = StdioServerParameters(**json.loads(config)["mcpServers"]["belay"], env=project.environment)
+    server.args += find_blocks("mcp.md", "sh")[-1].split()[-2:]
+
+    async def talk():
+        async with Client(server) as session:
+            found = await session.call_tool("list_jobs", {"search": "order_id=4711"})
+            await session.call_tool("retry_jobs", {"job_ids": [job_id]})
+            return {tool.name for tool in (await session.list_tools()).tools}, found.content[0].text
+
+    tools, found = asyncio.run(talk())
+    documented = set(re.findall(r"^\| `(\w+)`", (GUIDES / "mcp.md").read_text(), re.M))
+    assert tools == documented - {"signal_job", "steer_job"}
+    assert [row["id"] for row in json.loads(found)["jobs"]] == [job_id]
+    assert guide("handle.refresh().state") == "ready"
+    assert project.sql("SELECT username FROM django_admin_log JOIN auth_user u ON u.id = user_id") == [
+        ("assistant",)
+    ]
+
+
+def test_monitoring(guide):
+    tracing = """
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider, export
+exporter = export.ConsoleSpanExporter(out=open("notes", "a"), formatter=lambda span: span.to_json(None) + "\\n")
+trace.set_tracer_provider(TracerProvider())
+trace.get_tracer_provider().add_span_processor(export.SimpleSpanProcessor(exporter))
+"""
+    guide.project.environment["MONITOR_TOKEN"] = "secret"
+    files = {"urls.py": "urlpatterns = []"}
+    guide.open("monitoring.md", files=files, jobs=FAILING_JOB, settings=WEB_SETTINGS + tracing)
+    guide.execute("""
+        from django.test import Client
+        monitor = Client(headers={"Authorization": "Bearer secret"})
+        handle = send_receipt.enqueue(order_id=1)
+    """)
+    wait_for_state(guide, "handle", "failed")
+    assert "shop.send_receipt" in guide.run_rest()
+    guide.until(lambda: guide("monitor.get('/health/jobs/').status_code") == 200)
+    assert "shop.send_receipt" in guide("str(monitor.get('/health/jobs/').json()['problems'])")
+
+    [path] = re.findall("metrics_path: (.*)", (guide.project.path / "prometheus.yml").read_text())
+    metrics = guide(f"monitor.get({path!r}).text").splitlines()
+    assert {"belay_up 1.0", 'belay_oldest_due_seconds{queue="default"} 0.0'} <= set(metrics)
+    assert guide(f"[Client().get(url).status_code for url in ('/health/jobs/', {path!r})]") == [403, 403]
+
+    send, process = map(json.loads, guide.notes())
+    assert (send["name"], process["name"]) == ("send default", "process default")
+    assert process["parent_id"] == send["context"]["span_id"]
+
+
+def test_approvals(guide):
+    urls = """
+        from django.urls import path
+        from shop.views import review
+        urlpatterns = [path("<int:job_id>/", review)]
+    """
+    guide.open("approvals.md", files={"urls.py": urls}, settings=WEB_SETTINGS)
+    guide.execute(BROWSER)
+    guide.execute("""
+        handles = [refund.enqueue(order_id) for order_id in range(4)]
+        approved, rejected, job_id, by_command = (handle.id for handle in handles)
+        manager = log_in("manager", is_superuser=True)
+
+        def post(job_id, **data):
+            return manager.post(f"/{job_id}/", {"request_id": "approval#1", **data})
+    """)
+    guide.until(lambda: guide("len(approvals.pending())") == 4)
+    assert "Refund order 0?" not in guide("log_in('customer').get(f'/{approved}/').text")
+    assert "Refund order 0?" in guide("manager.get(f'/{approved}/').text")
+    assert "less than or equal to 500" in guide("post(approved, approve='', amount=501).text")
+    assert guide("post(approved, approve='', amount=20).status_code") == 302
+    assert "no pending approval" in guide("post(approved, reject='').text")
+    assert guide("post(rejected, reject='').status_code") == 302
+    guide.job_id = guide("by_command")
+    assert "Refund order 3?" in guide.run_rest()
+    guide.execute("for handle in handles: handle.result(timeout=90)")
+    is_paid = guide("[any('pay#' in record.name for record in handle.steps()) for handle in handles]")
+    assert is_paid == [True, False, True, True]
