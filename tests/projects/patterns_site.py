@@ -1,16 +1,14 @@
 """A project made of the code blocks in docs/patterns/, with stand-ins for the services that they call."""
 
-import json
 import os
 import signal
-import subprocess
-import sys
 from contextlib import suppress
 from datetime import timedelta
 
 from tests.integration.repository.tutorial import blocks
 from tests.integration.workers import owner_pid
 from tests.prerequisites import ROOT
+from tests.projects.shell import Shell
 
 PAGES = sorted((ROOT / "docs" / "patterns").glob("*.md"))
 
@@ -145,9 +143,8 @@ FILES = {
         def make_thumbnail(path):
             request(f"resize {path}")
     """,
-    # The web process. It evaluates one expression per line of input.
+    # The names that the tests use in the web process.
     "shop/shell.py": """
-        import json, sys, traceback
         from datetime import timedelta
         from unittest import mock
         from django.contrib.auth.models import User
@@ -187,14 +184,6 @@ FILES = {
                 row.state != "running" and (row.ready_at > soon if row.ready_at else row.state == "awaiting")
                 for row in rows
             )
-
-        def serve():
-            for line in sys.stdin:
-                try:
-                    response = {"value": eval(line)}
-                except Exception:
-                    response = {"error": traceback.format_exc()}
-                print(json.dumps(response, default=str), flush=True)
     """,
 }
 
@@ -207,14 +196,8 @@ class Site:
         self.until = project.until
         self._offset = timedelta(0)
         self._write_project()
-        self._shell = subprocess.Popen(
-            [sys.executable, "manage.py", "shell", "-v0", "-c", "from shop.shell import serve; serve()"],
-            cwd=project.path,
-            env=project.environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
+        self._shell = Shell(project)
+        self._shell.execute("from shop.shell import *")
         self._worker = project.start_worker()
 
     def _write_project(self):
@@ -236,10 +219,7 @@ class Site:
 
     def __call__(self, expression):
         """Evaluate an expression in the web process, and return its value as JSON."""
-        print(expression, file=self._shell.stdin, flush=True)
-        response = json.loads(self._shell.stdout.readline())
-        assert "error" not in response, response["error"]
-        return response["value"]
+        return self._shell.evaluate(expression)
 
     def recover(self):
         """Leave a running worker and no unfinished jobs for the next test, even if this one failed."""
@@ -295,8 +275,7 @@ class Site:
         self._worker = self.project.start_worker()
 
     def close(self):
-        self._shell.kill()
-        self._shell.communicate()
+        self._shell.close()
 
     def _replace(self, name, text):
         self.project.write(f"{name}.new", text)

@@ -1,7 +1,7 @@
 """Checks the code blocks in a documentation page without running them.
 
-Examples are fragments of a user's project, so only their syntax and their use of django_belay are checked.
-This covers imports, attributes, call arguments, job options, the ``BELAY`` setting and command lines.
+The checks cover syntax, imports, attributes, call arguments, job options, the ``BELAY`` setting and command lines.
+They apply to every page. Other tests also run the tutorial, the how-to guides and the patterns.
 """
 
 from __future__ import annotations

@@ -7,34 +7,22 @@
 The project's ``shop`` app stands for the reader's code: a test writes the models and services that its page uses.
 """
 
-import json
 import re
 import subprocess
 import sys
-from textwrap import dedent
 
 from tests.integration.repository.tutorial import blocks
 from tests.prerequisites import ROOT
+from tests.projects.shell import Shell
 
 GUIDES = ROOT / "docs" / "how-to"
 #: Stands for a job's ID in the guides.
 PLACEHOLDER = "12345"
-SHELL = """
-import json, os, sys, traceback
+START = """
+import json
 from django.core.management import call_command
-
-responses = os.fdopen(os.dup(1), "w")
-os.dup2(2, 1)
 call_command("migrate", run_syncdb=True, verbosity=0)
 from shop.jobs import *
-
-for _line in sys.stdin:
-    _mode, _code = json.loads(_line)
-    try:
-        _response = {"value": eval(compile(_code, "<guide>", _mode), globals())}
-    except BaseException:
-        _response = {"error": traceback.format_exc()}
-    print(json.dumps(_response, default=str), file=responses, flush=True)
 """
 
 
@@ -63,26 +51,18 @@ class Guide:
                 self.remaining.append(block)
             elif block.title:
                 self._append(block.title, block.text)
-        project.write("guide_shell.py", SHELL)
-        self._shell = subprocess.Popen(
-            [sys.executable, "manage.py", "shell", "-v0", "-c", "import guide_shell"],
-            cwd=project.path,
-            env=project.environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        self.execute("pass")  # Wait for the migrations.
+        self._shell = Shell(project)
+        self.execute(START)
         if worker:
             project.start_worker()
 
     def __call__(self, expression):
         """Return the value of an expression in the shell, as JSON."""
-        return self._send("eval", expression)
+        return self._shell.evaluate(expression)
 
     def execute(self, code):
         """Run the test's own statements in the shell."""
-        self._send("exec", dedent(code))
+        self._shell.execute(code)
 
     def run_next(self):
         """Run the page's next block. Return its output if it has commands."""
@@ -96,8 +76,7 @@ class Guide:
 
     def close(self):
         if self._shell is not None:
-            self._shell.kill()
-            self._shell.communicate()
+            self._shell.close()
 
     def _append(self, name, text):
         if name == "settings.py":
@@ -121,11 +100,3 @@ class Guide:
         )
         assert done.returncode == 0, f"{text}\n{done.stdout}\n{done.stderr}"
         return done.stdout
-
-    def _send(self, mode, code):
-        print(json.dumps([mode, code]), file=self._shell.stdin, flush=True)
-        line = self._shell.stdout.readline()
-        assert line, "The shell exited. See the captured output."
-        response = json.loads(line)
-        assert "error" not in response, f"{code}\n{response['error']}"
-        return response["value"]
