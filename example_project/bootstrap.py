@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 ROOT = Path(__file__).resolve().parent.parent
+CONSTRAINTS = ROOT / "constraints.txt"  # The locked version of every dependency.
 NO_VENV_OPTION = "--no-venv"
 NO_VENV_VARIABLE = "BELAY_NO_VENV"  # Equivalent to --no-venv, and inherited by subprocesses.
 REPORT_INTERVAL_S = 10
@@ -156,9 +157,10 @@ def interpreter_fingerprint() -> str:
 
 
 def project_fingerprint() -> str:
-    """Return a hash of the ``pyproject.toml`` sections that affect installation."""
+    """Return a hash of the locked versions and the ``pyproject.toml`` sections that affect installation."""
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     parts = [pyproject["project"], pyproject.get("build-system"), pyproject.get("tool", {}).get("hatch")]
+    parts.append(CONSTRAINTS.read_text(encoding="utf-8"))
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()
 
 
@@ -239,12 +241,12 @@ def _explain_missing(module: str) -> str:
 
 
 def install(environment: Environment, extras: list[str]) -> None:
-    """Install the project and the given extras in editable mode."""
+    """Install the project and the given extras in editable mode, with the locked versions of their dependencies."""
     _report(f"Installing django-belay[{','.join(extras)}]. The first installation takes a minute or two.")
     start = time.monotonic()
     pip = [str(environment.python), "-m", "pip", "install", "--no-input", "--disable-pip-version-check"]
     options = ["--root-user-action=ignore", "--progress-bar=off", "--editable", f".[{','.join(extras)}]"]
-    code, output = _run_logged([*pip, *options], environment)
+    code, output = _run_logged([*pip, *options, "--constraint", CONSTRAINTS.name], environment)
     if code != 0:
         hint = ""
         if NETWORK_ERRORS.search(output):

@@ -16,18 +16,14 @@ concurrency:
 
 jobs:
   tests:
-    name: Python ${{ matrix.python }}, Django ${{ matrix.django }}
+    name: Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        # The same pairs as in .ci/run.
-        include:
-          - { python: "3.11", django: "5.2" }
-          - { python: "3.12", django: "6.0" }
-          - { python: "3.13", django: "6.1" }
-          - { python: "3.14", django: "6.1" }
+        # constraints.txt selects Django 5.2, 6.0, 6.1 and 6.1 for these versions.
+        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,13 +32,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
           cache: pip
-          cache-dependency-path: pyproject.toml
-      - name: Select the Django version
-        env:
-          DJANGO: ${{ matrix.django }}
-        run: |
-          echo "Django==$DJANGO.*" >"$RUNNER_TEMP/constraints.txt"
-          echo "PIP_CONSTRAINT=$RUNNER_TEMP/constraints.txt" >>"$GITHUB_ENV"
+          cache-dependency-path: constraints.txt
       # Tests that need the contracts' vectors are skipped, because the vectors are not in the repository.
       # The runner has Docker, which the tests would otherwise prefer to the embedded server.
       - name: Run the quick suite
@@ -60,7 +50,7 @@ jobs:
         with:
           python-version: "3.11"
           cache: pip
-          cache-dependency-path: pyproject.toml
+          cache-dependency-path: constraints.txt
       - name: Create the development environment
         run: |
           python=$(python3 -m example_project.bootstrap dev)

@@ -9,9 +9,12 @@ import os
 import shutil
 import subprocess
 import sys
+from itertools import chain
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from example_project import bootstrap
 from tests.integration.workers import eventually
@@ -72,6 +75,7 @@ class Checkout:
         (root / "example_project" / "__init__.py").touch()
         shutil.copy(ROOT / "example_project" / "bootstrap.py", root / "example_project")
         (root / "pyproject.toml").write_text(PYPROJECT)
+        (root / "constraints.txt").touch()
         (root / "backend.py").write_text(BACKEND)
         (root / "probe.py").write_text(PROBE)
 
@@ -144,6 +148,33 @@ def test_changed_dependencies_update_environment_in_place(ready: Checkout) -> No
     assert "Installing" in err
     assert "Creating" not in err
     assert marker.exists()
+
+
+def test_changed_lock_is_enforced(ready: Checkout) -> None:
+    state = ready.state_file.read_text()
+    lock = ready.root / "constraints.txt"
+    lock.write_text("small==2\n")
+    code, _, err = ready.run()
+    lock.write_text("")
+    ready.state_file.write_text(state)  # pip failed before changing anything, so the environment is intact.
+    assert code == 1
+    assert "(constraint) small==2" in ready.environment.with_suffix(".log").read_text()
+
+
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
+def test_lock_satisfies_the_declared_dependencies(python: str) -> None:
+    def applicable(lines):
+        versions = {"python_version": python, "python_full_version": f"{python}.0"}
+        requirements = [Requirement(line) for line in lines if not line.startswith(("#", "django-belay"))]
+        return [each for each in requirements if each.marker is None or each.marker.evaluate(versions)]
+
+    locked = {
+        canonicalize_name(pin.name): next(iter(pin.specifier)).version
+        for pin in applicable(bootstrap.CONSTRAINTS.read_text().splitlines())
+    }
+    project = bootstrap.read_project()
+    for requirement in applicable(chain(project["dependencies"], *project["optional-dependencies"].values())):
+        assert locked[canonicalize_name(requirement.name)] in requirement.specifier, requirement
 
 
 def test_unrelated_pyproject_changes_are_ignored(ready: Checkout) -> None:
