@@ -157,7 +157,9 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--minutes", type=float, default=2.0, help="how long to inject faults (default: 2)")
     parser.add_argument("--storage", choices=("postgres", "failover", "journal"), default="postgres")
     parser.add_argument("--workers", type=int, default=3, help="the number of workers (default: 3)")
-    parser.add_argument("--load", type=float, default=1.0, help="multiply the rate of new jobs (default: 1)")
+    parser.add_argument(
+        "--load", type=float, default=1.0, help="multiply the rate of the contract's jobs (default: 1)"
+    )
     parser.add_argument("--seed", type=int, help="the random seed for jobs and faults (default: a new seed)")
     parser.add_argument("--report", type=Path, help="save the report to this Markdown file")
     parser.add_argument("--keep", type=Path, help="keep the worker logs and the journal in this directory")

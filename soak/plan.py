@@ -33,9 +33,12 @@ class Plan:
 
     @classmethod
     def for_duration(cls, minutes: float, workers: int, load: float) -> Plan:
-        """Return a plan that enqueues ``load`` times the usual jobs, with more faults if the run is short."""
+        """Return a plan with ``load`` times the contract's workload, and more faults if the run is short.
+
+        The feature workload keeps its rate, because its jobs sleep and would outgrow their queue.
+        """
         plan = cls(minutes=minutes, workers=workers)
-        plan = replace(plan, wave_s=plan.wave_s / load, feature_wave_s=plan.feature_wave_s / load)
+        plan = replace(plan, wave_s=plan.wave_s / load)
         scale = min(1.0, max(minutes / 10, 0.2))
         rare = ("restart_s", "cut_s", "network_s", "failover_s", "power_s")
         return replace(plan, **{name: getattr(plan, name) * scale for name in rare})
