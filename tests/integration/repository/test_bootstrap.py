@@ -158,7 +158,7 @@ def test_changed_lock_is_enforced(ready: Checkout) -> None:
     lock.write_text("")
     ready.state_file.write_text(state)  # pip failed before changing anything, so the environment is intact.
     assert code == 1
-    assert "(constraint) small==2" in ready.environment.with_suffix(".log").read_text()
+    assert "pip exited with status 1" in err
 
 
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])

@@ -7,9 +7,11 @@
 The project's ``shop`` app stands for the reader's code: a test writes the models and services that its page uses.
 """
 
+import os
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 from tests.integration.repository.tutorial import blocks
 from tests.prerequisites import ROOT
@@ -33,6 +35,7 @@ def is_runnable(block):
 class Guide:
     def __init__(self, project):
         self.project = project
+        project.environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
         self.until = project.until
         self.notes = project.notes
         #: Replaces the placeholder in the blocks that run from now on.
@@ -82,15 +85,15 @@ class Guide:
         if name == "settings.py":
             text = f"EARLIER = BELAY\n{text}\nBELAY = EARLIER | BELAY\n"
         path = self.project.path / name
+        assert path.resolve().is_relative_to(self.project.path.resolve()), f"{name} is outside the project."
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("a") as file:
             file.write(f"\n{text}")
 
     def _run_commands(self, text):
         # The tests' environment already has the packages.
-        functions = 'pip() { :; }; python() { "$0" "$@"; }\n'
         done = subprocess.run(
-            ["bash", "-eo", "pipefail", "-c", functions + text, sys.executable],
+            ["bash", "-eo", "pipefail", "-c", "pip() { :; }\n" + text],
             cwd=self.project.path,
             env=self.project.environment,
             stdin=subprocess.DEVNULL,

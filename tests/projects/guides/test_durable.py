@@ -1,9 +1,6 @@
 """The guides to steps, waits, child jobs and workflows run as written."""
 
-import os
 import re
-import sys
-from pathlib import Path
 from textwrap import dedent
 
 import pytest
@@ -162,8 +159,6 @@ def test_budgets(guide):
 
 def test_changing_code(guide):
     project = guide.project
-    # xargs looks for python on the path.
-    project.environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     old_jobs = """
         from shop.steps import charge
 

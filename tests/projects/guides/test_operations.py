@@ -9,13 +9,11 @@ import re
 import shlex
 import signal
 import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
 
 import pytest
 
@@ -210,8 +208,7 @@ def test_deploy(guide, project):
     service, pod = unit["Service"], find_block(page, "yaml")
     command = re.findall(r"^ {8}- (.*)", pod, re.M)
     probe = json.loads(re.search(r"command: (\[.*)", pod)[1])
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    options = {"cwd": project.path, "env": project.environment | {"PATH": path}}
+    options = {"cwd": project.path, "env": project.environment}
 
     def is_alive():
         return subprocess.run(probe, **options).returncode == 0
