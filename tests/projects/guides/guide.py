@@ -77,6 +77,10 @@ class Guide:
         """Run the page's remaining blocks, and return the output of their commands."""
         return "".join(self.run_next() or "" for _ in list(self.remaining))
 
+    def wait_for_state(self, state, handle="handle"):
+        """Wait until the job whose handle has this name in the shell is in a state."""
+        self.until(lambda: self(f"{handle}.refresh().state") == state)
+
     def close(self):
         if self._shell is not None:
             self._shell.close()

@@ -31,10 +31,6 @@ def make_steps(*names):
     )
 
 
-def wait_for_state(guide, state, handle="handle"):
-    guide.until(lambda: guide(f"{handle}.refresh().state") == state)
-
-
 def get_result(guide, handle="handle"):
     return guide(f"{handle}.result(timeout=60)")
 
@@ -102,9 +98,9 @@ def test_steps(guide):
         orders = [Order.objects.create().pk for _ in range(2)]
         researching = research.using(max_attempts=1).enqueue(["a", "b"])
     """)
-    wait_for_state(guide, "failed", "researching")
+    guide.wait_for_state("failed", "researching")
     guide.execute("collecting = collect.using(max_attempts=1).enqueue()")
-    wait_for_state(guide, "failed", "collecting")
+    guide.wait_for_state("failed", "collecting")
 
     # The retries repeat only the calls that failed, and the second charge keeps its key.
     guide.project.write("available")
@@ -206,7 +202,7 @@ def test_changing_code(guide):
     assert mismatch.strip().replace(PLACEHOLDER, str(guide("handle.id"))) in error
 
     guide.execute("handle = research.enqueue()")
-    wait_for_state(guide, "awaiting")
+    guide.wait_for_state("awaiting")
     guide.job_id = guide("handle.id")
     expected = re.sub("until .*", "", report.replace(PLACEHOLDER, str(guide.job_id)))
     assert re.sub("until .*", "", guide.run_rest()) == expected * 2
@@ -239,13 +235,13 @@ def test_signals(guide):
     steps = make_steps("publish", "report_delay", "send_survey", "ship", "submit")
     guide.open("signals.md", files={"shop/steps.py": steps})
     guide.execute("handle = transcode.enqueue(6); job_id, url = handle.id, '/media/6.mp4'")
-    wait_for_state(guide, "awaiting")
+    guide.wait_for_state("awaiting")
     guide.run_next()
     get_result(guide)
     assert guide.notes() == ["submit 6", "publish 6 /media/6.mp4"]
 
     guide.execute("handle = transcode.enqueue(7)")
-    wait_for_state(guide, "awaiting")
+    guide.wait_for_state("awaiting")
     guide.execute("handle.reschedule(timedelta(0))")  # Time out the wait.
     guide.until(lambda: "report_delay 7" in guide.notes())
     guide.job_id = guide("handle.id")
@@ -257,7 +253,7 @@ def test_signals(guide):
     guide.until(lambda: guide("handle.refresh().job.ready_at >= handle.job.inserted_at + timedelta(hours=1)"))
 
     guide.execute("paid, withdrawn = fulfill.enqueue(9), fulfill.enqueue(10)")
-    wait_for_state(guide, "awaiting", "paid")
+    guide.wait_for_state("awaiting", "paid")
     guide.execute("""
         paid.signal("paid", {"reference": "A1"})
         withdrawn.signal("withdrawn")
@@ -304,7 +300,7 @@ def test_cancellation(guide):
     """
     guide.open("cancellation.md", files={"shop/travel.py": travel}, settings="BELAY['SWEEP_INTERVAL'] = 0.2")
     guide.execute("handle = book_trip.enqueue(['flight', 'hotel']); job_id = handle.id")
-    wait_for_state(guide, "awaiting")
+    guide.wait_for_state("awaiting")
     guide.run_next()
     assert guide("handle.refresh().state") == "cancelled"
     guide.until(lambda: len(guide.notes()) == 4)
@@ -313,7 +309,7 @@ def test_cancellation(guide):
     guide.execute("handle.retry()")
     assert get_error(guide) == "JobFailed"
     guide.execute("fork = handle.fork('book#1')")
-    wait_for_state(guide, "awaiting", "fork")
+    guide.wait_for_state("awaiting", "fork")
     assert guide.notes()[4:] == ["book flight", "book hotel"]
 
 
@@ -352,7 +348,7 @@ def test_child_jobs(guide):
     assert guide(f"get_job({failed_id}).job.input") == {"url": "unreachable"}
 
     guide.execute("handle = delegate.enqueue()")
-    wait_for_state(guide, "awaiting")
+    guide.wait_for_state("awaiting")
     guide.run_next()
     family = "SELECT state FROM belay_jobs WHERE %s IN (id, parent_id)"
     assert guide.project.sql(family, guide("handle.id")) == [("cancelled",)] * 2

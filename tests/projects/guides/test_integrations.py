@@ -52,10 +52,6 @@ def find_blocks(page, language):
     return [block.text for block in blocks(GUIDES / page) if block.language == language]
 
 
-def wait_for_state(guide, handle, state):
-    guide.until(lambda: guide(f"{handle}.refresh().state") == state)
-
-
 def run_pytest(project, name):
     command = [sys.executable, "-m", "pytest", "--ds=settings", name]
     done = subprocess.run(
@@ -98,7 +94,7 @@ def test_progress(guide):
     guide.until(lambda: guide("owner.get(f'/jobs/{importing.id}/').json()") == status)
     assert guide("[c.get(f'/jobs/{job_id}/').status_code for c in (Client(), log_in('other'))]") == [403, 403]
     guide.project.write("go")
-    wait_for_state(guide, "importing", "succeeded")
+    guide.wait_for_state("succeeded", "importing")
     assert guide("importing.published()") == {"done": 4, "total": 4}
 
 
@@ -174,7 +170,7 @@ def test_pydantic_ai(guide):
             handle = answer.enqueue(5, "Refund my order.")
         """)
         assert "1 passed" in run_pytest(guide.project, "shop/test_agent.py")
-        wait_for_state(guide, "handle", "awaiting")
+        guide.wait_for_state("awaiting")
         assert guide("[asked.prompt for asked in approvals.pending()]") == [
             'Call refund with {"order_id": 1}?'
         ]
@@ -239,7 +235,7 @@ def test_admin(guide):
         handle = send_receipt.enqueue(order_id=42)
         url = f"/admin/belay/job/{handle.id}/change/"
     """)
-    wait_for_state(guide, "handle", "failed")
+    guide.wait_for_state("failed")
     withheld = (
         "Permission.objects.filter(content_type__app_label='belay').exclude(group__name='belay operators')"
     )
@@ -319,7 +315,7 @@ trace.get_tracer_provider().add_span_processor(export.SimpleSpanProcessor(export
         monitor = Client(headers={"Authorization": "Bearer secret"})
         handle = send_receipt.enqueue(order_id=1)
     """)
-    wait_for_state(guide, "handle", "failed")
+    guide.wait_for_state("failed")
     assert "shop.send_receipt" in guide.run_rest()
     guide.until(lambda: guide("monitor.get('/health/jobs/').status_code") == 200)
     assert "shop.send_receipt" in guide("str(monitor.get('/health/jobs/').json()['problems'])")
