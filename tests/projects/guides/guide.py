@@ -28,6 +28,10 @@ from shop.jobs import *
 """
 
 
+def find_blocks(page, language):
+    return [block.text for block in blocks(GUIDES / page) if block.language == language]
+
+
 def is_runnable(block):
     return block.language in ("python", "sh") and not block.title
 

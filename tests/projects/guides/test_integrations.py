@@ -10,9 +10,8 @@ import pytest
 from mcp import Client, StdioServerParameters
 
 from tests import provider as replies
-from tests.integration.repository.tutorial import blocks
 from tests.prerequisites import ROOT
-from tests.projects.guides.guide import GUIDES
+from tests.projects.guides.guide import GUIDES, find_blocks
 
 pytestmark = pytest.mark.slow
 
@@ -46,10 +45,6 @@ FAILING_JOB = """
     def send_receipt(order_id):
         raise KeyError("email")
 """
-
-
-def find_blocks(page, language):
-    return [block.text for block in blocks(GUIDES / page) if block.language == language]
 
 
 def run_pytest(project, name):

@@ -18,9 +18,9 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from django_belay.contract.encryption import decrypt_if_needed
-from tests.integration.repository.tutorial import blocks, matches
+from tests.integration.repository.tutorial import matches
 from tests.integration.workers import stop_owner
-from tests.projects.guides.guide import GUIDES
+from tests.projects.guides.guide import GUIDES, find_blocks
 
 pytestmark = pytest.mark.slow
 
@@ -47,12 +47,8 @@ def adapt(guide, page, replacements):
     return guide.project.path / page
 
 
-def find_block(page, language):
-    return next(block.text for block in blocks(GUIDES / page) if block.language == language)
-
-
 def start_documented_worker(project, page):
-    _, found, arguments = find_block(page, "console").partition("$ python manage.py belay_worker")
+    _, found, arguments = find_blocks(page, "console")[0].partition("$ python manage.py belay_worker")
     assert found
     return project.start_worker(*shlex.split(arguments))
 
@@ -131,9 +127,9 @@ def test_alerts(guide, project, chat):
     message = email.message_from_bytes(file.read_bytes(), policy=email.policy.default)
     text = f"Subject: {message['Subject']}\n\n{message.get_content()}"
     assert message["To"] == "ops@example.org"
-    assert matches(find_block(page, "text").replace("1,000 shop.payout jobs", "1 shop.payout job"), text), (
-        text
-    )
+    assert matches(
+        find_blocks(page, "text")[0].replace("1,000 shop.payout jobs", "1 shop.payout job"), text
+    ), text
     assert "secret" not in text
 
     add_settings(project, "import chat\nBELAY['ALERTS'] |= chat.BELAY['ALERTS']")
@@ -205,7 +201,7 @@ def test_deploy(guide, project):
     guide.open(page, jobs=jobs, settings="BELAY['SHUTDOWN_GRACE'] = 0.1", worker=False)
     unit = configparser.ConfigParser()
     unit.read(project.path / "shop-worker.service")
-    service, pod = unit["Service"], find_block(page, "yaml")
+    service, pod = unit["Service"], find_blocks(page, "yaml")[0]
     command = re.findall(r"^ {8}- (.*)", pod, re.M)
     probe = json.loads(re.search(r"command: (\[.*)", pod)[1])
     options = {"cwd": project.path, "env": project.environment}
@@ -226,7 +222,7 @@ def test_deploy(guide, project):
 
     project.write("finish")
     subprocess.run(shlex.split(service["ExecStartPre"]), check=True, **options)
-    assert find_block(page, "console") == f"$ {service['ExecStart']}\n"
+    assert find_blocks(page, "console")[0] == f"$ {service['ExecStart']}\n"
     start_documented_worker(project, page)
     guide.until(lambda: project.sql("SELECT state, attempt FROM belay_jobs") == [("succeeded", 1)])
     assert project.notes() == ["step", "running", "running"]
@@ -339,7 +335,7 @@ def test_postgresql(guide, project):
     with project.connect() as report:
         report.execute("SET application_name = pg_dump; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         output = guide.run_next()
-        assert matches(re.sub(r"\d+([,.]\d+)?", "…", find_block(page, "text")), output), output
+        assert matches(re.sub(r"\d+([,.]\d+)?", "…", find_blocks(page, "text")[0]), output), output
         assert f"process {report.info.backend_pid}" in output
 
 
