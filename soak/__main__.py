@@ -30,6 +30,8 @@ from soak.workers import WorkerPool, split_commands
 #: How long to wait for unfinished jobs after the faults stop.
 DRAIN_TIMEOUT_S = 180.0
 FIRST_SLOT_TIMEOUT_S = 90.0
+#: The storage counts as unavailable if it blocks the driver for longer than this.
+OUTAGE_S = 1.0
 DEFAULT_WORKER = f"{sys.executable} -m soak.worker"
 
 
@@ -71,20 +73,28 @@ class Soak:
         self._plan = plan
         self._workers = workers
         self._rng = rng
-        self.events = Events(rng, time.monotonic)
+        self.outages: list[float] = []
+        # Faults pause during an outage. Otherwise a store that is slow to open would be killed as it opens.
+        self.events = Events(rng, lambda: time.monotonic() - sum(self.outages))
         self._waves = 0
         self._signals: list[tuple[float, int, int]] = []
 
     def run(self) -> float:
         """Enqueue jobs and inject faults, then return the seconds that the remaining jobs took to finish."""
-        end = time.monotonic() + 60 * self._plan.minutes
-        reported_at = time.monotonic()
-        while time.monotonic() < end:
-            self._run_iteration()
+        start = reported_at = time.monotonic()
+        end = start + 60 * self._plan.minutes
+        while (now := time.monotonic()) < end:
+            self._run_iteration(now - start)
+            if (duration := time.monotonic() - now) > OUTAGE_S:
+                self.outages.append(duration)
             if time.monotonic() - reported_at > 15:
                 reported_at = time.monotonic()
                 left = max(end - reported_at, 0) / 60
-                print(f"Waves: {self._waves}, kills: {self.kills}, minutes left: {left:.1f}", flush=True)
+                print(
+                    f"Waves: {self._waves}, kills: {self.kills}, outages: {sum(self.outages):.0f} s, "
+                    f"minutes left: {left:.1f}",
+                    flush=True,
+                )
             time.sleep(0.02)
         return self._drain()
 
@@ -95,21 +105,21 @@ class Soak:
             times for event, times in self.events.counts.items() if "kill" in event or "power" in event
         )
 
-    def _run_iteration(self) -> None:
+    def _run_iteration(self, elapsed_s: float) -> None:
         plan, events = self._plan, self.events
-        self._workers.restart_exited()
-        if events.is_due("wave", plan.wave_s):
-            self._waves += 1
-            for jobs in make_wave(self._waves, self._rng):
-                self._insert(jobs)
-        if events.is_due("features", plan.feature_wave_s):
-            self._insert(features.make_wave(self._rng, has_transactions=self._backend.has_transactions))
-        self._send_signals()
         if events.is_due("kill", plan.kill_s):
             events.record(self._workers.kill())
         if events.is_due("terminate", plan.terminate_s):
             events.record(self._workers.terminate())
         self._backend.inject_faults(events, self._workers, plan)
+        self._workers.restart_exited()
+        if events.is_due("features", plan.feature_wave_s):
+            self._insert(features.make_wave(self._rng, has_transactions=self._backend.has_transactions))
+        if self._waves < elapsed_s / plan.wave_s:  # Waves that an outage delayed are made up afterwards.
+            self._waves += 1
+            for jobs in make_wave(self._waves, self._rng):
+                self._insert(jobs)
+        self._send_signals()
 
     def _insert(self, jobs: list[NewJob]) -> None:
         for job, job_id in zip(jobs, self._backend.driver.insert(jobs), strict=False):
@@ -188,7 +198,7 @@ def main(argv: list[str] | None = None) -> int:
             soak = Soak(backend, plan, workers, rng)
             drain_s = soak.run()
             soak.events.record("Worker did not exit after SIGTERM", workers.stop())
-            snapshot = replace(backend.driver.load(), kills=soak.kills)
+            snapshot = replace(backend.driver.load(), kills=soak.kills, load=options.load)
             standard, extended = features.split(snapshot)
             results = [*checks.run_checks(standard), *backend.run_final_checks()]
             if plan.feature_wave_s:
@@ -207,6 +217,7 @@ def main(argv: list[str] | None = None) -> int:
             started_at=started_at,
             elapsed_s=time.monotonic() - start,
             drain_s=drain_s,
+            outages=soak.outages,
             events=soak.events.counts,
             starts=workers.starts,
             notes=backend.notes,

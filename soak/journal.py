@@ -29,6 +29,8 @@ from tests.unit.journal.reference_codec import Reader, parse_body, read_store
 
 T = TypeVar("T")
 
+#: How long an owner may take to open the store, or to rebuild its index.
+TIMEOUT_S: Final = 600.0
 #: magic, version, type, flags, schema, sequence, payload length, CRC (Store-v2, Record v1)
 _RECORD: Final = struct.Struct(">4sBBBBQII")
 _HEADER_BYTES: Final = 44
@@ -66,7 +68,7 @@ class JournalDriver:
             self._storage = journal_connection.remote_store(options)
         return self._storage
 
-    def _retry(self, work: Callable[[Any], T], *, timeout_s: float = 120.0) -> T:
+    def _retry(self, work: Callable[[Any], T], *, timeout_s: float = TIMEOUT_S) -> T:
         """Call ``work`` with the client, retrying while the journal is unavailable. It must be idempotent."""
         from django_belay.exceptions import Unavailable
 
@@ -132,7 +134,7 @@ class JournalDriver:
     def load(self) -> Snapshot:
         """Wait for the inspection index to catch up, then read all data."""
         path = f"file:{self.directory / 'index.sqlite3'}?mode=ro"
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             durable = self._retry(lambda store: store.durable_sequence())  # Compaction restarts the sequence.
             with contextlib.closing(sqlite3.connect(path, uri=True)) as connection:
@@ -259,11 +261,23 @@ class _Auditor(Reader):
         super().__init__()
         self.leases: list[str] = []
         self.releases: list[str] = []
+        self._members: dict[tuple[str | None, str | None], bytes] = {}
+
+    def _row(self, body: dict[str, Any]) -> dict[str, Any]:
+        row = super()._row(body)
+        self._index(bytes(body["job_id"]))
+        return row
+
+    def _index(self, job_id: bytes) -> None:
+        _, row = self.extended[job_id]
+        self._members[row.get("workflow_id"), row.get("wf_name")] = job_id
 
     def _operation(self, body: dict[str, Any]) -> None:
         ids = [bytes.fromhex(name) for name in parse_body(body["effects"]).get("jobs", {})]
         before = {job_id: self.extended[job_id][1] for job_id in ids if job_id in self.extended}
         super()._operation(body)
+        for job_id in set(ids) - before.keys():
+            self._index(job_id)
         for job_id, old in before.items():
             new = self.extended.get(job_id, (0, {"state": None}))[1]
             if old["state"] == new["state"] == "running" and _lease(old) != _lease(new):
@@ -274,15 +288,10 @@ class _Auditor(Reader):
                 self._check_release(new)
 
     def _check_release(self, member: dict[str, Any]) -> None:
-        for _, row in self.extended.values():
-            if (
-                row["workflow_id"] == member["workflow_id"]
-                and row["wf_name"] in member["wf_deps"]
-                and row["state"] != "succeeded"
-            ):
-                self.releases.append(
-                    f"job {member['id']} became ready while {row['wf_name']!r} was {row['state']}"
-                )
+        for name in member["wf_deps"]:
+            _, row = self.extended[self._members[member["workflow_id"], name]]
+            if row["state"] != "succeeded":
+                self.releases.append(f"job {member['id']} became ready while {name!r} was {row['state']}")
 
     def _change(self, job_id: bytes, change: int, before: int, at: int, body: dict[str, Any]) -> None:
         if change == _STARTED and self.jobs[job_id]["state"] == "executing":

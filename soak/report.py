@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import platform
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from datetime import datetime
 
@@ -26,6 +26,7 @@ class Run:
     started_at: datetime
     elapsed_s: float
     drain_s: float
+    outages: Sequence[float]
     events: Mapping[str, int]
     starts: int
     notes: tuple[str, ...] = ()
@@ -58,6 +59,11 @@ def format_report(run: Run, snapshot: Snapshot, results: list[CheckResult]) -> s
     lines += ["", "## Events", "", *_table("Event", "Count")]
     lines += [f"| {event} | {times:,} |" for event, times in sorted(run.events.items())]
     lines += [f"| Worker started | {run.starts:,} |"]
+    if run.outages:
+        lines += [
+            "",
+            f"Outages: {len(run.outages)}, in total: {sum(run.outages):.0f} s, longest: {max(run.outages):.0f} s.",
+        ]
     lines += ["", f"Waited {run.drain_s:.0f} s for jobs to finish after the faults stopped.", *run.notes]
     lines += ["", "## Jobs", "", *_table("Kind", "State", "Jobs")]
     states = Counter((job.kind, job.state) for job in snapshot.jobs.values())

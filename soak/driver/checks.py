@@ -177,7 +177,8 @@ def _cron(snapshot: Snapshot) -> Findings:
 def _duplicates(snapshot: Snapshot) -> Findings:
     """Check that repeated executions are rare. They are expected only after an interrupted attempt."""
     repeats = count_repeats(snapshot).total()
-    allowed = max(200, snapshot.kills // 5)
+    # The number of executions that a fault interrupts is proportional to the load.
+    allowed = int(max(200, snapshot.kills // 5) * max(1, snapshot.load))
     violations = [f"{repeats} executions were repeats, the limit is {allowed}"] if repeats > allowed else []
     return len(snapshot.effects) - repeats, violations
 
@@ -200,7 +201,9 @@ def _repeat_reason(job: Job | None, before: Effect, current: Effect) -> str:
         return "released by a stopping worker" if was_released else "unknown (same attempt number)"
     if job is None:
         return "unknown (the job is missing)"
-    error = next((entry for entry in job.errors if entry.get("attempt") == before.attempt), {})
+    # An attempt that lost its lease may record its effect after the next attempt does.
+    stopped = min(before.attempt, current.attempt)
+    error = next((entry for entry in job.errors if entry.get("attempt") == stopped), {})
     return str(error.get("type") or error.get("error") or "unknown")
 
 

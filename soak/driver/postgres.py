@@ -27,6 +27,7 @@ CREATE TABLE soak_effects (
   at timestamptz NOT NULL DEFAULT clock_timestamp(), lease text);
 CREATE INDEX ON soak_effects (job_id);
 CREATE TABLE soak_ledger (job_id bigint PRIMARY KEY, kind text NOT NULL, expected jsonb, batch uuid NOT NULL);
+CREATE INDEX ON soak_ledger (batch);
 CREATE TABLE soak_leases (id bigserial PRIMARY KEY, job_id bigint NOT NULL, was text, now text);
 CREATE FUNCTION soak_note_run() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN

@@ -95,6 +95,7 @@ class Snapshot:
         leases: A message for each running job whose lease holder changed.
         releases: A message for each workflow member that became ready before a dependency succeeded.
         kills: The number of kills during the run.
+        load: The rate of jobs, relative to the default.
     """
 
     jobs: dict[int, Job]
@@ -104,3 +105,4 @@ class Snapshot:
     leases: list[str]
     releases: list[str]
     kills: int = 0
+    load: float = 1
