@@ -494,7 +494,8 @@ def run_versions(*agents: DurableAgent) -> Any:
     def program() -> list[str]:
         agent = remaining.pop(0) if remaining[1:] else remaining[0]
         parts = [part for message in agent.run_sync("hi").all_messages()[2::2] for part in message.parts]
-        return [str(part.content) for part in parts]
+        # Pydantic AI may also tell the model that a tool was removed.
+        return [str(part.content) for part in parts if part.part_kind != "tool-availability-delta"]
 
     return start(program)
 
