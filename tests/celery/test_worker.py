@@ -1,5 +1,7 @@
 """The startup of a worker and its processes, the errors that it reports, and Celery's embedded test worker."""
 
+from textwrap import dedent
+
 import pytest
 
 from tests.celery.test_bridge import QUICK_RECLAIM, both_storages, call, create, kill, skip_backoff, summary
@@ -147,7 +149,7 @@ def test_celerys_test_worker_runs_tasks_without_the_broker(project):
     assert summary(project) == [("add", "ready", 0)] * 2
 
 
-def start_backlog(project, short_s):
+def start_backlog(project, short_s, setup=""):
     """Run two short tasks and a blocking one in a single slot, and wait until the next is claimed ahead."""
     tasks = f"""
         from django_belay.engine.worker import isolated_executor, producer
@@ -160,7 +162,7 @@ def start_backlog(project, short_s):
             if number == 2:
                 wait_for("go")
     """
-    create(project, tasks, **QUICK_RECLAIM)
+    create(project, dedent(tasks) + dedent(setup), **QUICK_RECLAIM)
     call(project, "for number in range(5): work.delay(number)")
     worker = project.start_worker("--concurrency=1")
     project.until(lambda: "2" in project.notes())
@@ -178,6 +180,26 @@ def test_task_claimed_ahead_is_released_if_no_slot_becomes_free(project):
     skip_backoff(project)
     assert project.notes() == list("01234")
     assert summary(project) == [("work", "succeeded", 1)] * 5
+
+
+@pytest.mark.slow
+def test_task_claimed_ahead_is_not_overtaken_while_it_is_released(project):
+    free_the_slot_during_the_release = """
+        from pathlib import Path
+        from django_belay.contract.outcome import Snoozed
+        from django_belay.engine.worker.acks import AckWriter
+
+        def send_slowly(self, entries, send=AckWriter._send):
+            if any(isinstance(entry.ack.outcome, Snoozed) for entry in entries):
+                Path("go").touch()
+                time.sleep(1)
+            send(self, entries)
+
+        AckWriter._send = send_slowly
+    """
+    start_backlog(project, short_s=1, setup=free_the_slot_during_the_release)
+    skip_backoff(project)
+    assert project.notes() == list("01234")
 
 
 @pytest.mark.slow

@@ -49,6 +49,8 @@ MAX_LOCK_BACKOFF_S = 10.0
 MAX_CLAIM_DELAY_S = 0.01
 # Do not claim ahead for this long after jobs that were claimed ahead had to be released.
 AHEAD_PAUSE_S = 0.25
+# The longest that the next claim waits for such a release.
+RELEASE_TIMEOUT_S = 5.0
 QUIET_AFTER = 2
 # Report liveness this often during a long wait, so that the process is not considered stuck.
 ALIVE_INTERVAL_S = 10.0
@@ -222,19 +224,23 @@ class Producer:
         """Start the runs that were claimed ahead as slots become free. Release those that get none soon."""
         runs, self._waiting = self._waiting, []
         deadline = time.monotonic() + (SHORT_S if all(run.definition.extension for run in runs) else 0.0)
+        releases: list[Ack] = []
+        full_queues: set[str] = set()
         for run in runs:
             self._apply_releases()
             while not self._has_room(run.job.queue) and (wait_s := deadline - time.monotonic()) > 0:
                 self._slots.wait(wait_s, completions=1)
                 self._apply_releases()
-            if self._has_room(run.job.queue):
+            if self._has_room(run.job.queue) and run.job.queue not in full_queues:
                 self._start(run)
                 self.start_due()
-            else:  # It keeps its place in the queue.
-                self._acks.put(
-                    Ack(lease=run.lease, outcome=Snoozed(until=run.job.ready_at or run.claimed_at))
-                )
-                self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
+            else:  # It keeps its place in the queue, so the runs behind it are released too.
+                full_queues.add(run.job.queue)
+                outcome = Snoozed(until=run.job.ready_at or run.claimed_at)
+                releases.append(Ack(lease=run.lease, outcome=outcome))
+        if releases:  # Until they are written, a claim would skip these jobs.
+            self._acks.write(releases, RELEASE_TIMEOUT_S)
+            self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
 
     def _claim(
         self,
