@@ -74,8 +74,7 @@ class Soak:
         self._workers = workers
         self._rng = rng
         self.outages: list[float] = []
-        # Faults pause during an outage. Otherwise a store that is slow to open would be killed as it opens.
-        self.events = Events(rng, lambda: time.monotonic() - sum(self.outages))
+        self.events = Events(rng, time.monotonic)
         self._waves = 0
         self._signals: list[tuple[float, int, int]] = []
 
@@ -83,10 +82,12 @@ class Soak:
         """Enqueue jobs and inject faults, then return the seconds that the remaining jobs took to finish."""
         start = reported_at = time.monotonic()
         end = start + 60 * self._plan.minutes
-        while (now := time.monotonic()) < end:
+        while (now := time.monotonic()) < end or self._is_wave_due(end - start):
             self._run_iteration(now - start)
             if (duration := time.monotonic() - now) > OUTAGE_S:
                 self.outages.append(duration)
+                # A large journal is slow to open. Give the workers as long again to catch up.
+                self.events.postpone(2 * duration)
             if time.monotonic() - reported_at > 15:
                 reported_at = time.monotonic()
                 left = max(end - reported_at, 0) / 60
@@ -115,11 +116,15 @@ class Soak:
         self._workers.restart_exited()
         if events.is_due("features", plan.feature_wave_s):
             self._insert(features.make_wave(self._rng, has_transactions=self._backend.has_transactions))
-        if self._waves < elapsed_s / plan.wave_s:  # Waves that an outage delayed are made up afterwards.
+        if self._is_wave_due(elapsed_s):
             self._waves += 1
             for jobs in make_wave(self._waves, self._rng):
                 self._insert(jobs)
         self._send_signals()
+
+    def _is_wave_due(self, elapsed_s: float) -> bool:
+        """Return whether the workload is behind. Waves that an outage delayed are made up afterwards."""
+        return self._waves < elapsed_s / self._plan.wave_s
 
     def _insert(self, jobs: list[NewJob]) -> None:
         for job, job_id in zip(jobs, self._backend.driver.insert(jobs), strict=False):

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field, replace
 class Plan:
     """The parameters of a run.
 
-    The fields from ``wave_s`` onward are mean intervals between events. An interval of 0 disables the event.
+    The fields from ``wave_s`` onward are mean intervals between events. Except for ``wave_s``, an interval of
+    0 disables the event.
 
     Attributes:
         minutes: How long to enqueue jobs and inject faults.
@@ -62,6 +63,10 @@ class Events:
             return False
         self._due[name] = self.now() + mean_s * self.rng.uniform(0.5, 1.5)
         return at is not None
+
+    def postpone(self, seconds: float) -> None:
+        """Delay the next occurrence of every event."""
+        self._due = {name: at + seconds for name, at in self._due.items()}
 
     def record(self, label: str, times: int = 1) -> None:
         if times:

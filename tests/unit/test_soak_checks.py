@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from soak.driver.checks import LEASE_EXPIRED, run_checks
+from soak.driver.checks import LEASE_EXPIRED, count_repeats, run_checks
 from soak.driver.rows import Effect, Job, LedgerEntry, NewJob, Snapshot, Step
 from soak.driver.waves import CRON_KIND, make_wave
 
@@ -135,6 +135,23 @@ def test_step_that_ran_twice_can_exceed_the_budget() -> None:
     assert [result.name for result in run_checks(snapshot) if not result.passed] == ["spend"]
     snapshot.effects.extend(Effect(last.job_id, "b2", attempt) for attempt in (1, 2))
     assert all(result.passed for result in run_checks(snapshot))
+
+
+@pytest.mark.parametrize(
+    ("load", "repeats", "failed"), [(0.5, 200, []), (5, 1000, []), (5, 1001, ["duplicate-rate"])]
+)
+def test_limit_on_repeats_grows_with_the_load(load: float, repeats: int, failed: list[str]) -> None:
+    snapshot = replace(valid_snapshot(), load=load)
+    snapshot.effects.extend(snapshot.effects[:1] * repeats)
+    assert [result.name for result in run_checks(snapshot) if not result.passed] == failed
+
+
+@pytest.mark.parametrize("attempts", [(1, 2), (2, 1)])
+def test_repeat_is_attributed_to_the_earlier_attempt(attempts: tuple[int, int]) -> None:
+    snapshot = valid_snapshot()
+    change("Soak.Step", errors=[{"attempt": 1, "error": LEASE_EXPIRED}])(snapshot)
+    snapshot.effects.extend(Effect(1, "s1", attempt) for attempt in attempts)
+    assert count_repeats(snapshot) == {LEASE_EXPIRED: 1}
 
 
 def test_missing_job_does_not_crash_other_checks() -> None:
