@@ -23,13 +23,13 @@ from django.conf import ENVIRONMENT_VARIABLE
 from django_belay import conf
 from django_belay.engine.disk_space import wait_for_disk_space
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, child_environment
-from django_belay.exceptions import JournalLocked, Unavailable
+from django_belay.exceptions import JournalError, JournalLocked, Unavailable
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.handshake import WriteSettings
-from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, ensure_store
 from django_belay.storage.journal.store.store import JournalStore
 
 #: The largest store that a client opens for a single operation. A larger one is too slow for a web request.
@@ -112,9 +112,17 @@ def auto_serve_blocker(options: conf.JournalOptions) -> str | None:
     return None
 
 
-def start_detached(journal: JournalDirectory) -> None:
-    """Start ``belay_journal serve`` in a new session, without waiting for it."""
-    command = [sys.executable, "-P", "-m", "django_belay.management", "belay_journal", "serve"]
+def start_detached(options: conf.JournalOptions) -> None:
+    """Start ``belay_journal serve`` in a new session, without waiting for it.
+
+    The store is created here. The new process may start so late that the store was moved or deleted on purpose.
+    """
+    journal = journal_directory(options)
+    try:
+        ensure_store(journal, owner_options(options), now=conf.clock().now())
+    except JournalError as error:
+        raise Unavailable(f"Could not create the journal at {journal.directory}: {error}") from error
+    command = [sys.executable, "-P", "-m", "django_belay.management", "belay_journal", "serve", "--no-create"]
     idle_exit_s = os.environ.get(IDLE_EXIT_VARIABLE, str(IDLE_EXIT_S))
     log = journal.open_log()
     try:
@@ -143,7 +151,7 @@ def remote_store(
     """Return a client of the journal owner. It calls ``start`` after ``after_s`` seconds with no owner."""
     directory = journal_directory(options)
     if start is None and auto_serve_blocker(options) is None:
-        start = partial(start_detached, directory)
+        start = partial(start_detached, options)
     connector = Connector(directory, start=start, after_s=after_s)
     write_settings = WriteSettings(durability=options.durability, profile=options.profile)
     return _WaitingStore(

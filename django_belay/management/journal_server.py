@@ -22,7 +22,9 @@ LOCK_TIMEOUT_S = 2.0
 _GC_THRESHOLDS = 10_000, 5, 2**31 - 1
 
 
-def serve(directory: str | None, *, idle_exit_s: float | None, log: Callable[[str], object]) -> bool:
+def serve(
+    directory: str | None, *, create: bool, idle_exit_s: float | None, log: Callable[[str], object]
+) -> bool:
     """Serve the journal until SIGTERM, SIGINT, or ``idle_exit_s`` seconds without clients.
 
     ``directory`` overrides the configured directory. Return ``False`` if another process is the owner.
@@ -30,6 +32,7 @@ def serve(directory: str | None, *, idle_exit_s: float | None, log: Callable[[st
     Raises:
         ConfigurationError: The journal backend is not configured.
         JournalError: The store is invalid or can no longer be written.
+        Unavailable: The store is missing, and ``create`` is false.
     """
     set_up_service_process()
     options = conf.get().journal
@@ -41,6 +44,8 @@ def serve(directory: str | None, *, idle_exit_s: float | None, log: Callable[[st
     journal = (
         JournalDirectory(Path(directory)) if directory else journal_connection.journal_directory(options)
     )
+    if not create:
+        journal.check_store_exists()
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         # Set the event in another thread, because the interrupted main thread may hold the event's lock.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -20,6 +21,7 @@ from tests.unit.journal.test_command import run_json
 
 from .test_replace import insert
 from .test_two_projects import Projects
+from .waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +43,7 @@ def journal(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> I
 
 
 def connect(journal: JournalDirectory) -> closing[RemoteStore]:
-    connector = Connector(journal, start=lambda: journal_connection.start_detached(journal))
+    connector = Connector(journal, start=lambda: journal_connection.start_detached(conf.get().journal))
     return closing(RemoteStore(connector, connections=1, timeout_s=60))
 
 
@@ -77,3 +79,17 @@ def test_owner_with_a_client_keeps_serving(
         assert code == 1
         assert f"({pid}) is serving" in report["message"]
         assert journal.find_owner() == pid
+
+
+def test_owner_that_starts_late_does_not_replace_a_moved_store(journal: JournalDirectory) -> None:
+    """On a busy machine, a client starts a second owner before the first is ready."""
+    with connect(journal) as client:
+        insert(client)
+    journal_connection.start_detached(conf.get().journal)
+    late = journal_connection.started_owners[-1]
+    late.send_signal(signal.SIGSTOP)
+    journal.store.rename(journal.directory / "store.old")
+    late.send_signal(signal.SIGCONT)
+    wait_until(lambda: late.poll() is not None or journal.store.exists())
+    assert not journal.store.exists()
+    assert "no longer exists" in journal.log.read_text()

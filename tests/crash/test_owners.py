@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -274,3 +275,21 @@ def test_new_owner_prunes_expired_jobs_on_startup(tmp_path: Path) -> None:
         [new] = owner.storage.insert_jobs([job], now=later)
         assert not new.duplicate
         assert new.job_id != old.job_id
+
+
+def test_time_to_renew_leases_starts_when_the_store_has_loaded(tmp_path: Path) -> None:
+    journal_dir, loading = JournalDirectory(tmp_path / "belay"), timedelta(seconds=0.1)
+    with Owner.open(journal_dir, OPTIONS, now=NOW) as owner:
+        owner.storage.insert_jobs([NewJob(kind="k")], now=NOW)
+        round_ = ClaimRound(leased_by="n:1:1", lease_until=NOW)
+        [job] = owner.storage.claim(round_, demands=[Demand(queue="default", take=1)], now=NOW).jobs
+
+    def load_slowly(*progress: int) -> None:
+        time.sleep(loading.total_seconds())
+
+    with Owner.open(journal_dir, OPTIONS, now=NOW, progress=load_slowly) as owner:
+        assert owner.storage.get_job(job.id).lease_until >= NOW + loading + OPTIONS.lease_ttl
+        owner.storage.renew_leases([Lease.from_job(job)], until=NOW)  # It was sent before the takeover.
+        reclaim = partial(owner.storage.reclaim_expired, backoff=lambda attempt: timedelta())
+        assert reclaim(now=NOW + OPTIONS.lease_ttl) == []
+        assert [item.job_id for item in reclaim(now=NOW + timedelta(hours=1))] == [job.id]

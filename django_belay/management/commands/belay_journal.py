@@ -227,7 +227,8 @@ class Command(PrintingCommand):
             with suppress(OSError):  # Keep serving if the terminal has been closed.
                 self.stderr.write(text, str)
 
-        return {"served": serve(options["path"], idle_exit_s=options["idle_exit"], log=log)}
+        create = not options["no_create"]
+        return {"served": serve(options["path"], create=create, idle_exit_s=options["idle_exit"], log=log)}
 
     def do_adopt(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.db.journal import adopt_database
@@ -340,6 +341,7 @@ class Command(PrintingCommand):
             metavar="DURATION",
             help="Exit after this long without clients, such as 60s.",
         )
+        parser.add_argument("--no-create", action="store_true", help="Fail if the store does not exist.")
         add_format(parser, jsonl=False)
 
     def _add_adopt_parser(self, actions: Any) -> None:

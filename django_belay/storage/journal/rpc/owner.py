@@ -88,6 +88,16 @@ def get_longest_retention(retention: Mapping[State, timedelta | None]) -> Retent
     return Retention(unit="hours", amount=max(1, -(-max_period // _HOUR)))
 
 
+def ensure_store(journal_dir: JournalDirectory, options: OwnerOptions, *, now: datetime) -> None:
+    """Create the store if it doesn't exist."""
+    journal_dir.create_store(
+        now_ms=floor_ms(now),
+        retention=get_longest_retention(options.retention),
+        durability=options.durability,
+        validated_filesystem=options.validated_filesystem,
+    )
+
+
 class Owner:
     """Exclusive ownership of a journal directory. Use :meth:`open` to create an instance.
 
@@ -143,12 +153,7 @@ class Owner:
             ConfigurationError: The directory belongs to another user.
             StorageError: An import into the journal didn't finish.
         """
-        journal_dir.create_store(
-            now_ms=floor_ms(now),
-            retention=get_longest_retention(options.retention),
-            durability=options.durability,
-            validated_filesystem=options.validated_filesystem,
-        )
+        ensure_store(journal_dir, options, now=now)
         journal_dir.prepare()
         journal_dir.check_import_finished()
         reporter = _ProgressReporter(journal_dir, progress)
@@ -169,7 +174,8 @@ class Owner:
             storage = JournalStore(
                 journal,
                 now=now,
-                lease_ttl=options.lease_ttl,
+                # No worker could renew a lease while the store was loading.
+                lease_ttl=options.lease_ttl + timedelta(seconds=reporter.elapsed_s),
                 profile=options.profile,
                 max_state_bytes=options.max_state_bytes,
                 max_history_bytes=options.max_history_bytes,

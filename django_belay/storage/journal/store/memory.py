@@ -170,6 +170,8 @@ class Memory:
             if row["state"] == "running":
                 row = row.copy()
                 row["lease_until"] = max(row["lease_until"] or 0, lease_until)
+                # A renewal that waited for this owner may ask for a time that has already passed.
+                self.indexes.no_expiry_before = lease_until
             self._open_keys[job_id] = key
             self.indexes.replace(None, row)
 
