@@ -86,7 +86,7 @@ class Soak:
             self._run_iteration(now - start)
             if (duration := time.monotonic() - now) > OUTAGE_S:
                 self.outages.append(duration)
-                # A large journal is slow to open. Give the workers as long again to catch up.
+                # A large journal is slow to open, so pause for the outage and an equally long recovery.
                 self.events.postpone(2 * duration)
             if time.monotonic() - reported_at > 15:
                 reported_at = time.monotonic()
@@ -123,7 +123,7 @@ class Soak:
         self._send_signals()
 
     def _is_wave_due(self, elapsed_s: float) -> bool:
-        """Return whether the workload is behind. Waves that an outage delayed are made up afterwards."""
+        """Return whether the workload is behind. Waves that an outage delayed are enqueued afterwards."""
         return self._waves < elapsed_s / self._plan.wave_s
 
     def _insert(self, jobs: list[NewJob]) -> None:

@@ -115,7 +115,7 @@ def auto_serve_blocker(options: conf.JournalOptions) -> str | None:
 def start_detached(options: conf.JournalOptions) -> None:
     """Start ``belay_journal serve`` in a new session, without waiting for it.
 
-    The store is created here. The new process may start so late that the store was moved or deleted on purpose.
+    Create the store first, so that an owner that starts late cannot recreate one that was moved or deleted.
     """
     journal = journal_directory(options)
     try:

@@ -12,7 +12,7 @@ from pathlib import Path
 from django_belay import conf
 from django_belay.db import journal_connection
 from django_belay.engine.launcher import OrphanReaper, set_up_service_process
-from django_belay.exceptions import ConfigurationError, JournalLocked
+from django_belay.exceptions import ConfigurationError, JournalError, JournalLocked
 from django_belay.management.journal_access import is_release_requested
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 
@@ -31,8 +31,7 @@ def serve(
 
     Raises:
         ConfigurationError: The journal backend is not configured.
-        JournalError: The store is invalid or can no longer be written.
-        Unavailable: The store is missing, and ``create`` is false.
+        JournalError: The store is invalid or can no longer be written, or it is missing and ``create`` is false.
     """
     set_up_service_process()
     options = conf.get().journal
@@ -44,8 +43,13 @@ def serve(
     journal = (
         JournalDirectory(Path(directory)) if directory else journal_connection.journal_directory(options)
     )
-    if not create:
-        journal.check_store_exists()
+    if not (create or journal.store.exists()):
+        raise JournalError(
+            f"The store {journal.store} does not exist. Check that its file system is mounted, or omit "
+            "--no-create to create an empty store.",
+            refusal="enoent",
+            kind="io",
+        )
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         # Set the event in another thread, because the interrupted main thread may hold the event's lock.

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -12,6 +15,7 @@ import pytest
 
 from django_belay import conf
 from django_belay.db import journal_connection
+from django_belay.engine.launcher import child_environment
 from django_belay.management import journal_access
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
@@ -92,4 +96,11 @@ def test_owner_that_starts_late_does_not_replace_a_moved_store(journal: JournalD
     late.send_signal(signal.SIGCONT)
     wait_until(lambda: late.poll() is not None or journal.store.exists())
     assert not journal.store.exists()
-    assert "no longer exists" in journal.log.read_text()
+    assert "store does not exist" in journal.log.read_text()
+
+
+def test_serve_reports_a_missing_store_that_it_may_not_create(journal: JournalDirectory) -> None:
+    command = [sys.executable, "-m", "django", "belay_journal", "serve", "--no-create", "--format=json"]
+    done = subprocess.run(command, env=child_environment(), capture_output=True, timeout=60)
+    assert (done.returncode, json.loads(done.stdout)["refusal"]) == (1, "enoent")
+    assert not journal.store.exists()

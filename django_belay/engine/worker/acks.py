@@ -127,7 +127,7 @@ class AckWriter:
             self.put(ack)
         return [future.result() for future in futures]
 
-    def write(self, acks: Sequence[Ack], timeout_s: float) -> None:
+    def put_and_wait(self, acks: Sequence[Ack], timeout_s: float) -> None:
         """Queue acks, and wait up to ``timeout_s`` for them to be written."""
         written = [self._awaited.setdefault(ack.lease.key, Future()) for ack in acks]
         self.submit(acks, wait=False)

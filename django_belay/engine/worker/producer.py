@@ -239,7 +239,7 @@ class Producer:
                 outcome = Snoozed(until=run.job.ready_at or run.claimed_at)
                 releases.append(Ack(lease=run.lease, outcome=outcome))
         if releases:  # Until they are written, a claim would skip these jobs.
-            self._acks.write(releases, RELEASE_TIMEOUT_S)
+            self._acks.put_and_wait(releases, RELEASE_TIMEOUT_S)
             self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
 
     def _claim(

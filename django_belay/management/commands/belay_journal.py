@@ -506,7 +506,8 @@ def _add_durability(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--validated-filesystem",
         action="store_true",
-        help="Allow a file system other than ext4, XFS or Btrfs. Use it only if fsync is reliable there.",
+        help="Allow a temporary directory, or a file system other than ext4, XFS or Btrfs. Use it only if fsync "
+        "is reliable there.",
     )
 
 

@@ -233,7 +233,7 @@ class Reader:
             job_id, revision, cycle, present = struct.unpack_from(">16sQQB", payload)
             token = struct.unpack_from(">Q", payload, 33)[0] if present else None
             body = read_value(payload[41 if present else 33 :])
-            assert not self.jobs or job_id > max(self.jobs)
+            assert not self.jobs or job_id > next(reversed(self.jobs))
             if body["availability_order"] is not None:
                 self.orders.append(body["availability_order"])
             self.jobs[job_id] = {**body, "revision": revision, "cycle": cycle, "execution": token}
@@ -242,7 +242,7 @@ class Reader:
         elif (kind, schema) == (129, 1):
             body = read_value(payload)
             assert body["job_id"] not in self.jobs
-            assert not self.extended or body["job_id"] > max(self.extended)
+            assert not self.extended or body["job_id"] > next(reversed(self.extended))
             row = self._row(body)
             if row.get("order") is not None:
                 self.orders.append(row["order"])
@@ -250,7 +250,7 @@ class Reader:
             body = read_value(payload)
             table = self.tables.setdefault(body["table"], {})
             for key, row in parse_body(body["rows"]):
-                assert not table or key > max(table)
+                assert not table or key > next(reversed(table))
                 table[key] = row
         else:
             assert (kind, schema) == (10, 2)

@@ -277,7 +277,8 @@ ADVICE: Final = {
     "file_budget": "Nothing was copied. Increase `--max-files`.",
     "filesystem_not_durable": "Choose a directory on a disk, or use `--durability write` in development.",
     "filesystem_not_validated": "Use a permanent directory on ext4, XFS or Btrfs. Otherwise, set the option "
-    "validated_filesystem (`--validated-filesystem`) if you trust it, or durability to write in development.",
+    "validated_filesystem (`--validated-filesystem`) if you trust it, or durability to write "
+    "(`--durability write`) in development.",
     "noncontiguous_ids": "Restore the missing file or a backup. If the file is newer than the last compaction, "
     "`belay_journal salvage` can keep the records before it.",
     "overlapping_paths": "Choose a path that is outside every store.",

@@ -181,11 +181,14 @@ class Owner:
                 max_history_bytes=options.max_history_bytes,
             )
             storage.prune_on_startup(options.retention, now=now)
+            ready_at = now + timedelta(seconds=reporter.elapsed_s)
             storage.memory.ids.begin(
-                floor_ms(now) + int(reporter.elapsed_s * 1000),
+                floor_ms(ready_at),
                 previous_limit=journal_dir.read_id_limit(),
                 save_limit=journal_dir.save_id_limit,
             )
+            # A renewal that was sent before the takeover may set an expiry time in the past.
+            storage.memory.indexes.postpone_expiry(floor_ms(ready_at + options.lease_ttl))
             on_error.pop_all()
         logger.info(
             "Process %s now owns the journal at %s (records: %s, loaded in %.1f s).",

@@ -193,6 +193,11 @@ class Indexes:
         """Return ``(schedule name, slot)`` pairs that include each schedule's latest slot with a job."""
         return [*self._slots, *self.finished.list_last_slots()]
 
+    def postpone_expiry(self, until_ms: int) -> None:
+        """Let no lease expire before ``until_ms``, if any job is running."""
+        if any(self.running.values()):
+            self.no_expiry_before = max(self.no_expiry_before, until_ms)
+
     def renew(self, row: Row, until_ms: int) -> None:
         """Extend a running job's lease in memory only."""
         renewed = row.copy()

@@ -170,8 +170,6 @@ class Memory:
             if row["state"] == "running":
                 row = row.copy()
                 row["lease_until"] = max(row["lease_until"] or 0, lease_until)
-                # A renewal that waited for this owner may ask for a time that has already passed.
-                self.indexes.no_expiry_before = lease_until
             self._open_keys[job_id] = key
             self.indexes.replace(None, row)
 
@@ -197,7 +195,7 @@ class Memory:
             sequence = self.journal.submit(batch, is_new_work=txn.is_new_work) if batch else 0
         except JournalFull:
             if txn.name == "ack":
-                self.indexes.no_expiry_before = txn.now_ms + ACK_GRACE_MS
+                self.indexes.postpone_expiry(txn.now_ms + ACK_GRACE_MS)
             raise
         if txn.keys:
             self.ids.advance(max(txn.keys))
