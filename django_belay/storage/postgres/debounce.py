@@ -7,6 +7,7 @@ commits, the merge after the later one sees both. The sweeper makes the merges t
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -35,7 +36,11 @@ class DebounceMixin(StoreMixin):
     ) -> list[Inserted]:
         """Merge the calls among committed rows, and replace their results with the jobs that took them."""
         waiting = merge_keys(self.session, (job.unique_key for job in jobs), poke=self.poke, now=now)
-        found = {key: (job_id, state) for key, job_id, state in waiting}
+        # Another process may have merged a call, and its job may have finished already.
+        if idle_keys := [current_key(key) for key, job_id, _ in waiting if job_id is None]:
+            with suppress(StorageError):  # The calls are committed, so the enqueue must not fail.
+                waiting += self.session.run("find_last_runs", {"current_keys": idle_keys})
+        found = {next_key(key): (job_id, state) for key, job_id, state in waiting if job_id is not None}
         results = list(inserted)
         for index, job in enumerate(jobs):
             if job.unique_key in found:
@@ -55,7 +60,8 @@ def merge_keys(
 ) -> Rows:
     """Merge those of the keys that are debounced, and return the key, ID and state of their waiting jobs.
 
-    A failure is only logged, because the caller's own write has been committed.
+    The ID and state are ``None`` if a key has no unfinished job. A failure is only logged, because the caller's own
+    write has been committed.
     """
     waiting: Rows = []
     try:

@@ -81,3 +81,18 @@ def test_call_during_a_claim_becomes_the_next_job(worker, connection, behaviour_
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id = %s", [first])
     assert worker.store.resettle_debounced(now=clock.now()) == 1
     assert list_jobs(connection) == [("succeeded", "a"), ("ready", "b")]
+
+
+def test_call_that_ran_before_its_own_merge_gets_the_job_that_ran_last(worker, connection, clock):
+    """A slow transaction's call has a lower ID than the jobs that ran before it committed."""
+    jobs = [make_call(NewJob(kind="k"), "key", delay=0, max_delay=None)]
+    [slow] = worker.store.insert_jobs(jobs, now=clock.now())
+    connection.execute(
+        "INSERT INTO belay_jobs (kind, queue, state, unique_key, unique_mode, inserted_at, finished_at) "
+        "VALUES ('k', 'q', 'succeeded', %s, 'incomplete', now(), now() - interval '1 second')",
+        [current_key(jobs[0].unique_key)],
+    )
+    worker.store.resettle_debounced(now=clock.now())
+    connection.execute("UPDATE belay_jobs SET state = 'failed', finished_at = now() WHERE state = 'ready'")
+    [merged] = worker.store.merge_calls(jobs, [slow], now=clock.now())
+    assert (merged.job_id, merged.state, merged.duplicate) == (slow.job_id, "failed", False)
