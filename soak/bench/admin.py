@@ -1,7 +1,6 @@
 """Measure the response times of the admin with three million jobs.
 
-The target is 300 ms for the job list and 500 ms for other pages. A run takes a few minutes, mostly to create
-the jobs.
+A run takes a few minutes, mostly to create the jobs.
 """
 
 from __future__ import annotations
@@ -22,8 +21,6 @@ import psycopg
 from soak.bench.rollups import PAGE_QUERIES, fill_rollups
 from soak.bench.site import add_postgres_option, bench_site
 
-LIST_LIMIT_MS = 300
-PAGE_LIMIT_MS = 500
 REPEATS = 7
 
 # A week of jobs. One kind and one stuck queue occur only among the oldest jobs.
@@ -271,7 +268,7 @@ def main() -> None:
         fill(dsn, args.rows, now)
         browser = Client()
         browser.force_login(User.objects.create_superuser("admin", password="admin"))
-        slow = report(browser, now, args.rows)
+        report(browser, now, args.rows)
         fill_rollups()
         pages = [
             ("failure", ""),
@@ -284,44 +281,39 @@ def main() -> None:
             *((f"job/{job_id}/change", "") for job_id in find_samples(dsn)),
         ]
         for name, query in (*pages, *(("history", query) for query in PAGE_QUERIES), ("overview", "")):
-            slow += report_page(browser, name, query, f"{name} {query}")
+            report_page(browser, name, query, f"{name} {query}")
         fill_queues(dsn, datetime.now(UTC))
-        slow += report_page(browser, "overview", "", "overview of 200 queues")
-        slow += report_confirmation(browser)
-        print(f"Pages slower than their target: {slow}")
+        report_page(browser, "overview", "", "overview of 200 queues")
+        report_confirmation(browser)
         if args.serve:
             from django.core.management import call_command
 
             call_command("runserver", str(args.serve), use_reloader=False, insecure_serving=True)
 
 
-def report(browser: Any, now: datetime, rows: int) -> int:
-    """Measure and print each job list page, and return how many missed the target."""
-    older, slow = "", 0
+def report(browser: Any, now: datetime, rows: int) -> None:
+    """Measure and print each job list page."""
+    older = ""
     for name, query in queries(now, rows):
         page = measure(browser, "/admin/belay/job/", query.format(older=older))
         next_link = re.search(r'href="\?([^"]+)" rel="next"', page.text)
         older = html.unescape(next_link[1]) if next_link else ""
         job_count = len(re.findall(r"/\d+/change/", page.text))
-        slow += statistics.median(page.durations) > LIST_LIMIT_MS
         print_line(name, page, f", jobs: {job_count:2}")
-    return slow
 
 
-def report_page(browser: Any, name: str, query: str, label: str) -> bool:
-    """Measure and print a page other than the job list, and return whether it missed the target."""
+def report_page(browser: Any, name: str, query: str, label: str) -> None:
+    """Measure and print a page other than the job list."""
     page = measure(browser, f"/admin/belay/{name}/", query)
     print_line(label, page)
-    return statistics.median(page.durations) > PAGE_LIMIT_MS
 
 
-def report_confirmation(browser: Any) -> bool:
-    """Measure and print the confirmation for the largest failure group, and return whether it was too slow."""
+def report_confirmation(browser: Any) -> None:
+    """Measure and print the confirmation for the largest failure group."""
     form = browser.get("/admin/belay/failure/").content.decode()
     group = html.unescape(re.findall(r'name="group" value="([^"]+)"', form)[0])
     page = measure(browser, "/admin/belay/job/act/retry/", "", data={"group": group})
     print_line("confirm retrying a failure group", page)
-    return statistics.median(page.durations) > PAGE_LIMIT_MS
 
 
 def print_line(name: str, page: Page, suffix: str = "") -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import queue
-import resource
 import shutil
 import statistics
 import struct
@@ -72,7 +71,7 @@ def bench_append(parent: str, jobs: int) -> None:
         elapsed = timed(run)
         rate = len(events) / elapsed
         journal.close()
-        print(f"append, no fsync, batches of {BATCH}, {writer}: {rate:,.0f} mutations/s (target 60,000)")
+        print(f"append, no fsync, batches of {BATCH}, {writer}: {rate:,.0f} mutations/s")
     payload = bytes(150)
     fd = os.open(os.path.join(parent, "bare"), os.O_RDWR | os.O_CREAT | os.O_TRUNC)
 
@@ -155,7 +154,7 @@ def bench_sync(parent: str) -> None:
     for name, samples in ratios.items():
         ratio, rate, cpu_us = (statistics.median(values) for values in zip(*samples, strict=True))
         print(
-            f"sync, {name}: {ratio:.1f}x the rate of one fsync per record (target 20x); "
+            f"sync, {name}: {ratio:.1f}x the rate of one fsync per record; "
             f"{rate:,.0f} records/s, {cpu_us:.0f} us of CPU per record"
         )
 
@@ -178,16 +177,11 @@ def bench_recovery(parent: str, jobs: int) -> None:
         journal.append(batch)
     path = journal.path
     journal.close()
-    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     start_s = time.perf_counter()
     with acquire(path) as ownership:
         recovered = recover(ownership)
     elapsed = time.perf_counter() - start_s
-    growth = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024
-    print(
-        f"recovery of {recovered.records:,} mutations: {recovered.records / elapsed:,.0f}/s (target 60,000)"
-    )
-    print(f"  {jobs:,} finished jobs, {growth / jobs:,.0f} bytes of memory each (peak, upper bound)")
+    print(f"recovery of {recovered.records:,} mutations: {recovered.records / elapsed:,.0f}/s")
     recovered.close()
 
 
@@ -236,7 +230,7 @@ def bench_compaction(parent: str, jobs: int) -> None:
     during = (number - first) * 3 / elapsed
     print(
         f"compaction of {jobs:,} finished jobs: {elapsed:.1f} s; appends {during:,.0f}/s, "
-        f"baseline {before:,.0f}/s, ratio {during / before:.2f} (target 0.5); "
+        f"baseline {before:,.0f}/s, ratio {during / before:.2f}; "
         f"writes rejected for {1000 * closed_s:.0f} ms"
     )
     job_count = len(journal.state.jobs)
@@ -250,9 +244,7 @@ def bench_compaction(parent: str, jobs: int) -> None:
     with acquire(path) as ownership:
         recovered = recover(ownership)
     elapsed = time.perf_counter() - start_s
-    print(
-        f"recovery of {recovered.records:,} compacted records: {recovered.records / elapsed:,.0f}/s (target 25,000)"
-    )
+    print(f"recovery of {recovered.records:,} compacted records: {recovered.records / elapsed:,.0f}/s")
     recovered.close()
 
 

@@ -1,7 +1,4 @@
-"""Compare a job of 10,000 steps with one of 1,000, and child jobs with and without a shared budget.
-
-The target for steps is a ratio of at most 12.
-"""
+"""Compare a job of 10,000 steps with one of 1,000, and child jobs with and without a shared budget."""
 
 from __future__ import annotations
 

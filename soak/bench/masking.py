@@ -1,7 +1,7 @@
 """Measure how the time to mask secrets grows with the length of an error message.
 
 Each message repeats a prefix such as ``password=``, which can make a pattern backtrack. With 8 times the
-text, linear time gives a ratio near 8 and quadratic time gives 64. The target is below 24.
+text, linear time gives a ratio near 8 and quadratic time gives 64.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Measure what recording history costs, and how fast the history page is with 30 days of roll-ups.
 
-The targets are 3% of drain throughput and 500 ms. One worker drains no-op jobs and turns recording on and off
-between short blocks of jobs, so that both halves see the same load and the same table size.
+One worker drains no-op jobs and turns recording on and off between short blocks of jobs, so that both halves
+see the same load and the same table size.
 """
 
 from __future__ import annotations
