@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import JournalLocked, StorageError
@@ -293,3 +294,21 @@ def test_time_to_renew_leases_starts_when_the_store_has_loaded(tmp_path: Path) -
         reclaim = partial(owner.storage.reclaim_expired, backoff=lambda attempt: timedelta())
         assert reclaim(now=NOW + OPTIONS.lease_ttl) == []
         assert [item.job_id for item in reclaim(now=NOW + timedelta(hours=1))] == [job.id]
+
+
+@pytest.mark.parametrize("partition", [None, Partition(column="input", key="tenant")])
+def test_job_keeps_its_place_under_a_limit_until_it_can_be_reclaimed(tmp_path, partition):
+    journal_dir, limits = JournalDirectory(tmp_path / "belay"), Limits(global_limit=1, partition=partition)
+
+    def claim(owner, now):
+        round_ = ClaimRound(leased_by="n:1:1", lease_until=now + OPTIONS.lease_ttl)
+        demand = Demand(queue="default", take=1)
+        return owner.storage.claim_limited(round_, demand=demand, limits=limits, local_limit=1, now=now)
+
+    with Owner.open(journal_dir, OPTIONS, now=NOW) as owner:
+        owner.storage.insert_jobs([NewJob(kind="k")] * 2, now=NOW)
+        [job] = claim(owner, NOW)
+    with Owner.open(journal_dir, OPTIONS, now=NOW) as owner:
+        owner.storage.renew_leases([Lease.from_job(job)], until=NOW)  # It was sent before the takeover.
+        assert claim(owner, NOW + timedelta(seconds=1)) == []
+        assert len(claim(owner, NOW + timedelta(hours=1))) == 1

@@ -194,7 +194,7 @@ class Indexes:
         return [*self._slots, *self.finished.list_last_slots()]
 
     def postpone_expiry(self, until_ms: int) -> None:
-        """Let no lease expire before ``until_ms``, if any job is running."""
+        """Prevent leases from expiring before ``until_ms``, if any job is running."""
         if any(self.running.values()):
             self.no_expiry_before = max(self.no_expiry_before, until_ms)
 
@@ -241,7 +241,7 @@ class Indexes:
     def list_leased(self, queue: str, now_ms: int) -> list[Row]:
         """Return a queue's running jobs whose leases haven't expired (§6)."""
         rows = (self.open[job_id] for job_id in self.running.get(queue, ()))
-        return [row for row in rows if (row["lease_until"] or 0) > now_ms]
+        return [row for row in rows if max(row["lease_until"] or 0, self.no_expiry_before) > now_ms]
 
 
 def _discard(index: dict[Any, set[int]], key: Any, job_id: int) -> None:
