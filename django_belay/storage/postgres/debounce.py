@@ -7,7 +7,6 @@ commits, the merge after the later one sees both. The sweeper makes the merges t
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -38,8 +37,10 @@ class DebounceMixin(StoreMixin):
         waiting = merge_keys(self.session, (job.unique_key for job in jobs), poke=self.poke, now=now)
         # Another process may have merged a call, and its job may have finished already.
         if idle_keys := [current_key(key) for key, job_id, _ in waiting if job_id is None]:
-            with suppress(StorageError):  # The calls are committed, so the enqueue must not fail.
+            try:
                 waiting += self.session.run("find_last_runs", {"current_keys": idle_keys})
+            except StorageError as error:  # The calls are committed, so the enqueue must not fail.
+                logger.warning("Could not find the jobs that ran for debounced calls: %s", error)
         found = {next_key(key): (job_id, state) for key, job_id, state in waiting if job_id is not None}
         results = list(inserted)
         for index, job in enumerate(jobs):
