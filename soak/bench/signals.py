@@ -1,6 +1,6 @@
 """Measure how fast awaiting jobs finish when they are signaled one at a time.
 
-The time lasts from the first signal until the last job finishes.
+The time is measured from the first signal until the last job finishes.
 """
 
 from __future__ import annotations
