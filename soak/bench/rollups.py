@@ -23,6 +23,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psycopg
+
 from django_belay.contract.outcome import Succeeded
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
 from django_belay.engine.rollups import FLUSH_S, StoringRecorder
@@ -172,6 +174,15 @@ def journal_site(options: dict[str, object]) -> Iterator[None]:
                 time.sleep(0.1)
 
 
+@contextmanager
+def postgres_site(options: dict[str, object], source: str | None) -> Iterator[None]:
+    with bench_site("belay_bench_rollups", options, force=source, settings=SETTINGS) as dsn:
+        yield
+        with psycopg.connect(dsn) as connection:
+            [(size,)] = connection.execute("SELECT pg_total_relation_size('belay_x_rollups')")
+        print(f"belay_x_rollups: {size >> 20} MiB")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--storage", choices=("postgres", "journal"), default="postgres")
@@ -180,11 +191,7 @@ def main() -> None:
     add_postgres_option(parser)
     args = parser.parse_args()
     options: dict[str, object] = {"QUEUES": {"bench": 100}}
-    with (
-        journal_site(options)
-        if args.storage == "journal"
-        else bench_site("belay_bench_rollups", options, force=args.postgres, settings=SETTINGS)
-    ):
+    with journal_site(options) if args.storage == "journal" else postgres_site(options, args.postgres):
         if args.jobs:
             measure_drain(args.jobs)
         measure_flush(list_series(1, 1))
