@@ -239,7 +239,7 @@ class Indexes:
         return sorted(descendants - {job_id})
 
     def list_leased(self, queue: str, now_ms: int) -> list[Row]:
-        """Return a queue's running jobs whose leases haven't expired (§6)."""
+        """Return a queue's running jobs whose leases haven't expired (§6), allowing for postponed expiry."""
         rows = (self.open[job_id] for job_id in self.running.get(queue, ()))
         return [row for row in rows if max(row["lease_until"] or 0, self.no_expiry_before) > now_ms]
 
