@@ -211,7 +211,7 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
     _check_key("name", name)
     check_payload(payload)
     attempt = current_attempt.get() or join_submitter()
-    if attempt is None or attempt.has_returned or attempt.run.is_interrupted:
+    if attempt is None or attempt.is_over or attempt.is_handling_interrupt():
         return _write_signal(target, name, payload, join=join)
     return send_once(
         attempt,

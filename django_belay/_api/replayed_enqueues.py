@@ -77,13 +77,13 @@ def insert_once(insert: Insert, jobs: Sequence[NewJob], *, is_random_id: bool) -
 def _get_effects(attempt: Attempt) -> SideEffects | None:
     """Return the attempt's side effects, or ``None`` if this call must insert its jobs regardless of them."""
     run = attempt.run
-    if run.is_interrupted or run.definition.extension:
+    if attempt.is_handling_interrupt() or run.definition.extension:
         return None
     if run is not active_run() and not attempt.steps.is_read_only:  # The job has forked a process.
         return None
     if isinstance(attempt.calls.stop, Park | Snooze) and not attempt.calls.is_polling:
         attempt.calls.check_stop()  # A finally block runs again when the job resumes.
-    return None if attempt.has_returned or attempt.effects.is_full else attempt.effects
+    return None if attempt.is_over or attempt.effects.is_full else attempt.effects
 
 
 def _warn_if_replaying(attempt: Attempt, kind: str) -> None:

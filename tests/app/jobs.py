@@ -9,6 +9,7 @@ from uuid import UUID
 from django_belay import Budget, Unique, job
 from tests.app import (  # noqa: F401
     debounced_jobs,
+    interrupted_jobs,
     isolated_jobs,
     message_jobs,
     misbehaving_jobs,
