@@ -36,6 +36,7 @@ from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
 from django_belay.engine.context.attempt import current_attempt
 from django_belay.engine.context.fingerprints import fingerprint
+from django_belay.engine.context.interrupts import is_handling_interrupt
 from django_belay.engine.context.messages import send_once
 from django_belay.engine.context.pools import join_submitter
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound
@@ -211,7 +212,7 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
     _check_key("name", name)
     check_payload(payload)
     attempt = current_attempt.get() or join_submitter()
-    if attempt is None or attempt.is_over or attempt.is_handling_interrupt():
+    if attempt is None or not attempt.accepts_calls or is_handling_interrupt():
         return _write_signal(target, name, payload, join=join)
     return send_once(
         attempt,

@@ -147,7 +147,7 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     if key is not None:
         check_text("key", key)
     attempt = current_attempt.get() or join_submitter()
-    if attempt is None or attempt.is_over:
+    if attempt is None or not attempt.accepts_calls:
         return _send(to, payload, key)
     job, address = attempt.job, to.unique_key if isinstance(to, NewJob) else to()
 

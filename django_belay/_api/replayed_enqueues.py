@@ -21,6 +21,7 @@ from django_belay.contract.step_history import ENQUEUED
 from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.context.attempt import Attempt, current_attempt
+from django_belay.engine.context.interrupts import is_handling_interrupt
 from django_belay.engine.context.pools import join_submitter
 from django_belay.engine.context.side_effects import SideEffects
 from django_belay.engine.run import active_run
@@ -77,13 +78,13 @@ def insert_once(insert: Insert, jobs: Sequence[NewJob], *, is_random_id: bool) -
 def _get_effects(attempt: Attempt) -> SideEffects | None:
     """Return the attempt's side effects, or ``None`` if this call must insert its jobs regardless of them."""
     run = attempt.run
-    if attempt.is_handling_interrupt() or run.definition.extension:
+    if is_handling_interrupt() or run.definition.extension:
         return None
     if run is not active_run() and not attempt.steps.is_read_only:  # The job has forked a process.
         return None
     if isinstance(attempt.calls.stop, Park | Snooze) and not attempt.calls.is_polling:
         attempt.calls.check_stop()  # A finally block runs again when the job resumes.
-    return None if attempt.is_over or attempt.effects.is_full else attempt.effects
+    return attempt.effects if attempt.accepts_calls and not attempt.effects.is_full else None
 
 
 def _warn_if_replaying(attempt: Attempt, kind: str) -> None:

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from asgiref.sync import sync_to_async
 
 from django_belay import client, job
+from django_belay.engine.context.attempt import current_attempt
 from django_belay.engine.run import active_run
 from django_belay.exceptions import Shutdown
 
@@ -16,11 +17,11 @@ def late_notice(text: str) -> None:
     pass
 
 
-def notify(inbox: int) -> None:
+def notify(inbox: int, *, outlives_function: bool = False) -> None:
     if (run := active_run()).is_first:
-        time.sleep(0.2)  # Let the job start to wait for this thread.
         run.interrupt(Shutdown)
-        time.sleep(0.2)  # Let the interrupt reach the job's function.
+        while outlives_function and not current_attempt.get().has_returned:
+            time.sleep(0.01)
     late_notice.enqueue("thread")
     client.get(inbox).send("thread")
 
@@ -29,16 +30,25 @@ def notify(inbox: int) -> None:
 async def notify_in_thread(ctx, inbox: int, way: str) -> None:
     await ctx.step("pay", list)
     try:
-        await (asyncio.to_thread(notify, inbox) if way == "to_thread" else sync_to_async(notify)(inbox))
+        if way == "to_thread":
+            await asyncio.to_thread(notify, inbox, outlives_function=True)
+        else:
+            await sync_to_async(notify)(inbox)
     finally:
         await late_notice.aenqueue("finally")
+        if way == "to_thread":
+            await asyncio.to_thread(late_notice.enqueue, "delegated")
+        else:
+            await asyncio.shield(late_notice.aenqueue("delegated"))
 
 
 @job(queue="work")
 def notify_in_pool(ctx, inbox: int) -> None:
     ctx.step("pay", list)
-    try:
-        with ThreadPoolExecutor(1) as pool:
-            pool.submit(notify, inbox).result()
-    finally:
-        late_notice.enqueue("finally")
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            with active_run().engine():  # Raises the interrupt on exit, rather than inside the pool's code.
+                pool.submit(notify, inbox).result()
+        finally:
+            late_notice.enqueue("finally")
+            pool.submit(late_notice.enqueue, "delegated").result()

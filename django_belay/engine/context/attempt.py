@@ -23,7 +23,7 @@ from django_belay.engine.context.calls import Calls, called_from_task
 from django_belay.engine.context.cleanup import CancelWait, TaskCancel
 from django_belay.engine.context.coordinator import Coordinator
 from django_belay.engine.context.debits import Debits
-from django_belay.engine.context.frames import Frame, current_frame, get_caller, is_handling
+from django_belay.engine.context.frames import Frame, current_frame, get_caller
 from django_belay.engine.context.side_effects import SideEffects
 from django_belay.engine.context.steps import Steps, StepSpec
 from django_belay.engine.context.stored_exceptions import encode_exception
@@ -105,14 +105,9 @@ class Attempt:
         return bool(self._calls)
 
     @property
-    def is_over(self) -> bool:
-        """Whether calls no longer belong to the job. An interrupt ends its function before its threads."""
-        return self.has_returned and (self.run.has_ended or not self.run.is_interrupted)
-
-    def is_handling_interrupt(self) -> bool:
-        """Return whether the caller is cleaning up after an interrupt, rather than yet to receive it."""
-        reason = self.run.pending
-        return reason is not None and is_handling((reason, asyncio.CancelledError))
+    def accepts_calls(self) -> bool:
+        """Whether calls still belong to the job. After an interrupt, its threads can outlive its function."""
+        return not self.has_returned or (self.run.is_interrupted and not self.run.has_ended)
 
     @property
     def job(self) -> Job:

@@ -25,8 +25,8 @@ from django_belay.engine.telemetry import worker_log
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
 CHILDREN_WAIT = f"$await:{CHILDREN_SIGNAL}:"
-#: The records that one run may have and another may lack at the same point of the job's code.
-INCIDENTAL = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS)
+#: The prefixes of records that one run may have and another may lack at the same point of the job's code.
+RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS)
 # The reserved steps that stand for a call in the job's code.
 _CALLS = ("$await:", "$clear:", "$sleep:", "$spawn:", FAILED, RETRY, STARTED)
 
@@ -161,7 +161,7 @@ class History:
 
     def has_later_calls(self) -> bool:
         """Return whether this run has recorded nothing and has yet to reach the last recorded call."""
-        last = next((name for name in reversed(self.steps) if not name.startswith(INCIDENTAL)), "")
+        last = next((name for name in reversed(self.steps) if not name.startswith(RUN_DEPENDENT)), "")
         return last in self._loaded and self._is_unused_call(last)
 
     def is_replaying(self) -> bool:

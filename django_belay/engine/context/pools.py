@@ -19,6 +19,7 @@ from django_belay._compat import cpython
 from django_belay.contract.step_history import join_path
 from django_belay.engine.context.attempt import Attempt, current_attempt
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
+from django_belay.engine.context.interrupts import call_for_handler, is_handling_interrupt
 from django_belay.engine.context.tasks import find_frame
 from django_belay.engine.run import Run, active_run, current_run
 
@@ -37,6 +38,8 @@ def track_pools() -> None:
     def submit(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         run, task = active_run(), _create_task(function)
         if (run or task) and cpython.runs_in_this_interpreter(self):
+            if is_handling_interrupt():
+                function = partial(call_for_handler, function)
             function = partial(_call, run, task, function)
         return executor_submit(self, function, *args, **kwargs)
 

@@ -16,7 +16,7 @@ from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import ATTEMPT_STEP, without_until
 from django_belay.contract.step_history import EFFECTS, HIDDEN, RETRY, Header, read_value
 from django_belay.engine.context.fingerprints import fingerprint
-from django_belay.engine.context.history import INCIDENTAL
+from django_belay.engine.context.history import RUN_DEPENDENT
 from django_belay.engine.context.tasks import find_frame
 from django_belay.engine.context.waits import in_branch
 from django_belay.engine.run import Run
@@ -127,7 +127,7 @@ class SideEffects:
         Return ``None`` for a job that has made no durable call or that polls. The point changes with each failure.
         """
         job = self._run.job
-        last = next((name for name in reversed(self._names) if not name.startswith(INCIDENTAL)), None)
+        last = next((name for name in reversed(self._names) if not name.startswith(RUN_DEPENDENT)), None)
         if self.last_snooze or not (last or self._calls.frame.parents):
             return None
         self.has_keys, frame = True, find_frame(self._calls.frame)

@@ -10,6 +10,7 @@ from weakref import WeakSet
 
 from django_belay._compat.event_loop import list_callbacks, list_ready_contexts, list_timeout_contexts
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
+from django_belay.engine.context.interrupts import is_handling_interrupt, started_by_handler
 
 # This becomes the current frame at the task's first @step call. Until then, ctx calls ignore it.
 _task_frame: ContextVar[Frame | None] = ContextVar("belay_task_frame", default=None)
@@ -28,11 +29,12 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
         if (inherited := current_frame.get()) is None:
             return create(loop, coroutine, **options)
         frame = find_frame(inherited).add_task(getattr(coroutine, "__name__", "task").strip("_"))
-        token = _task_frame.set(frame)
+        token, handler_token = _task_frame.set(frame), started_by_handler.set(is_handling_interrupt())
         try:
             task = frame.owner = create(loop, coroutine, **options)
         finally:
             _task_frame.reset(token)
+            started_by_handler.reset(handler_token)
         watch(frame, task)
         return task
 

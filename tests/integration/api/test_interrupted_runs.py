@@ -35,8 +35,8 @@ def finish(function):
     assert handle.refresh().state == "succeeded"
 
 
-def interrupt_later(reason):
-    """Leave an interrupt pending, like one that arrives while the job connects to the database."""
+def leave_interrupt_pending(reason):
+    """Simulate an interrupt that arrives while the job connects to the database."""
     run = active_run()
     with run.uninterrupted():
         run.interrupt(reason)
@@ -50,7 +50,7 @@ def test_enqueue_with_a_pending_interrupt_is_made_once(reason, interrupted_run):
     def main(ctx):
         ctx.step("pay", list)
         if next(runs) == interrupted_run:
-            interrupt_later(reason)
+            leave_interrupt_pending(reason)
         ids.append(notice.enqueue().id)
         ctx.sleep("nap", 5)
 
@@ -66,7 +66,7 @@ def test_replayed_signal_with_a_pending_interrupt_does_not_replace_a_later_one(r
     def main(ctx):
         ctx.step("pay", list)
         if next(runs) == 2:
-            interrupt_later(reason)
+            leave_interrupt_pending(reason)
         client.signal("order", "status", "paid")
         ctx.step("ship", list)
         client.signal("order", "status", "shipped")
@@ -74,6 +74,19 @@ def test_replayed_signal_with_a_pending_interrupt_does_not_replace_a_later_one(r
 
     finish(main)
     assert [signal.payload for signal in client.signals("order")] == ["shipped"]
+
+
+def test_cleanup_after_a_rejected_write_does_not_replace_that_of_the_next_run():
+    def main(ctx):
+        ctx.step("pay", list)
+        try:
+            if ctx.attempt == 1:
+                raise LeaseLost
+        finally:
+            notice.enqueue()
+
+    finish(main)
+    assert count_notices() == 2
 
 
 def test_enqueue_is_made_once_if_only_one_of_two_runs_had_to_wait_for_children():

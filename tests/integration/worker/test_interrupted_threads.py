@@ -1,5 +1,7 @@
 """An interrupt does not stop a job's threads, so the next run must find what they have enqueued and sent."""
 
+from collections import Counter
+
 import pytest
 
 from django_belay.db import storage_for_client
@@ -18,5 +20,5 @@ def test_next_run_repeats_the_cleanup_but_not_the_calls_of_a_thread(start_worker
     handle.result(timeout=60)
     inbox.send("stop")
     notices = storage_for_client().storage.list_jobs(JobFilter(queue="notices"), limit=10)
-    assert sorted(row.input["text"] for row in notices) == ["finally", "finally", "thread"]
+    assert Counter(row.input["text"] for row in notices) == {"thread": 1, "finally": 2, "delegated": 2}
     assert inbox.result(timeout=60) == ["thread"]
