@@ -1,4 +1,4 @@
-"""Tell the code that cleans up after an interrupt from the code that has yet to receive it."""
+"""Distinguish the code that cleans up after an interrupt from the code that has yet to receive it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from django_belay.exceptions import LeaseLost, Shutdown, Timeout
 
 #: Whether this task was started by code that was handling an interrupt.
 started_by_handler: ContextVar[bool] = ContextVar("belay_started_by_handler", default=False)
-# The pool threads that work for such code. asyncio.to_thread() would replace a context variable.
+# The pool threads that work for such code. They cannot use the variable, because asyncio.to_thread()
+# copies the context before it submits the call.
 _handler_threads: set[int] = set()
 
 
@@ -25,7 +26,8 @@ def is_handling_interrupt() -> bool:
     is_delegated = started_by_handler.get() or threading.get_ident() in _handler_threads
     if is_delegated or is_handling((LeaseLost, Shutdown)):
         return True
-    return run.is_interrupted and is_handling((Timeout, CancelledError))  # These also end steps and tasks.
+    # A step can time out, and a task can be cancelled, without the run being interrupted.
+    return run.is_interrupted and is_handling((Timeout, CancelledError))
 
 
 def call_for_handler(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
