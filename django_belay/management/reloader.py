@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, OrphanReaper, child_environment
 
 SCAN_S = 0.5
+RESEND_S = 2.0
 #: Runs a management command in the current project.
 MANAGE = (sys.executable, "-P", "-m", "django_belay.management")
 
@@ -56,10 +57,20 @@ class Reloader:
         finally:
             if not self._is_stopping:
                 self._forward(signal.SIGTERM)
-            while self._watchdogs:
-                self._reap(after_s=0.05)
+            self._wait_for_exit()
         codes = [service.process.returncode for service in self._services if service.process]
         return 1 if code < 0 else code or max([0, *codes])
+
+    def _wait_for_exit(self) -> None:
+        """Keep signalling the server, whose own reloader can deadlock if Ctrl-C and SIGTERM arrive together."""
+        signalled_at = time.monotonic()
+        while self._watchdogs:
+            self._reap(after_s=0.05)
+            if time.monotonic() - signalled_at > RESEND_S:
+                signalled_at = time.monotonic()
+                for service in self._services:
+                    if service.is_server and service.process:
+                        service.process.terminate()
 
     def _watch(self) -> int:
         roots = find_sources()
