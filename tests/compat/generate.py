@@ -69,6 +69,18 @@ ENQUEUE = """
     day = date(2025, 2, 1)
     (checkout.s(day).set(task_id="checkout") | confirm.s().set(task_id="confirm")).delay()
     confirm.apply_async([[]], task_id="finished")
+
+    from market.jobs import *
+    for function in (race, task_race, mailbox, recount, notifier):
+        function.enqueue()
+    first = series.enqueue([])
+    for text in ("one", "two", "three"):
+        client.send("mailbox", text, key=text)
+        client.send(first.id, text)
+    for city in ("Oslo", "Rome"):
+        trip.using(unique=city).enqueue(city)
+    for _ in range(2):
+        reindex.enqueue(7)
 """
 INTERVENE = """
     from django_belay import approvals
@@ -76,9 +88,21 @@ INTERVENE = """
     stored["studio.nested"].signal("answer", version())
     stored["studio.draft"].fork("stamp#2")
     approvals.approve(stored["studio.refund"].id, by=version(), data={"amount": "9.90"})
+
+    from django_belay import conf, db
+    from django_belay.engine.supervisor.cleanups import CleanupScanner
+    from market.jobs import recount
+    stored["market.race"].signal("bid 1", version())
+    stored["market.task_race"].signal("c", "c")
+    client.find("Oslo").cancel()
+    assert CleanupScanner(db.storage_for_client().storage).scan(conf.clock().now())  # See RECLAIM.
+    for _ in range(2):
+        recount.enqueue()
 """
 ENQUEUE_INTERRUPTED = """
+    from market.jobs import killed_notifier
     from studio.jobs import concurrent
+    killed_notifier.enqueue()
     running.using(budget=Budget(usd=1)).enqueue()
     concurrent.enqueue()
 """
@@ -120,7 +144,7 @@ def write_surface(source: Path, target: Path) -> None:
 
 
 def leave_unfinished(project: Project, source: Path) -> None:
-    """Run the jobs as far as they can go, then kill the worker in the middle of two."""
+    """Run the jobs as far as they can go, then kill the worker in the middle of three."""
     scenario.create(project, "old", CLOCK="clock.ShiftedClock")
     project.write("clock.py", CLOCK)
     project.environment["PYTHONPATH"] = str(source)
@@ -140,10 +164,12 @@ def leave_unfinished(project: Project, source: Path) -> None:
     project.python(ENQUEUE_INTERRUPTED)
     set_clock(project, WRITTEN_AT.replace(minute=59, second=45))  # shortly before the schedule is due
     worker = project.start_worker()
-    project.until(lambda: {"running", "hourly", "processed b", "processed c"} <= set(project.notes()))
-    project.until(lambda: ["stock", "old"] in [job["result"] for job in project.jobs()])
+    notes = {"running", "hourly", "processed b", "processed c", "notified", "did refund Oslo old"}
+    project.until(lambda: notes <= set(project.notes()))
+    project.python('client.list_jobs(kind="shop.hourly")[0].result(timeout=60)')
     os.killpg(worker.pid, signal.SIGKILL)
     worker.wait()
+    project.python('client.find("Rome").cancel()')  # No worker is left to enqueue its cleanup job.
 
 
 def write_postgres(project: Project, url: str, target: Path) -> None:

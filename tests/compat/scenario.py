@@ -9,6 +9,8 @@ DATA = Path(__file__).parent / "releases"
 RELEASES = sorted(DATA.glob("*"))
 #: The releases that have ``@step`` and the other features that the app ``studio`` uses.
 SINCE_STEPS = [release for release in RELEASES if release.name != "0d41ca8"]
+#: The releases that have messages and the other features that the app ``market`` uses.
+SINCE_MESSAGES = [release for release in SINCE_STEPS if release.name != "65adb20"]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
@@ -232,13 +234,107 @@ STUDIO_JOBS = """
     def confirm(values):
         return [*values, work("confirm")]
 """
+MARKET_SETTINGS = """
+    INSTALLED_APPS += ["market"]
+"""
+# Each call of the step's function leaves the note "did LABEL".
+MARKET_JOBS = """
+    import asyncio
+    from django_belay import job, step
+    from django_belay.exceptions import Cancel
+    from shop.jobs import note, version, wait_for
+
+    CENTURY = 100 * 365 * 86400
+
+    @step
+    def do(label: str) -> str:
+        note(f"did {label}")
+        return version()
+
+    @job
+    def race(ctx):
+        return [
+            ctx.first(
+                bid=lambda: ctx.wait_signal(f"bid {lot}"),
+                closed=lambda: ctx.wait_signal(f"closed {lot}", scope="auction"),
+                expired=lambda: ctx.sleep(f"deadline {lot}", CENTURY),
+            )
+            for lot in (1, 2)
+        ]
+
+    @job
+    async def task_race(ctx):
+        tasks = [asyncio.ensure_future(ctx.wait_signal(name)) for name in ("a", "b", "c")]
+        return [await task for task in asyncio.as_completed(tasks)]
+
+    @job(unique="mailbox")
+    def mailbox(ctx):
+        first = ctx.receive()
+        ctx.reply(first, version())
+        ctx.sleep("nap", 3600)
+        return [first.payload, *(ctx.receive().payload for _ in range(3))]
+
+    @job
+    def series(ctx, seen: list):
+        if len(seen) == 3:
+            return seen
+        if seen:
+            ctx.wait_signal("resume", scope="series")
+        else:
+            ctx.publish({"by": version()})
+        ctx.continue_as_new(seen=[*seen, [ctx.receive().payload, version()]])
+
+    @job
+    def trip(ctx, city: str):
+        booking = do(f"book {city}")
+        try:
+            ctx.wait_signal("paid")
+        except Cancel:
+            do(f"refund {city} {booking}")
+            ctx.wait_signal("refunded", scope="bank")
+            do(f"release {city} {booking}")
+            raise
+
+    @job(debounce=3600)
+    def reindex(article: int):
+        return [article, version()]
+
+    @job(debounce=0.001)
+    def recount(ctx):
+        first = do("recount")
+        ctx.wait_signal("resume", scope="series")
+        return first
+
+    @job
+    def mail(label: str):
+        return label
+
+    @job
+    def notifier(ctx):
+        handle = mail.enqueue("recorded")
+        ctx.emit("notified")
+        first_id = ctx.step("id", lambda: handle.id)
+        ctx.sleep("nap", 3600)
+        return handle.id == first_id
+
+    @job
+    def killed_notifier():
+        first = do("prepare")
+        mail.enqueue("unrecorded")  # Only its unique key prevents a second job.
+        if version() == "old":
+            note("notified")
+            wait_for("never")
+        return first
+"""
 
 
-def create(project: Project, version: str, *, with_studio: bool = True, **belay: object) -> None:
+def create(
+    project: Project, version: str, *, with_studio: bool = True, with_market: bool = True, **belay: object
+) -> None:
     """Write the project. Its jobs put ``version``, "old" or "new", in their results."""
     project.create(
         JOBS,
-        SETTINGS + (STUDIO_SETTINGS if with_studio else ""),
+        SETTINGS + (STUDIO_SETTINGS if with_studio else "") + (MARKET_SETTINGS if with_market else ""),
         migrate=False,
         # The stored jobs get older every day.
         RETENTION={"succeeded": None, "failed": None, "cancelled": None},
@@ -250,4 +346,6 @@ def create(project: Project, version: str, *, with_studio: bool = True, **belay:
     )
     project.write("studio/__init__.py")
     project.write("studio/jobs.py", STUDIO_JOBS)
+    project.write("market/__init__.py")
+    project.write("market/jobs.py", MARKET_JOBS)
     project.environment["VERSION"] = version

@@ -26,7 +26,7 @@ Parameters = list[str] | None
 Entries = Iterator[tuple[str, Parameters]]
 
 EXPORTING = ("", ".client", ".bulk", ".batches", ".workflows", ".queues", ".schedules", ".streams",
-             ".tasks_backend", ".testing", ".steps", ".approvals", ".failures")  # fmt: skip
+             ".tasks_backend", ".testing", ".steps", ".approvals", ".failures", ".problems")  # fmt: skip
 DOCUMENTED = (
     "databases:with_belay_index", "inspection.waiting:wait_for_index", "contrib.health:health",
     "contrib.prometheus:metrics", "contrib.sse:event_stream", "contrib.opentelemetry:carry",
@@ -40,6 +40,7 @@ REFERENCED = (
     "apps:BelayConfig", "fields:InstantField", "fields:StoredJSONField", "fields:TextArrayField",
     "migrations._operation", "migrations.0001_initial", "testing.plugin", "_version",
     "migrations.0002_step_sequence_index", "migrations.0003_admin_pages", "migrations.0004_rollups",
+    "migrations.0005_unresolved_failures",
     "admin:ApprovalAdmin", "admin:CronAdmin", "admin:FailureAdmin", "admin:HistoryAdmin", "admin:JobAdmin",
     "admin:OverviewAdmin", "admin:QueueAdmin",
 )  # fmt: skip

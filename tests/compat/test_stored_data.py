@@ -84,6 +84,30 @@ REPORT_STUDIO = """
         "tasks": [app.AsyncResult(name).get(timeout=60) for name in ("confirm", "finished")],
     }))
 """
+RESUME_MARKET = """
+    import json
+    stored = {handle.job.kind: handle for handle in reversed(client.list_jobs())}
+    states = [handle.state for handle in client.list_jobs(kind="market.recount")]
+    for scope, name in (("auction", "closed 1"), ("auction", "closed 2"), ("series", "resume"), ("bank", "refunded")):
+        client.signal(scope, name, version())
+    for name in "ba":
+        stored["market.task_race"].signal(name, name)
+    client.send("mailbox", "four")
+    print(json.dumps({
+        "debounced": states,
+        "reply": client.send("mailbox", "a duplicate", key="one").reply(timeout=0),
+        "published": stored["market.series"].published(),
+    }))
+"""
+REPORT_MARKET = """
+    import json
+    results = {}
+    for kind in ("race", "task_race", "mailbox", "reindex", "recount", "notifier", "killed_notifier", "mail"):
+        results[kind] = [one.result(timeout=60) for one in reversed(client.list_jobs(kind=f"market.{kind}"))]
+    results["series"] = client.list_jobs(kind="market.series")[-1].result(timeout=60)
+    results["events"] = [event.payload for event in client.list_jobs(kind="market.notifier")[0].events()]
+    print(json.dumps(results))
+"""
 
 
 @pytest.mark.parametrize("release", scenario.RELEASES, ids=lambda path: path.name)
@@ -97,9 +121,9 @@ REPORT_STUDIO = """
     ],
 )
 def test_unfinished_jobs_resume(project, release, name):
-    with_studio = release in scenario.SINCE_STEPS
+    with_studio, with_market = release in scenario.SINCE_STEPS, release in scenario.SINCE_MESSAGES
     # A reopened journal waits for LEASE_TTL before reclaiming.
-    scenario.create(project, "new", with_studio=with_studio, LEASE_TTL=4)
+    scenario.create(project, "new", with_studio=with_studio, with_market=with_market, LEASE_TTL=4)
     if name == "postgres.sql":
         project.sql((release / name).read_text())
     elif name == "journal.tar.gz":
@@ -118,6 +142,12 @@ def test_unfinished_jobs_resume(project, release, name):
             "approval": ["approval#2", "Refund order 2?", "RefundForm"],
             "tasks": ["RETRY", "PENDING", "SUCCESS"],
             "history": None if name == "export.belay" else 250_000,
+        }
+    if with_market:
+        assert json.loads(project.python(RESUME_MARKET)) == {
+            "debounced": ["held", "awaiting"],
+            "reply": "old",
+            "published": {"by": "old"},
         }
     project.start_worker()
     project.until(lambda: "hourly" in project.notes())
@@ -141,6 +171,8 @@ def test_unfinished_jobs_resume(project, release, name):
     assert report == {"interrupted": [2, 250_000], "events": ["old", "new"], "models": True}
     if with_studio:
         check_studio(project)
+    if with_market:
+        check_market(project, has_moved=(name, project.storage) == ("export.belay", "journal"))
     if with_studio and name == "journal.tar.gz":
         check_tay_schedules(project)
 
@@ -173,6 +205,27 @@ def check_studio(project):
     assert sorted(note.removeprefix("ran ") for note in project.notes() if note.startswith("ran ")) == [
         "after threads", "charge", "confirm", "model 2", "payment 2", "payment 3", "payment 4", "text", "tool 1",
         "translate a",
+    ]  # fmt: skip
+
+
+def check_market(project, has_moved):
+    # The key of an unrecorded enqueue includes the job's insertion time, which the journal rounds on import.
+    unrecorded = ["unrecorded"] * (2 if has_moved else 1)
+    assert json.loads(project.python(REPORT_MARKET)) == {
+        "race": [[["bid", "old"], ["closed", "new"]]],
+        "task_race": [["c", "b", "a"]],
+        "mailbox": [["one", "two", "three", "four"]],
+        "series": [["one", "old"], ["two", "new"], ["three", "new"]],
+        "reindex": [[7, "new"]],
+        "recount": ["old", "new"],
+        "notifier": [True],
+        "killed_notifier": ["old"],
+        "mail": ["recorded", *unrecorded],
+        "events": ["notified"],
+    }
+    project.until(lambda: {"did release Oslo old", "did release Rome old"} <= set(project.notes()))
+    assert sorted(note.removeprefix("did ") for note in project.notes() if note.startswith("did ")) == [
+        "recount", "refund Rome old", "release Oslo old", "release Rome old",
     ]  # fmt: skip
 
 

@@ -1,0 +1,579 @@
+SET statement_timeout = 0;
+SET lock_timeout = 0;
+SET idle_in_transaction_session_timeout = 0;
+SET client_encoding = 'UTF8';
+SET standard_conforming_strings = on;
+SELECT pg_catalog.set_config('search_path', '', false);
+SET check_function_bodies = false;
+SET xmloption = content;
+SET client_min_messages = warning;
+SET row_security = off;
+SET default_tablespace = '';
+SET default_table_access_method = heap;
+CREATE TABLE public.belay_crons (
+    name text NOT NULL,
+    expression text NOT NULL,
+    worker text NOT NULL,
+    input jsonb DEFAULT '{}'::jsonb NOT NULL,
+    opts jsonb DEFAULT '{}'::jsonb NOT NULL,
+    paused boolean DEFAULT false NOT NULL,
+    updated_at timestamp with time zone
+);
+CREATE TABLE public.belay_events (
+    job_id bigint NOT NULL,
+    seq integer NOT NULL,
+    payload jsonb,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_jobs (
+    id bigint NOT NULL,
+    kind text NOT NULL,
+    queue text NOT NULL,
+    state text DEFAULT 'ready'::text NOT NULL,
+    input jsonb DEFAULT '{}'::jsonb NOT NULL,
+    meta jsonb DEFAULT '{}'::jsonb NOT NULL,
+    priority integer DEFAULT 0 NOT NULL,
+    attempt integer DEFAULT 0 NOT NULL,
+    max_attempts integer DEFAULT 20 NOT NULL,
+    partition_key text,
+    ready_at timestamp with time zone,
+    lease_until timestamp with time zone,
+    leased_by text,
+    await_scope text,
+    await_name text,
+    workflow_id text,
+    wf_name text,
+    wf_deps text[] DEFAULT '{}'::text[] NOT NULL,
+    wf_ignore text[] DEFAULT '{}'::text[] NOT NULL,
+    cron_name text,
+    cron_slot timestamp with time zone,
+    unique_key text,
+    unique_mode text,
+    parent_id bigint,
+    budget_usd_micros bigint,
+    budget_tokens bigint,
+    spent_usd_micros bigint DEFAULT 0 NOT NULL,
+    spent_tokens bigint DEFAULT 0 NOT NULL,
+    result bytea,
+    errors jsonb DEFAULT '[]'::jsonb NOT NULL,
+    cancel_requested boolean DEFAULT false NOT NULL,
+    inserted_at timestamp with time zone NOT NULL,
+    started_at timestamp with time zone,
+    finished_at timestamp with time zone
+)
+WITH (autovacuum_vacuum_scale_factor='0.01', autovacuum_vacuum_threshold='1000', autovacuum_vacuum_cost_delay='0', autovacuum_analyze_scale_factor='0.02', autovacuum_analyze_threshold='1000', fillfactor='90');
+CREATE SEQUENCE public.belay_jobs_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1;
+ALTER SEQUENCE public.belay_jobs_id_seq OWNED BY public.belay_jobs.id;
+CREATE TABLE public.belay_meta (
+    version integer NOT NULL,
+    contract_major integer DEFAULT 1 NOT NULL
+);
+CREATE TABLE public.belay_queues (
+    name text NOT NULL,
+    opts jsonb DEFAULT '{}'::jsonb NOT NULL,
+    updated_at timestamp with time zone
+);
+CREATE TABLE public.belay_rate (
+    bucket text NOT NULL,
+    window_start bigint NOT NULL,
+    count integer DEFAULT 0 NOT NULL
+)
+WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='500', fillfactor='50');
+CREATE TABLE public.belay_signals (
+    scope text NOT NULL,
+    name text NOT NULL,
+    payload jsonb,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_steps (
+    job_id bigint NOT NULL,
+    seq integer NOT NULL,
+    name text NOT NULL,
+    value bytea,
+    usd_micros bigint DEFAULT 0 NOT NULL,
+    tokens bigint DEFAULT 0 NOT NULL,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_x_cron_slots (
+    name text NOT NULL,
+    slot timestamp with time zone NOT NULL,
+    fired_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_crons (
+    name text NOT NULL,
+    timezone text,
+    catch_up text
+);
+CREATE TABLE public.belay_x_nodes (
+    incarnation text NOT NULL,
+    node text NOT NULL,
+    started_at timestamp with time zone NOT NULL,
+    beat_at timestamp with time zone NOT NULL,
+    claimed_at timestamp with time zone,
+    facts jsonb DEFAULT '{}'::jsonb NOT NULL
+);
+CREATE TABLE public.belay_x_queue_pauses (
+    name text NOT NULL,
+    node text NOT NULL,
+    updated_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_queues (
+    name text NOT NULL,
+    paused boolean DEFAULT false NOT NULL,
+    updated_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_rollup_writers (
+    writer text NOT NULL,
+    batch bigint NOT NULL,
+    written_at bigint NOT NULL
+);
+CREATE TABLE public.belay_x_rollups (
+    resolution integer NOT NULL,
+    start bigint NOT NULL,
+    queue text NOT NULL COLLATE pg_catalog."C",
+    kind text NOT NULL COLLATE pg_catalog."C",
+    counts json NOT NULL
+);
+CREATE TABLE public.belay_x_waiters (
+    job_id bigint NOT NULL,
+    wait_until timestamp with time zone NOT NULL
+);
+CREATE TABLE public.django_migrations (
+    id bigint NOT NULL,
+    app character varying(255) NOT NULL,
+    name character varying(255) NOT NULL,
+    applied timestamp with time zone NOT NULL
+);
+ALTER TABLE public.django_migrations ALTER COLUMN id ADD GENERATED BY DEFAULT AS IDENTITY (
+    SEQUENCE NAME public.django_migrations_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+ALTER TABLE ONLY public.belay_jobs ALTER COLUMN id SET DEFAULT nextval('public.belay_jobs_id_seq'::regclass);
+INSERT INTO public.belay_crons VALUES ('hourly', '0 * * * *', 'shop.hourly', '{"label": "stock"}', '{}', false, '2025-01-06 12:30:07.011951+00');
+INSERT INTO public.belay_events VALUES (20, 1, '{"celery": "started", "attempt": 1}', '2025-01-06 12:30:17.793869+00');
+INSERT INTO public.belay_events VALUES (21, 1, '{"celery": "started", "attempt": 1}', '2025-01-06 12:30:17.844856+00');
+INSERT INTO public.belay_events VALUES (20, 2, '{"celery": "retrying", "attempt": 1, "message": {"body": "[[{\"__type__\": \"date\", \"__value__\": \"2025-02-01\"}], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": [{\"task\": \"tasks.confirm\", \"args\": [], \"kwargs\": {}, \"options\": {\"task_id\": \"confirm\", \"reply_to\": \"9aace883-5181-3171-a4de-6ff0715ce150\"}, \"subtask_type\": null, \"immutable\": false}], \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.checkout\", \"id\": \"checkout\", \"shadow\": null, \"eta\": \"2025-01-06T13:30:18.438663+00:00\", \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 1, \"timelimit\": [null, null], \"root_id\": \"checkout\", \"parent_id\": \"checkout\", \"argsrepr\": \"(datetime.date(2025, 2, 1),)\", \"kwargsrepr\": \"{}\", \"origin\": \"gen19116@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"origin": "gen19116@vm", "reply_to": "9aace883-5181-3171-a4de-6ff0715ce150", "delivery_mode": 2, "correlation_id": "checkout"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '2025-01-06 12:30:18.807048+00');
+INSERT INTO public.belay_events VALUES (15, 1, '"belay-15-22d0275bf2c0f5d4"', '2025-01-06 12:30:30.523469+00');
+INSERT INTO public.belay_events VALUES (26, 1, '"notified"', '2025-01-06 12:30:46.631854+00');
+INSERT INTO public.belay_events VALUES (42, 1, '{"by": "old"}', '2025-01-06 12:59:54.62877+00');
+INSERT INTO public.belay_jobs VALUES (6, 'shop.encrypted', 'default', 'ready', '{"$enc": "53XJMr2cvxPb8vmfa6XOg2d2pk5wLYzepUzm4Ye6cngGhSDVvMDRzoUFyMJy5wRCHzloXIDFY1zXKoq5w0cQbw=="}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:06.731939+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'invoice-7', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.731939+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (9, 'shop.part', 'default', 'held', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 12:30:06.79572+00', NULL, NULL, NULL, NULL, 'import-110fe522d7de42ec904d5efd2af333af', 'publish', '{clean}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.79572+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (12, 'shop.summary', 'default', 'held', '{"batch_id": "3e3724e2f660457286d6e26805954c26"}', '{}', 0, 0, 20, NULL, '2025-01-06 12:30:06.824771+00', NULL, NULL, NULL, NULL, '3e3724e2f660457286d6e26805954c26', 'on_complete', '{0,1}', '{failed,cancelled}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.824771+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (4, 'shop.flaky', 'default', 'ready', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 13:30:17.600333+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:17.600333Z", "type": "ValueError", "error": "out of stock", "attempt": 1, "location": "shop.jobs:62 in flaky", "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 147, in _run_and_finish\n    value = self._run_user_code(attempt)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 175, in _run_user_code\n    return self._call(get_context(attempt))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 189, in _call_function\n    return attempt.call(partial(cancellation.call, attempt, function))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/context/attempt.py\", line 151, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/cancellation.py\", line 20, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/on_postgres/shop/jobs.py\", line 62, in flaky\n    raise ValueError(\"out of stock\")\nValueError: out of stock\n"}]', false, '2025-01-06 12:30:06.723981+00', '2025-01-06 12:30:17.409983+00', NULL);
+INSERT INTO public.belay_jobs VALUES (1, 'shop.sleeping', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.520943+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.520709+00', '2025-01-06 12:30:17.409983+00', NULL);
+INSERT INTO public.belay_jobs VALUES (2, 'shop.awaiting', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:2', 'second', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.680545+00', '2025-01-06 12:30:17.409983+00', NULL);
+INSERT INTO public.belay_jobs VALUES (25, 'market.recount', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'series', 'resume', NULL, NULL, '{}', '{}', NULL, NULL, '$debounce:3c49b5f577b323a62f921b9b966f55ea', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.176282+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (17, 'studio.draft', 'default', 'succeeded', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:07.053842+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x5b226f6c64222c226f6c64225d', '[]', false, '2025-01-06 12:30:07.053842+00', '2025-01-06 12:30:29.422189+00', '2025-01-06 12:30:30.650759+00');
+INSERT INTO public.belay_jobs VALUES (24, 'market.mailbox', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:30.2427+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'mailbox', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.162306+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (15, 'studio.recovering', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:30.594085+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.040208+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (19, 'studio.agent', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:35.217255+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 130, NULL, '[]', false, '2025-01-06 12:30:07.071985+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (3, 'shop.parent', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:3', '$children', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.71545+00', '2025-01-06 12:30:17.409983+00', NULL);
+INSERT INTO public.belay_jobs VALUES (18, 'studio.sponsor', 'default', 'awaiting', '{}', '{"$budget_shared": true}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:18', '$children', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, 600000, NULL, 250000, 0, NULL, '[]', false, '2025-01-06 12:30:07.064435+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (26, 'market.notifier', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:47.54834+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.229178+00', '2025-01-06 12:30:46.455821+00', NULL);
+INSERT INTO public.belay_jobs VALUES (27, 'market.series', 'default', 'succeeded', '{"seen": []}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:07.231888+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x7b2224636f6e74696e756564223a747275657d', '[]', false, '2025-01-06 12:30:07.231888+00', '2025-01-06 12:30:46.455821+00', '2025-01-06 12:30:47.700897+00');
+INSERT INTO public.belay_jobs VALUES (23, 'market.task_race', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, '$any', '$any', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.15599+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (16, 'studio.refund', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:16', 'approval#2', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.051971+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (22, 'market.race', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, '2124-12-13 12:31:05.804457+00', NULL, NULL, '$any', '$any', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.141868+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (30, 'market.reindex', 'default', 'ready', '{"article": 7}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:07.579968+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$debounce:cc81998239d68b633135eb40f46b7da6', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.518317+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (7, 'shop.part', 'default', 'succeeded', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:06.79572+00', NULL, NULL, NULL, NULL, 'import-110fe522d7de42ec904d5efd2af333af', 'fetch', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:06.79572+00', '2025-01-06 12:30:17.409983+00', '2025-01-06 12:30:17.696058+00');
+INSERT INTO public.belay_jobs VALUES (10, 'shop.part', 'default', 'succeeded', '{"slow": false}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:06.824771+00', NULL, NULL, NULL, NULL, '3e3724e2f660457286d6e26805954c26', '0', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:06.824771+00', '2025-01-06 12:30:17.409983+00', '2025-01-06 12:30:17.696058+00');
+INSERT INTO public.belay_jobs VALUES (5, 'shop.flaky', 'default', 'failed', '{}', '{}', 0, 1, 1, NULL, '2025-01-06 12:30:06.728035+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:17.632411Z", "type": "ValueError", "error": "out of stock", "attempt": 1, "location": "shop.jobs:62 in flaky", "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 147, in _run_and_finish\n    value = self._run_user_code(attempt)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 175, in _run_user_code\n    return self._call(get_context(attempt))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 189, in _call_function\n    return attempt.call(partial(cancellation.call, attempt, function))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/context/attempt.py\", line 151, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/cancellation.py\", line 20, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/on_postgres/shop/jobs.py\", line 62, in flaky\n    raise ValueError(\"out of stock\")\nValueError: out of stock\n"}]', false, '2025-01-06 12:30:06.728035+00', '2025-01-06 12:30:17.409983+00', '2025-01-06 12:30:18.248778+00');
+INSERT INTO public.belay_jobs VALUES (11, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.290775+00', NULL, NULL, NULL, NULL, '3e3724e2f660457286d6e26805954c26', '1', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.824771+00', '2025-01-06 12:30:17.409983+00', NULL);
+INSERT INTO public.belay_jobs VALUES (21, 'tasks.confirm', 'celery', 'succeeded', '{"args": "[[]]", "kwargs": "{}", "message": {"body": "[[[]], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": null, \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.confirm\", \"id\": \"finished\", \"shadow\": null, \"eta\": null, \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 0, \"timelimit\": [null, null], \"root_id\": \"finished\", \"parent_id\": null, \"argsrepr\": \"[[]]\", \"kwargsrepr\": \"{}\", \"origin\": \"gen19116@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"reply_to": "9aace883-5181-3171-a4de-6ff0715ce150", "delivery_mode": 2, "correlation_id": "finished"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:07.128525+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'celery:finished', 'always', NULL, NULL, NULL, 0, 0, '\x7b22737461747573223a2253554343455353222c22726573756c74223a5b226f6c64225d2c2274726163656261636b223a6e756c6c2c226368696c6472656e223a5b5d2c22646174655f646f6e65223a22323032362d31322d32385432333a35353a30342e3036323738342b30303a3030222c227461736b5f6964223a2266696e6973686564227d', '[]', false, '2025-01-06 12:30:07.128525+00', '2025-01-06 12:30:17.409983+00', '2025-01-06 12:30:18.573058+00');
+INSERT INTO public.belay_jobs VALUES (13, 'studio.threaded', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.786876+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.027556+00', '2025-01-06 12:30:17.409983+00', NULL);
+INSERT INTO public.belay_jobs VALUES (32, 'shop.part', 'default', 'succeeded', '{"slow": false}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:18.30461+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:3:parts:0', 'always', 3, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:18.30461+00', '2025-01-06 12:30:46.455821+00', '2025-01-06 12:30:46.569855+00');
+INSERT INTO public.belay_jobs VALUES (28, 'market.trip', 'default', 'cancelled', '{"city": "Oslo"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:28', 'paid', NULL, NULL, '{}', '{}', NULL, NULL, 'Oslo', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[{"reason": "cancelled"}]', false, '2025-01-06 12:30:07.472303+00', '2025-01-06 12:30:46.455821+00', '2025-01-06 12:30:54.756244+00');
+INSERT INTO public.belay_jobs VALUES (14, 'studio.nested', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:14', 'answer', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:07.036011+00', '2025-01-06 12:30:17.409983+00', NULL);
+INSERT INTO public.belay_jobs VALUES (29, 'market.trip', 'default', 'cancelled', '{"city": "Rome"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:29', 'paid', NULL, NULL, '{}', '{}', NULL, NULL, 'Rome', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[{"reason": "cancelled"}]', false, '2025-01-06 12:30:07.502939+00', '2025-01-06 12:30:46.455821+00', '2025-01-06 13:00:06.904995+00');
+INSERT INTO public.belay_jobs VALUES (20, 'tasks.checkout', 'celery', 'ready', '{"args": "(datetime.date(2025, 2, 1),)", "kwargs": "{}", "message": {"body": "[[{\"__type__\": \"date\", \"__value__\": \"2025-02-01\"}], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": [{\"task\": \"tasks.confirm\", \"args\": [], \"kwargs\": {}, \"options\": {\"task_id\": \"confirm\", \"reply_to\": \"9aace883-5181-3171-a4de-6ff0715ce150\"}, \"subtask_type\": null, \"immutable\": false}], \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.checkout\", \"id\": \"checkout\", \"shadow\": null, \"eta\": null, \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 0, \"timelimit\": [null, null], \"root_id\": \"checkout\", \"parent_id\": null, \"argsrepr\": \"(datetime.date(2025, 2, 1),)\", \"kwargsrepr\": \"{}\", \"origin\": \"gen19116@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"reply_to": "9aace883-5181-3171-a4de-6ff0715ce150", "delivery_mode": 2, "correlation_id": "checkout"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '{}', 0, 1, 20, NULL, '2025-01-06 13:30:18.438663+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'celery:checkout', 'always', NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:18.828145Z", "type": "OSError", "error": "mail is down", "attempt": 1, "expected": true, "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 147, in _run_and_finish\n    value = self._run_user_code(attempt)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 175, in _run_user_code\n    return self._call(get_context(attempt))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/runner.py\", line 189, in _call_function\n    return attempt.call(partial(cancellation.call, attempt, function))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/context/attempt.py\", line 151, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/engine/execution/cancellation.py\", line 20, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/contrib/celery/bridge.py\", line 188, in run_task\n    return self._worker.run(task, ctx, message, call)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/contrib/celery/worker.py\", line 100, in run\n    return runner.run(Message.from_json(message), call)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpcev3nw3d/django_belay/contrib/celery/runner.py\", line 76, in run\n    self._run_message(message, last_event)\n  File \"/tmp/tmpcev3nw3d/django_belay/contrib/celery/runner.py\", line 136, in _run_message\n    self._finish(request, state, error)\n  File \"/tmp/tmpcev3nw3d/django_belay/contrib/celery/runner.py\", line 147, in _finish\n    self._retry(message, options, retry_at, (error.exc or error) if state == states.RETRY else error)\n  File \"/tmp/tmpcev3nw3d/django_belay/contrib/celery/runner.py\", line 171, in _retry\n    raise set_retry_time(error, retry_at)\nOSError: mail is down\n"}]', false, '2025-01-06 12:30:07.109755+00', '2025-01-06 12:30:17.409983+00', NULL);
+INSERT INTO public.belay_jobs VALUES (8, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:29.987568+00', NULL, NULL, NULL, NULL, 'import-110fe522d7de42ec904d5efd2af333af', 'clean', '{fetch}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.79572+00', '2025-01-06 12:30:29.422189+00', NULL);
+INSERT INTO public.belay_jobs VALUES (33, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:47.362921+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:3:parts:1', 'always', 3, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:18.30461+00', '2025-01-06 12:30:46.455821+00', NULL);
+INSERT INTO public.belay_jobs VALUES (35, 'market.mail', 'default', 'succeeded', '{"label": "recorded"}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:46.531424+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x227265636f7264656422', '[]', false, '2025-01-06 12:30:46.531424+00', '2025-01-06 12:31:04.300169+00', '2025-01-06 12:31:04.562537+00');
+INSERT INTO public.belay_jobs VALUES (34, 'studio.spender', 'default', 'ready', '{}', '{"$budget_ancestors": [18]}', 0, 0, 20, NULL, '2025-01-06 13:30:47.65217+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:18:spenders:0', 'always', 18, NULL, NULL, 250000, 0, NULL, '[]', false, '2025-01-06 12:30:30.125938+00', '2025-01-06 12:30:46.455821+00', NULL);
+INSERT INTO public.belay_jobs VALUES (37, 'studio.draft', 'default', 'ready', '{}', '{"$forked_from": {"job": 17, "step": "stamp#2"}}', 0, 0, 20, NULL, '2025-01-06 13:31:05.477311+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:54.648758+00', '2025-01-06 12:30:54.648758+00', NULL);
+INSERT INTO public.belay_jobs VALUES (39, 'market.recount', 'default', 'held', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 12:30:54.897489+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$debounce-next:3c49b5f577b323a62f921b9b966f55ea', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:54.83772+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (36, 'market.series', 'default', 'awaiting', '{"seen": [["one", "old"]]}', '{"$state": {"by": "old"}, "$continues": {"job": 27, "number": 1}, "$first_job": 27}', 0, 0, 20, NULL, NULL, NULL, NULL, 'series', 'resume', NULL, NULL, '{}', '{}', NULL, NULL, '$job:27', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:47.700897+00', '2025-01-06 12:31:04.300169+00', NULL);
+INSERT INTO public.belay_jobs VALUES (38, '$cleanup:market.trip', 'default', 'awaiting', '{"city": "Oslo"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'bank', 'refunded', NULL, NULL, '{}', '{}', NULL, NULL, '$cleanup:28:1', 'always', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:54.804061+00', '2025-01-06 12:31:04.300169+00', NULL);
+INSERT INTO public.belay_jobs VALUES (44, 'market.mail', 'default', 'succeeded', '{"label": "unrecorded"}', '{}', 0, 1, 20, NULL, '2025-01-06 12:59:54.647117+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$enqueue:6f00ec108696824665aea661b01e167b:0', 'always', NULL, NULL, NULL, 0, 0, '\x22756e7265636f7264656422', '[]', false, '2025-01-06 12:59:54.647117+00', '2025-01-06 12:59:54.745328+00', '2025-01-06 12:59:54.809822+00');
+INSERT INTO public.belay_jobs VALUES (41, 'market.killed_notifier', 'default', 'running', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:31:11.630074+00', '2025-01-06 13:00:29.238615+00', 'old:21389-43057a81:1', NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:31:11.630074+00', '2025-01-06 12:59:54.051055+00', NULL);
+INSERT INTO public.belay_jobs VALUES (42, 'shop.running', 'default', 'running', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:31:11.938439+00', '2025-01-06 13:00:29.238615+00', 'old:21389-43057a81:1', NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, 1000000, NULL, 250000, 10, NULL, '[]', false, '2025-01-06 12:31:11.938439+00', '2025-01-06 12:59:54.051055+00', NULL);
+INSERT INTO public.belay_jobs VALUES (43, 'studio.concurrent', 'default', 'running', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:31:11.959818+00', '2025-01-06 13:00:29.238615+00', 'old:21389-43057a81:1', NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:31:11.959818+00', '2025-01-06 12:59:54.051055+00', NULL);
+INSERT INTO public.belay_jobs VALUES (45, 'shop.hourly', 'default', 'succeeded', '{"label": "stock"}', '{}', 0, 1, 20, NULL, '2025-01-06 13:00:00.154144+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', 'hourly', '2025-01-06 13:00:00+00', NULL, NULL, NULL, NULL, NULL, 0, 0, '\x5b2273746f636b222c226f6c64225d', '[]', false, '2025-01-06 13:00:00.154144+00', '2025-01-06 13:00:00.184102+00', '2025-01-06 13:00:00.198653+00');
+INSERT INTO public.belay_meta VALUES (1, 1);
+INSERT INTO public.belay_meta VALUES (2, 1);
+INSERT INTO public.belay_meta VALUES (3, 1);
+INSERT INTO public.belay_queues VALUES ('reports', '{"limit": 3}', '2025-01-06 12:30:06.85195+00');
+INSERT INTO public.belay_signals VALUES ('job:2', 'first', '"old"', '2025-01-06 12:30:06.685536+00');
+INSERT INTO public.belay_signals VALUES ('$receipt', '92bea4d52a1d53f0c8111edf39e26a89:3fc4ccfe745870e2c0d99f71f30ff065', '{}', '2025-01-06 12:30:07.304432+00');
+INSERT INTO public.belay_signals VALUES ('$inbox', '92bea4d52a1d53f0c8111edf39e26a89:0000000000000000002:3fc4ccfe745870e2c0d99f71f30ff065', '{"id": "3fc4ccfe745870e2c0d99f71f30ff065", "to": 24, "address": "mailbox", "payload": "two"}', '2025-01-06 12:30:07.304432+00');
+INSERT INTO public.belay_signals VALUES ('$inbox', 'cca62d76f7bba2ad62cbf2e042c680e4:0000000000000000002:19a27f07a14baeb7d7296f47c133eb07', '{"id": "19a27f07a14baeb7d7296f47c133eb07", "to": 27, "address": "$job:27", "payload": "two"}', '2025-01-06 12:30:07.344217+00');
+INSERT INTO public.belay_signals VALUES ('$receipt', '92bea4d52a1d53f0c8111edf39e26a89:8b5b9db0c13db24256c829aa364aa90c', '{}', '2025-01-06 12:30:07.392821+00');
+INSERT INTO public.belay_signals VALUES ('$inbox', '92bea4d52a1d53f0c8111edf39e26a89:0000000000000000003:8b5b9db0c13db24256c829aa364aa90c', '{"id": "8b5b9db0c13db24256c829aa364aa90c", "to": 24, "address": "mailbox", "payload": "three"}', '2025-01-06 12:30:07.392821+00');
+INSERT INTO public.belay_signals VALUES ('$inbox:92bea4d52a1d53f0c8111edf39e26a89', '$message', 'null', '2025-01-06 12:30:07.392821+00');
+INSERT INTO public.belay_signals VALUES ('$inbox', 'cca62d76f7bba2ad62cbf2e042c680e4:0000000000000000003:31799365f536d16d6236c7dc91602e59', '{"id": "31799365f536d16d6236c7dc91602e59", "to": 27, "address": "$job:27", "payload": "three"}', '2025-01-06 12:30:07.436216+00');
+INSERT INTO public.belay_signals VALUES ('$inbox:cca62d76f7bba2ad62cbf2e042c680e4', '$message', 'null', '2025-01-06 12:30:07.436216+00');
+INSERT INTO public.belay_signals VALUES ('celery:checkout', 'state', '{"data": "{\"status\": \"RETRY\", \"result\": {\"exc_type\": \"OSError\", \"exc_message\": [\"mail is down\"], \"exc_module\": \"builtins\"}, \"traceback\": \"Traceback (most recent call last):\\n  File \\\"/tmp/tmpcev3nw3d/celery/app/trace.py\\\", line 564, in trace_task\\n    R = retval = fun(*args, **kwargs)\\n                 ^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmpcev3nw3d/celery/app/trace.py\\\", line 883, in __protected_call__\\n    return self.run(*args, **kwargs)\\n           ^^^^^^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmpcev3nw3d/on_postgres/studio/jobs.py\\\", line 146, in checkout\\n    raise self.retry(exc=OSError(\\\"mail is down\\\"), eta=conf.clock().now() + timedelta(hours=1))\\n          ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmpcev3nw3d/celery/app/task.py\\\", line 963, in retry\\n    raise ret\\ncelery.exceptions.Retry: Retry at 2025-01-06 13:30:18.438663+00:00: OSError(''mail is down'')\\n\", \"children\": [[[\"checkout\", null], null]], \"date_done\": null, \"task_id\": \"checkout\"}", "is_base64": false, "overrides_job": false}', '2025-01-06 12:30:18.729096+00');
+INSERT INTO public.belay_signals VALUES ('$receipt', '92bea4d52a1d53f0c8111edf39e26a89:7692c3ad3540bb803c020b3aee66cd88', '{"job": 24, "reply": "old"}', '2025-01-06 12:30:30.154959+00');
+INSERT INTO public.belay_signals VALUES ('$waiters:auction:closed 1', '22', '{}', '2025-01-06 12:30:30.650759+00');
+INSERT INTO public.belay_signals VALUES ('job:27', '$state', '{"by": "old"}', '2025-01-06 12:30:46.545204+00');
+INSERT INTO public.belay_signals VALUES ('job:14', 'answer', '"old"', '2025-01-06 12:30:54.59324+00');
+INSERT INTO public.belay_signals VALUES ('job:16', 'approval#1', '"answered"', '2025-01-06 12:30:54.695541+00');
+INSERT INTO public.belay_signals VALUES ('job:22', 'bid 1', '"old"', '2025-01-06 12:30:54.71517+00');
+INSERT INTO public.belay_signals VALUES ('job:23', 'c', '"c"', '2025-01-06 12:30:54.729553+00');
+INSERT INTO public.belay_signals VALUES ('job:23', '$waits', '{"a": [["job:23", null]], "b": [["job:23", null]]}', '2025-01-06 12:31:05.721836+00');
+INSERT INTO public.belay_signals VALUES ('job:22', '$waits', '{"bid 2": [["job:22", null]], "closed 2": [["auction", null], ["job:22", null]]}', '2025-01-06 12:31:05.954321+00');
+INSERT INTO public.belay_signals VALUES ('$waiters:auction:closed 2', '22', '{}', '2025-01-06 12:31:05.954321+00');
+INSERT INTO public.belay_steps VALUES (11, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3239303737355a22', 0, 0, '2025-01-06 12:30:18.291033+00');
+INSERT INTO public.belay_steps VALUES (20, 1, 'stamp#1', '\x7b222463616c6c223a7b226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261313439386636623036316533333665227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.318287+00');
+INSERT INTO public.belay_steps VALUES (2, 1, '$await:first:1', '\x7b227061796c6f6164223a226f6c64222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a30362e3638353533365a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:18.339108+00');
+INSERT INTO public.belay_steps VALUES (13, 1, '$started:task-f056b1f46206[1]', '\x7b222463616c6c223a7b226e616d65223a227461736b2d6630353662316634363230365b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:18.346166+00');
+INSERT INTO public.belay_steps VALUES (1, 1, 'first', '\x226f6c6422', 0, 0, '2025-01-06 12:30:18.408742+00');
+INSERT INTO public.belay_steps VALUES (14, 1, '$started:interview#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331225d2c226e616d65223a22696e746572766965772331222c226174223a222331222c2261726773223a7b7d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:18.445342+00');
+INSERT INTO public.belay_steps VALUES (1, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3532303934335a22', 0, 0, '2025-01-06 12:30:18.521143+00');
+INSERT INTO public.belay_steps VALUES (2, 2, '$await:second:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.458251+00');
+INSERT INTO public.belay_steps VALUES (3, 1, '$spawn:parts', '\x5b33322c33335d', 0, 0, '2025-01-06 12:30:18.47222+00');
+INSERT INTO public.belay_steps VALUES (13, 2, 'task-f056b1f46206[1]/stamp#1', '\x7b222463616c6c223a7b226e616d65223a227461736b2d6630353662316634363230365b315d2f7374616d702331222c226174223a227461736b2d6630353662316634363230365b315d2331222c2261726773223a7b226c6162656c223a2266363939343565336437623438633635227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.470051+00');
+INSERT INTO public.belay_steps VALUES (14, 2, '$started:interview#1/ask#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d2c226e616d65223a22696e7465727669657723312f61736b2331222c226174223a22696e7465727669657723312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:18.594272+00');
+INSERT INTO public.belay_steps VALUES (14, 3, 'interview#1/ask#1/stamp#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d2c226e616d65223a22696e7465727669657723312f61736b23312f7374616d702331222c226174223a22696e7465727669657723312f61736b23312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.624729+00');
+INSERT INTO public.belay_steps VALUES (13, 3, '$started:task-fbdf48ab02db[1]', '\x7b222463616c6c223a7b226e616d65223a227461736b2d6662646634386162303264625b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:18.658601+00');
+INSERT INTO public.belay_steps VALUES (3, 2, '$await:$children:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22737061776e73223a5b227061727473225d7d', 0, 0, '2025-01-06 12:30:18.680288+00');
+INSERT INTO public.belay_steps VALUES (14, 4, '$nested:interview#1/ask#1/$await:answer:1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d7d2c2276616c7565223a7b2273746570223a222461776169743a616e737765723a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:18.685656+00');
+INSERT INTO public.belay_steps VALUES (13, 4, 'task-fbdf48ab02db[1]/stamp#1', '\x7b222463616c6c223a7b226e616d65223a227461736b2d6662646634386162303264625b315d2f7374616d702331222c226174223a227461736b2d6662646634386162303264625b315d2331222c2261726773223a7b226c6162656c223a2232336334376638366465633932613463227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.700776+00');
+INSERT INTO public.belay_steps VALUES (14, 5, '$await:answer:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.748876+00');
+INSERT INTO public.belay_steps VALUES (13, 5, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3738363837365a22', 0, 0, '2025-01-06 12:30:18.787117+00');
+INSERT INTO public.belay_steps VALUES (22, 1, '$nested:ctx.first#1/bid/$await:bid 1:1', '\x7b222463616c6c223a7b22696e223a5b226374782e66697273742331222c226374782e666972737423312f626964225d7d2c2276616c7565223a7b2273746570223a222461776169743a62696420313a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:29.96836+00');
+INSERT INTO public.belay_steps VALUES (8, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a32392e3938373536385a22', 0, 0, '2025-01-06 12:30:29.988163+00');
+INSERT INTO public.belay_steps VALUES (22, 2, '$nested:ctx.first#1/closed/$await:closed 1:1', '\x7b222463616c6c223a7b22696e223a5b226374782e66697273742331222c226374782e666972737423312f636c6f736564225d7d2c2276616c7565223a7b2273746570223a222461776169743a636c6f73656420313a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:30.035312+00');
+INSERT INTO public.belay_steps VALUES (16, 1, '$started:approval#1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2331225d2c226e616d65223a22617070726f76616c2331222c226174223a222331222c2261726773223a7b2270726f6d7074223a2263393333383362636532363534326565227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:30.046207+00');
+INSERT INTO public.belay_steps VALUES (24, 1, '$await:$message:1', '\x7b227061796c6f6164223a7b226964223a223736393263336164333534306262383033633032306233616565363663643838222c227061796c6f6164223a226f6e65227d2c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a30372e3234303032335a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:30.069804+00');
+INSERT INTO public.belay_steps VALUES (25, 1, 'do#1', '\x7b222463616c6c223a7b226e616d65223a22646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2238303063356633666566313737356538227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:30.100015+00');
+INSERT INTO public.belay_steps VALUES (16, 2, '$approval:approval#1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b2270726f6d7074223a22526566756e64206f7264657220313f222c22756e74696c223a6e756c6c2c22666f726d223a2273747564696f2e6a6f62732e526566756e64466f726d227d7d', 0, 0, '2025-01-06 12:30:30.138629+00');
+INSERT INTO public.belay_steps VALUES (22, 3, '$nested:ctx.first#1/expired/$sleep:deadline 1', '\x7b222463616c6c223a7b22696e223a5b226374782e66697273742331222c226374782e666972737423312f65787069726564225d7d2c2276616c7565223a7b2273746570223a2224736c6565703a646561646c696e652031222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:30.092944+00');
+INSERT INTO public.belay_steps VALUES (15, 1, 'quote#1', '\x7b222463616c6c223a7b226e616d65223a2271756f74652331222c226174223a222331222c2261726773223a7b22647565223a2266373935343430353963396334383431222c226c696e6573223a2236663064316161353132653430373733227d7d2c2276616c7565223a7b22616d6f756e74223a22392e3930222c22647565223a22323032352d30322d3031227d7d', 0, 0, '2025-01-06 12:30:30.171651+00');
+INSERT INTO public.belay_steps VALUES (17, 1, 'stamp#1', '\x7b222463616c6c223a7b226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261333232326639613032383135323139227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:30.14822+00');
+INSERT INTO public.belay_steps VALUES (23, 1, '$await:a:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:30.139552+00');
+INSERT INTO public.belay_steps VALUES (16, 3, '$nested:approval#1/$await:approval#1:1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b2273746570223a222461776169743a617070726f76616c23313a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:30.208284+00');
+INSERT INTO public.belay_steps VALUES (18, 1, '$spawn:spenders', '\x5b33345d', 0, 0, '2025-01-06 12:30:30.207525+00');
+INSERT INTO public.belay_steps VALUES (22, 4, '$sleep:deadline 1', '\x22323132342d31322d31335431323a33303a33302e3039323833305a22', 0, 0, '2025-01-06 12:30:30.210815+00');
+INSERT INTO public.belay_steps VALUES (25, 2, '$await:resume:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:30.218589+00');
+INSERT INTO public.belay_steps VALUES (15, 2, '$failed:decline#2', '\x7b222463616c6c223a7b22696e223a5b226465636c696e652332225d2c226e616d65223a226465636c696e652332222c226174223a222332222c2261726773223a7b7d7d2c2276616c7565223a7b226572726f72223a7b2274797065223a224c6f6f6b75704572726f72222c226d657373616765223a226f6c64222c22636c6173736573223a5b226275696c74696e733a4c6f6f6b75704572726f72222c226275696c74696e733a457863657074696f6e225d2c2261747472696275746573223a7b2261726773223a5b227475706c65222c5b5b22737472222c225c226f6c645c22225d5d5d2c225f62656c61795f7374657073223a5b226c697374222c5b5b22737472222c225c226465636c696e6523325c22225d5d5d7d7d7d7d', 0, 0, '2025-01-06 12:30:30.232678+00');
+INSERT INTO public.belay_steps VALUES (18, 2, '$await:$children:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22737061776e73223a5b227370656e64657273225d7d', 0, 0, '2025-01-06 12:30:30.243312+00');
+INSERT INTO public.belay_steps VALUES (24, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a33302e3234323730305a22', 0, 0, '2025-01-06 12:30:30.242831+00');
+INSERT INTO public.belay_steps VALUES (17, 2, 'stamp#2', '\x7b222463616c6c223a7b226e616d65223a227374616d702332222c226174223a222332222c2261726773223a7b226c6162656c223a2264643436353337646436363630393632227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:30.229204+00');
+INSERT INTO public.belay_steps VALUES (23, 2, '$await:b:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:30.229977+00');
+INSERT INTO public.belay_steps VALUES (23, 3, '$await:c:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:30.521936+00');
+INSERT INTO public.belay_steps VALUES (16, 4, '$await:approval#1:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:30.526912+00');
+INSERT INTO public.belay_steps VALUES (22, 5, '$await:bid 1:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:30.587266+00');
+INSERT INTO public.belay_steps VALUES (15, 3, '$retry:charge#3:1', '\x7b222463616c6c223a7b22696e223a5b226368617267652333225d2c226e616d65223a226368617267652333222c226174223a222333222c2261726773223a7b2263617264223a2239346130366438353966636662663538227d7d2c2276616c7565223a7b226572726f72223a7b2274797065223a22436f6e6e656374696f6e4572726f72222c226d657373616765223a22222c22636c6173736573223a5b226275696c74696e733a436f6e6e656374696f6e4572726f72222c226275696c74696e733a4f534572726f72222c226275696c74696e733a457863657074696f6e225d2c2261747472696275746573223a7b2261726773223a5b227475706c65222c5b5d5d2c225f62656c61795f7374657073223a5b226c697374222c5b5b22737472222c225c2263686172676523335c22225d5d5d7d7d2c22756e74696c223a22323032352d30312d30365431333a33303a33302e3539343038355a227d7d', 0, 0, '2025-01-06 12:30:30.59438+00');
+INSERT INTO public.belay_steps VALUES (22, 6, '$await:closed 1:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:30.620275+00');
+INSERT INTO public.belay_steps VALUES (19, 1, 'clerk#1', '\x7b222463616c6c223a7b226e616d65223a22636c65726b2331222c226174223a222331222c2261726773223a7b22757365725f70726f6d7074223a2265663636326230323537346432323561222c2264657073223a2264633933376235393839323630346635227d7d2c2276616c7565223a22636c65726b2331227d', 0, 0, '2025-01-06 12:30:34.245819+00');
+INSERT INTO public.belay_steps VALUES (19, 3, 'clerk#1/pyd_ai_7ca4b66ab566403fa5d0013b6ddcccdd/look_up#1', '\x7b222463616c6c223a7b226e616d65223a22636c65726b23312f7079645f61695f37636134623636616235363634303366613564303031336236646463636364642f6c6f6f6b5f75702331222c226174223a22636c65726b23312f7079645f61695f37636134623636616235363634303366613564303031336236646463636364642331222c2261726773223a7b7d7d2c2276616c7565223a7b2272657475726e5f76616c7565223a226f6c642f6f6c64222c22636f6e74656e74223a6e756c6c2c226d65746164617461223a6e756c6c2c22746f6f6c73223a6e756c6c2c226b696e64223a22746f6f6c2d72657475726e222c2269735f706c61696e223a747275657d7d', 0, 0, '2025-01-06 12:30:35.130377+00');
+INSERT INTO public.belay_steps VALUES (19, 7, '$sleep:nap', '\x22323032352d30312d30365431333a33303a33352e3231373235355a22', 0, 0, '2025-01-06 12:30:35.224399+00');
+INSERT INTO public.belay_steps VALUES (19, 2, 'clerk#1/model#1', '\x7b222463616c6c223a7b226e616d65223a22636c65726b23312f6d6f64656c2331222c226174223a22636c65726b23312331222c2261726773223a7b7d7d2c2276616c7565223a7b227061727473223a5b7b22746f6f6c5f6e616d65223a226c6f6f6b5f7570222c2261726773223a7b227475726e223a302c226279223a226f6c64227d2c22746f6f6c5f63616c6c5f6964223a227079645f61695f3763613462363661623536363430336661356430303133623664646363636464222c22746f6f6c5f6b696e64223a6e756c6c2c2275695f7669736962696c697479223a6e756c6c2c226964223a6e756c6c2c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c22706172745f6b696e64223a22746f6f6c2d63616c6c227d5d2c227573616765223a7b22696e7075745f746f6b656e73223a35342c2263616368655f77726974655f746f6b656e73223a302c2263616368655f77726974655f31685f746f6b656e73223a302c2263616368655f726561645f746f6b656e73223a302c226f75747075745f746f6b656e73223a372c226f75747075745f726561736f6e696e675f746f6b656e73223a302c22696e7075745f617564696f5f746f6b656e73223a302c2263616368655f617564696f5f726561645f746f6b656e73223a302c226f75747075745f617564696f5f746f6b656e73223a302c22617564696f5f7365636f6e6473223a302e302c2264657461696c73223a7b7d2c22636f7374223a6e756c6c7d2c226d6f64656c5f6e616d65223a2266756e6374696f6e3a726573706f6e643a222c226d6f64656c5f6964223a6e756c6c2c2274696d657374616d70223a22323032362d31322d32385432333a35353a32302e3032393731385a222c22726571756573745f74696d657374616d70223a22323032362d31322d32385432333a35353a32302e3032383235385a222c226475726174696f6e223a225054302e30303230353953222c226b696e64223a22726573706f6e7365222c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f75726c223a6e756c6c2c2270726963696e675f70726f7669646572223a6e756c6c2c2263616e6f6e6963616c5f73797374656d223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c2270726f76696465725f726573706f6e73655f6964223a6e756c6c2c2266696e6973685f726561736f6e223a6e756c6c2c2272756e5f6964223a6e756c6c2c22636f6e766572736174696f6e5f6964223a6e756c6c2c226d65746164617461223a6e756c6c2c22776f726b73706163655f726566223a6e756c6c2c22686973746f72795f646967657374223a6e756c6c2c226661696c65645f617474656d707473223a6e756c6c2c227374617465223a22636f6d706c657465227d7d', 0, 61, '2025-01-06 12:30:35.091086+00');
+INSERT INTO public.belay_steps VALUES (19, 5, '$started:clerk#1/pyd_ai_17022eeac0cf49b6940a9f50066338eb/look_up#1', '\x7b222463616c6c223a7b22696e223a5b22636c65726b23312f7079645f61695f31373032326565616330636634396236393430613966353030363633333865622f6c6f6f6b5f75702331225d2c226e616d65223a22636c65726b23312f7079645f61695f31373032326565616330636634396236393430613966353030363633333865622f6c6f6f6b5f75702331222c226174223a22636c65726b23312f7079645f61695f31373032326565616330636634396236393430613966353030363633333865622331222c2261726773223a7b7d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:35.217376+00');
+INSERT INTO public.belay_steps VALUES (19, 4, 'clerk#1/model#2', '\x7b222463616c6c223a7b226e616d65223a22636c65726b23312f6d6f64656c2332222c226174223a22636c65726b23312332222c2261726773223a7b7d7d2c2276616c7565223a7b227061727473223a5b7b22746f6f6c5f6e616d65223a226c6f6f6b5f7570222c2261726773223a7b227475726e223a312c226279223a226f6c64227d2c22746f6f6c5f63616c6c5f6964223a227079645f61695f3137303232656561633063663439623639343061396635303036363333386562222c22746f6f6c5f6b696e64223a6e756c6c2c2275695f7669736962696c697479223a6e756c6c2c226964223a6e756c6c2c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c22706172745f6b696e64223a22746f6f6c2d63616c6c227d5d2c227573616765223a7b22696e7075745f746f6b656e73223a35352c2263616368655f77726974655f746f6b656e73223a302c2263616368655f77726974655f31685f746f6b656e73223a302c2263616368655f726561645f746f6b656e73223a302c226f75747075745f746f6b656e73223a31342c226f75747075745f726561736f6e696e675f746f6b656e73223a302c22696e7075745f617564696f5f746f6b656e73223a302c2263616368655f617564696f5f726561645f746f6b656e73223a302c226f75747075745f617564696f5f746f6b656e73223a302c22617564696f5f7365636f6e6473223a302e302c2264657461696c73223a7b7d2c22636f7374223a6e756c6c7d2c226d6f64656c5f6e616d65223a2266756e6374696f6e3a726573706f6e643a222c226d6f64656c5f6964223a6e756c6c2c2274696d657374616d70223a22323032362d31322d32385432333a35353a32302e3732353730355a222c22726571756573745f74696d657374616d70223a22323032362d31322d32385432333a35353a32302e3732343836365a222c226475726174696f6e223a225054302e30303334313353222c226b696e64223a22726573706f6e7365222c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f75726c223a6e756c6c2c2270726963696e675f70726f7669646572223a6e756c6c2c2263616e6f6e6963616c5f73797374656d223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c2270726f76696465725f726573706f6e73655f6964223a6e756c6c2c2266696e6973685f726561736f6e223a6e756c6c2c2272756e5f6964223a6e756c6c2c22636f6e766572736174696f6e5f6964223a6e756c6c2c226d65746164617461223a6e756c6c2c22776f726b73706163655f726566223a6e756c6c2c22686973746f72795f646967657374223a6e756c6c2c226661696c65645f617474656d707473223a6e756c6c2c227374617465223a22636f6d706c657465227d7d', 0, 69, '2025-01-06 12:30:35.182227+00');
+INSERT INTO public.belay_steps VALUES (19, 6, '$nested:clerk#1/pyd_ai_17022eeac0cf49b6940a9f50066338eb/look_up#1/$sleep:nap', '\x7b222463616c6c223a7b22696e223a5b22636c65726b23312f7079645f61695f31373032326565616330636634396236393430613966353030363633333865622f6c6f6f6b5f75702331225d7d2c2276616c7565223a7b2273746570223a2224736c6565703a6e6170222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:35.220556+00');
+INSERT INTO public.belay_steps VALUES (26, 1, '$effects:58f03498151d49758b8838f7323724d4', '\x7b222463616c6c223a7b7d2c2276616c7565223a7b22756e66696e6973686564223a5b5d2c22303032636238343466333462313333623a30223a5b33352c227265616479222c66616c73652c6e756c6c5d2c22393132386433663466343436643462373a30223a6e756c6c7d7d', 0, 0, '2025-01-06 12:30:47.365344+00');
+INSERT INTO public.belay_steps VALUES (28, 1, '$cleanup:needed', '\x7b222463616c6c223a7b7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:47.394058+00');
+INSERT INTO public.belay_steps VALUES (33, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a34372e3336323932315a22', 0, 0, '2025-01-06 12:30:47.363138+00');
+INSERT INTO public.belay_steps VALUES (27, 1, '$effects:7613d0b9118a44cb9e9fbbecebdd6add', '\x7b222463616c6c223a7b7d2c2276616c7565223a7b22756e66696e6973686564223a5b5d2c22666163306462393435343735323166613a30223a2232373336636364646432373466326634227d7d', 0, 0, '2025-01-06 12:30:47.461485+00');
+INSERT INTO public.belay_steps VALUES (29, 1, '$cleanup:needed', '\x7b222463616c6c223a7b7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:47.438491+00');
+INSERT INTO public.belay_steps VALUES (26, 2, 'id', '\x3335', 0, 0, '2025-01-06 12:30:47.485638+00');
+INSERT INTO public.belay_steps VALUES (26, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a34372e3534383334305a22', 0, 0, '2025-01-06 12:30:47.548552+00');
+INSERT INTO public.belay_steps VALUES (29, 2, 'do#1', '\x7b222463616c6c223a7b226e616d65223a22646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2264613434333262343432663734653364227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:47.569376+00');
+INSERT INTO public.belay_steps VALUES (28, 2, 'do#1', '\x7b222463616c6c223a7b226e616d65223a22646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2262333664653434376466343063336236227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:47.526953+00');
+INSERT INTO public.belay_steps VALUES (34, 1, 'pay#1', '\x7b222463616c6c223a7b226e616d65223a227061792331222c226174223a222331222c2261726773223a7b226c6162656c223a2233356231323230646164663664393133227d7d2c2276616c7565223a226f6c64227d', 250000, 0, '2025-01-06 12:30:47.553969+00');
+INSERT INTO public.belay_steps VALUES (27, 2, '$await:$message:1', '\x7b227061796c6f6164223a7b226964223a226438396266353261333366383435326535343631636264383966646635333838222c227061796c6f6164223a226f6e65227d2c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a30372e3237373836375a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:47.57453+00');
+INSERT INTO public.belay_steps VALUES (28, 3, '$await:paid:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:47.631904+00');
+INSERT INTO public.belay_steps VALUES (29, 3, '$await:paid:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:47.632702+00');
+INSERT INTO public.belay_steps VALUES (34, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a34372e3635323137305a22', 0, 0, '2025-01-06 12:30:47.65237+00');
+INSERT INTO public.belay_steps VALUES (37, 1, 'stamp#1', '\x7b222463616c6c223a7b226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261333232326639613032383135323139227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:54.648758+00');
+INSERT INTO public.belay_steps VALUES (16, 5, '$answer:approval#1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b22617070726f766564223a747275652c226279223a226f6c64222c226174223a22323032352d30312d30365431323a33303a35342e3638303939395a222c22636f6d6d656e74223a22222c2264617461223a7b22616d6f756e74223a7b2224446563696d616c223a22392e3930227d7d2c2274696d65645f6f7574223a66616c73657d7d', 0, 0, '2025-01-06 12:30:54.681381+00');
+INSERT INTO public.belay_steps VALUES (28, 4, '$cleanup:handled:1', '\x3338', 0, 0, '2025-01-06 12:30:54.804061+00');
+INSERT INTO public.belay_steps VALUES (37, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33313a30352e3437373331315a22', 0, 0, '2025-01-06 12:31:05.477442+00');
+INSERT INTO public.belay_steps VALUES (28, 5, '$cleanup:started', '\x31', 0, 0, '2025-01-06 12:31:05.488141+00');
+INSERT INTO public.belay_steps VALUES (36, 1, '$await:resume:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:31:05.498746+00');
+INSERT INTO public.belay_steps VALUES (38, 1, 'do#2', '\x7b222463616c6c223a7b226e616d65223a22646f2332222c226174223a222332222c2261726773223a7b226c6162656c223a2233393661383837653931623533383839227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:31:05.553182+00');
+INSERT INTO public.belay_steps VALUES (14, 6, '$await:answer:1', '\x7b227061796c6f6164223a226f6c64222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a35342e3539333234305a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:31:05.624922+00');
+INSERT INTO public.belay_steps VALUES (14, 7, 'interview#1/ask#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331225d2c226e616d65223a22696e7465727669657723312f61736b2331222c226174223a22696e7465727669657723312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a5b226f6c64222c226f6c64225d7d', 0, 0, '2025-01-06 12:31:05.65643+00');
+INSERT INTO public.belay_steps VALUES (16, 6, '$await:approval#1:1', '\x7b227061796c6f6164223a22616e737765726564222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a35342e3638313338315a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:31:05.643575+00');
+INSERT INTO public.belay_steps VALUES (23, 4, '$await:c:1', '\x7b227061796c6f6164223a2263222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a35342e3732393535335a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:31:05.643351+00');
+INSERT INTO public.belay_steps VALUES (22, 7, '$await:bid 1:1', '\x7b227061796c6f6164223a226f6c64222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a35342e3731353137305a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:31:05.584458+00');
+INSERT INTO public.belay_steps VALUES (38, 2, '$await:refunded:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:31:05.63033+00');
+INSERT INTO public.belay_steps VALUES (22, 8, 'ctx.first#1', '\x7b222463616c6c223a7b7d2c2276616c7565223a22626964227d', 0, 0, '2025-01-06 12:31:05.689552+00');
+INSERT INTO public.belay_steps VALUES (14, 8, '$started:interview#1/ask#2', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d2c226e616d65223a22696e7465727669657723312f61736b2332222c226174223a22696e7465727669657723312332222c2261726773223a7b226c6162656c223a2233383238653266343232633036623765227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:31:05.721333+00');
+INSERT INTO public.belay_steps VALUES (16, 7, 'approval#1', '\x7b222463616c6c223a7b226e616d65223a22617070726f76616c2331222c226174223a222331222c2261726773223a7b2270726f6d7074223a2263393333383362636532363534326565227d7d2c2276616c7565223a7b22617070726f766564223a747275652c226279223a226f6c64222c226174223a22323032352d30312d30365431323a33303a35342e3638303939395a222c22636f6d6d656e74223a22222c2264617461223a7b22616d6f756e74223a7b2224446563696d616c223a22392e3930227d7d2c2274696d65645f6f7574223a66616c73657d7d', 0, 0, '2025-01-06 12:31:05.737736+00');
+INSERT INTO public.belay_steps VALUES (22, 9, '$nested:ctx.first#2/bid/$await:bid 2:1', '\x7b222463616c6c223a7b22696e223a5b226374782e66697273742332222c226374782e666972737423322f626964225d7d2c2276616c7565223a7b2273746570223a222461776169743a62696420323a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:31:05.748628+00');
+INSERT INTO public.belay_steps VALUES (14, 9, 'interview#1/ask#2/stamp#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d2c226e616d65223a22696e7465727669657723312f61736b23322f7374616d702331222c226174223a22696e7465727669657723312f61736b23322331222c2261726773223a7b226c6162656c223a2233383238653266343232633036623765227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:31:05.767597+00');
+INSERT INTO public.belay_steps VALUES (22, 10, '$nested:ctx.first#2/closed/$await:closed 2:1', '\x7b222463616c6c223a7b22696e223a5b226374782e66697273742332222c226374782e666972737423322f636c6f736564225d7d2c2276616c7565223a7b2273746570223a222461776169743a636c6f73656420323a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:31:05.778981+00');
+INSERT INTO public.belay_steps VALUES (14, 10, '$nested:interview#1/ask#2/$await:answer:1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d7d2c2276616c7565223a7b2273746570223a222461776169743a616e737765723a32222c226e756d626572223a327d7d', 0, 0, '2025-01-06 12:31:05.785054+00');
+INSERT INTO public.belay_steps VALUES (16, 8, '$started:approval#2', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2332225d2c226e616d65223a22617070726f76616c2332222c226174223a222332222c2261726773223a7b2270726f6d7074223a2238656634373138343738646162613264227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:31:05.788217+00');
+INSERT INTO public.belay_steps VALUES (14, 11, '$await:answer:2:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a22323032352d30312d30365431323a33303a35342e3539333234305a222c22617474656d7074223a317d', 0, 0, '2025-01-06 12:31:05.805134+00');
+INSERT INTO public.belay_steps VALUES (16, 9, '$approval:approval#2', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2332225d7d2c2276616c7565223a7b2270726f6d7074223a22526566756e64206f7264657220323f222c22756e74696c223a6e756c6c2c22666f726d223a2273747564696f2e6a6f62732e526566756e64466f726d227d7d', 0, 0, '2025-01-06 12:31:05.806802+00');
+INSERT INTO public.belay_steps VALUES (22, 11, '$nested:ctx.first#2/expired/$sleep:deadline 2', '\x7b222463616c6c223a7b22696e223a5b226374782e66697273742332222c226374782e666972737423322f65787069726564225d7d2c2276616c7565223a7b2273746570223a2224736c6565703a646561646c696e652032222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:31:05.80462+00');
+INSERT INTO public.belay_steps VALUES (16, 10, '$nested:approval#2/$await:approval#2:1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2332225d7d2c2276616c7565223a7b2273746570223a222461776169743a617070726f76616c23323a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:31:05.826903+00');
+INSERT INTO public.belay_steps VALUES (22, 12, '$sleep:deadline 2', '\x22323132342d31322d31335431323a33313a30352e3830343435375a22', 0, 0, '2025-01-06 12:31:05.844295+00');
+INSERT INTO public.belay_steps VALUES (16, 11, '$await:approval#2:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:31:05.850236+00');
+INSERT INTO public.belay_steps VALUES (22, 13, '$await:bid 2:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:31:05.863714+00');
+INSERT INTO public.belay_steps VALUES (22, 14, '$await:closed 2:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:31:05.896443+00');
+INSERT INTO public.belay_steps VALUES (42, 1, 'first', '\x226f6c6422', 250000, 10, '2025-01-06 12:59:54.5777+00');
+INSERT INTO public.belay_steps VALUES (43, 1, '$started:process[1]', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:54.592743+00');
+INSERT INTO public.belay_steps VALUES (41, 1, 'do#1', '\x7b222463616c6c223a7b226e616d65223a22646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2262333232656433343565313966306563227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:54.582012+00');
+INSERT INTO public.belay_steps VALUES (43, 2, 'process[1]/download#1', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b315d2f646f776e6c6f61642331222c226174223a2270726f636573735b315d2331222c2261726773223a7b226e616d65223a2265333464316662373766343962626236227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:54.639947+00');
+INSERT INTO public.belay_steps VALUES (43, 3, '$started:process[3]', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b335d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:54.65695+00');
+INSERT INTO public.belay_steps VALUES (43, 4, '$started:process[2]', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b325d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:54.664257+00');
+INSERT INTO public.belay_steps VALUES (43, 5, 'process[3]/download#1', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b335d2f646f776e6c6f61642331222c226174223a2270726f636573735b335d2331222c2261726773223a7b226e616d65223a2239633235666536383934366230333565227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:54.670566+00');
+INSERT INTO public.belay_steps VALUES (43, 6, 'process[2]/download#1', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b325d2f646f776e6c6f61642331222c226174223a2270726f636573735b325d2331222c2261726773223a7b226e616d65223a2231393865363037333131353366633366227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:54.683329+00');
+INSERT INTO public.belay_steps VALUES (43, 7, 'process[3]/translate#2', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b335d2f7472616e736c6174652332222c226174223a2270726f636573735b335d2332222c2261726773223a7b226e616d65223a2239633235666536383934366230333565227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:54.714787+00');
+INSERT INTO public.belay_steps VALUES (43, 8, 'process[2]/translate#2', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b325d2f7472616e736c6174652332222c226174223a2270726f636573735b325d2332222c2261726773223a7b226e616d65223a2231393865363037333131353366633366227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:54.728601+00');
+INSERT INTO public.belay_x_cron_slots VALUES ('hourly', '2025-01-06 13:00:00+00', '2025-01-06 13:00:00.154144+00');
+INSERT INTO public.belay_x_crons VALUES ('hourly', 'Europe/Berlin', NULL);
+INSERT INTO public.belay_x_nodes VALUES ('old:19300-98e07aac', 'old', '2025-01-06 12:30:17.403856+00', '2025-01-06 12:30:17.425298+00', '2025-01-06 12:30:17.403856+00', '{"pid": 19300, "free": 100, "state": "stopped", "queues": {"celery": 2, "default": 10, "reports": 3}, "running": 0}');
+INSERT INTO public.belay_x_nodes VALUES ('old:19736-78492b5c', 'old', '2025-01-06 12:30:29.365885+00', '2025-01-06 12:30:34.608885+00', '2025-01-06 12:30:29.365885+00', '{"pid": 19736, "free": 100, "state": "stopped", "queues": {"celery": 2, "default": 10, "reports": 3}, "running": 0}');
+INSERT INTO public.belay_x_nodes VALUES ('old:20583-e39cff50', 'old', '2025-01-06 12:30:46.401752+00', '2025-01-06 12:30:46.836494+00', '2025-01-06 12:30:46.401752+00', '{"pid": 20583, "free": 100, "state": "stopped", "queues": {"celery": 2, "default": 10, "reports": 3}, "running": 0}');
+INSERT INTO public.belay_x_nodes VALUES ('old:21012-dd4aff9f', 'old', '2025-01-06 12:31:04.298665+00', '2025-01-06 12:31:04.469444+00', '2025-01-06 12:31:04.298665+00', '{"pid": 21012, "free": 100, "state": "stopped", "queues": {"celery": 2, "default": 10, "reports": 3}, "running": 0}');
+INSERT INTO public.belay_x_nodes VALUES ('old:21389-43057a81', 'old', '2025-01-06 12:59:54.044317+00', '2025-01-06 13:00:04.293005+00', '2025-01-06 13:00:03.715055+00', '{"pid": 21389, "ran": 2, "free": 97, "state": "ready", "stuck": 0, "queues": {"celery": 2, "default": 10, "reports": 3}, "running": 3}');
+INSERT INTO public.belay_x_queues VALUES ('reports', true, '2025-01-06 12:30:06.906738+00');
+INSERT INTO public.belay_x_rollup_writers VALUES ('9d1083141c4dd2fa979cc346bd6c37b9', 2, 1736166618);
+INSERT INTO public.belay_x_rollup_writers VALUES ('34b67cf74d4f2a588227a2e33ec842cc', 2, 1736166635);
+INSERT INTO public.belay_x_rollup_writers VALUES ('9181d8e292546e5aeb503d09c1e79cc1', 2, 1736166647);
+INSERT INTO public.belay_x_rollup_writers VALUES ('c25ed8e5523fa93b78be1f7887e9a560', 2, 1736166665);
+INSERT INTO public.belay_x_rollup_writers VALUES ('c07c0b0e8089ef1cbc9f7db47156fab9', 2, 1736168404);
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', '', '{"r29": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', 'tasks.confirm', '{"r29": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.awaiting', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.parent', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.sleeping', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.nested', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.threaded', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', '', '{"r29": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', 'tasks.confirm', '{"r29": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.awaiting', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.parent', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.sleeping', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.threaded', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', '', '{"r29": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', 'tasks.confirm', '{"r29": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.awaiting', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.parent', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.sleeping', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.threaded', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', '', '{"r29": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', 'tasks.confirm', '{"r29": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.awaiting', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.parent', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.sleeping', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.threaded', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', '', '{"r29": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', 'tasks.confirm', '{"r29": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.awaiting', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.parent', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.sleeping', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.threaded', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.nested', '{"r31": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.nested', '{"r31": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.mailbox', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.race', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.recount', '{"r30": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.task_race', '{"r32": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.nested', '{"r31": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.agent', '{"r39": 1, "w44": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.draft', '{"r31": 1, "w44": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.recovering', '{"r32": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.refund', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.sponsor', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, '', '', '{"r0": 5, "r29": 3, "r30": 1, "r31": 13, "r32": 6, "r39": 1, "w41": 12, "w43": 1, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 130, "retried": 2, "succeeded": 6, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', '', '{"r0": 5, "r29": 2, "r30": 1, "r31": 12, "r32": 6, "r39": 1, "w41": 10, "w43": 1, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 130, "retried": 1, "succeeded": 5, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r31": 1, "w41": 3, "w45": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, '', '', '{"r0": 6, "r29": 4, "r30": 2, "r31": 18, "r32": 6, "r39": 1, "w41": 18, "w43": 3, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 130, "retried": 2, "succeeded": 7, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.nested', '{"r31": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.mailbox', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.recount', '{"r30": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.agent', '{"r39": 1, "w44": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.recovering', '{"r32": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.sponsor', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.mailbox', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.recount', '{"r30": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.agent', '{"r39": 1, "w44": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.recovering', '{"r32": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.sponsor', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.mailbox', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.recount', '{"r30": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.agent', '{"r39": 1, "w44": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.recovering', '{"r32": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.sponsor', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.mailbox', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.recount', '{"r30": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.agent', '{"r39": 1, "w44": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.recovering', '{"r32": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.sponsor', '{"r31": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.notifier', '{"r31": 1, "w47": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.series', '{"r32": 1, "w47": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.trip', '{"r31": 2, "w47": 2}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.spender', '{"r31": 1, "w43": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, '', '', '{"r0": 8, "r29": 4, "r30": 2, "r31": 18, "r32": 6, "r39": 1, "w16": 1, "w21": 1, "w41": 18, "w43": 3, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 9, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.notifier', '{"r31": 1, "w47": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.trip', '{"r31": 2, "w47": 2}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r31": 1, "w41": 3, "w45": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.spender', '{"r31": 1, "w43": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', '', '{"r0": 8, "r29": 3, "r30": 2, "r31": 17, "r32": 6, "r39": 1, "w16": 1, "w21": 1, "w41": 16, "w43": 3, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 140, "retried": 1, "succeeded": 8, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.notifier', '{"r31": 1, "w47": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.trip', '{"r31": 2, "w47": 2}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r31": 1, "w41": 3, "w45": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.spender', '{"r31": 1, "w43": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.notifier', '{"r31": 1, "w47": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', '', '{"r0": 6, "r29": 3, "r30": 2, "r31": 17, "r32": 6, "r39": 1, "w41": 16, "w43": 3, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 130, "retried": 1, "succeeded": 6, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.race', '{"r31": 2, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.series', '{"r31": 1, "r32": 1, "w43": 1, "w47": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.task_race', '{"r31": 1, "r32": 1, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.draft', '{"r30": 1, "r31": 1, "w41": 1, "w44": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.refund', '{"r31": 2, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.race', '{"r31": 2, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.series', '{"r31": 1, "r32": 1, "w43": 1, "w47": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.task_race', '{"r31": 1, "r32": 1, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.draft', '{"r30": 1, "r31": 1, "w41": 1, "w44": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.trip', '{"r31": 2, "w47": 2}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r31": 1, "w41": 3, "w45": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.spender', '{"r31": 1, "w43": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.notifier', '{"r31": 1, "w47": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.trip', '{"r31": 2, "w47": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r31": 1, "w41": 3, "w45": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.spender', '{"r31": 1, "w43": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, '', '', '{"r0": 1, "r29": 1, "r30": 1, "r31": 5, "w41": 6, "w43": 2, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', '', '{"r0": 1, "r29": 1, "r30": 1, "r31": 5, "w41": 6, "w43": 2, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', '$cleanup:market.trip', '{"r29": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', 'market.mail', '{"r0": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', 'market.race', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', 'market.series', '{"r31": 1, "w43": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', 'market.task_race', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', 'studio.draft', '{"r30": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', 'studio.nested', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166660, 'default', 'studio.refund', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', '$cleanup:market.trip', '{"r29": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.mail', '{"r0": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', '$cleanup:market.trip', '{"r29": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.refund', '{"r31": 2, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', '$cleanup:market.trip', '{"r29": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.race', '{"r31": 2, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.series', '{"r31": 1, "r32": 1, "w43": 1, "w47": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.task_race', '{"r31": 1, "r32": 1, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.draft', '{"r30": 1, "r31": 1, "w41": 1, "w44": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.refund', '{"r31": 2, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', '$cleanup:market.trip', '{"r29": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.race', '{"r31": 2, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.series', '{"r31": 1, "r32": 1, "w43": 1, "w47": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.task_race', '{"r31": 1, "r32": 1, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.draft', '{"r30": 1, "r31": 1, "w41": 1, "w44": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.refund', '{"r31": 2, "w41": 1, "w44": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, '', '', '{"r0": 2, "w16": 1, "w21": 1, "tokens": 10, "succeeded": 2, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', '', '{"r0": 2, "w16": 1, "w21": 1, "tokens": 10, "succeeded": 2, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', 'market.mail', '{"r0": 1, "w21": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', 'shop.hourly', '{"r0": 1, "w16": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, '', '', '{"r0": 2, "w16": 1, "w21": 1, "tokens": 10, "succeeded": 2, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', '', '{"r0": 2, "w16": 1, "w21": 1, "tokens": 10, "succeeded": 2, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', 'market.mail', '{"r0": 1, "w21": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', 'shop.hourly', '{"r0": 1, "w16": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.mail', '{"r0": 2, "w21": 1, "w43": 1, "succeeded": 2}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.hourly', '{"r0": 1, "w16": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, '', '', '{"r0": 8, "r29": 4, "r30": 2, "r31": 18, "r32": 6, "r39": 1, "w16": 1, "w21": 1, "w41": 18, "w43": 3, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 9, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', '', '{"r0": 8, "r29": 3, "r30": 2, "r31": 17, "r32": 6, "r39": 1, "w16": 1, "w21": 1, "w41": 16, "w43": 3, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 140, "retried": 1, "succeeded": 8, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.mail', '{"r0": 2, "w21": 1, "w43": 1, "succeeded": 2}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.hourly', '{"r0": 1, "w16": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, '', '', '{"r0": 8, "r29": 4, "r30": 2, "r31": 18, "r32": 6, "r39": 1, "w16": 1, "w21": 1, "w41": 18, "w43": 3, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 9, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', '', '{"r0": 8, "r29": 3, "r30": 2, "r31": 17, "r32": 6, "r39": 1, "w16": 1, "w21": 1, "w41": 16, "w43": 3, "w44": 9, "w45": 2, "w47": 4, "failed": 1, "tokens": 140, "retried": 1, "succeeded": 8, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.mail', '{"r0": 2, "w21": 1, "w43": 1, "succeeded": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.hourly', '{"r0": 1, "w16": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.django_migrations VALUES (1, 'belay', '0001_initial', '2026-12-28 23:54:49.105258+00');
+INSERT INTO public.django_migrations VALUES (2, 'belay', '0002_step_sequence_index', '2026-12-28 23:54:49.155792+00');
+INSERT INTO public.django_migrations VALUES (3, 'belay', '0003_admin_pages', '2026-12-28 23:54:49.192389+00');
+INSERT INTO public.django_migrations VALUES (4, 'belay', '0004_rollups', '2026-12-28 23:54:49.22961+00');
+INSERT INTO public.django_migrations VALUES (5, 'belay', '0005_unresolved_failures', '2026-12-28 23:54:49.300782+00');
+SELECT pg_catalog.setval('public.belay_jobs_id_seq', 45, true);
+SELECT pg_catalog.setval('public.django_migrations_id_seq', 5, true);
+ALTER TABLE ONLY public.belay_crons
+    ADD CONSTRAINT belay_crons_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_events
+    ADD CONSTRAINT belay_events_pkey PRIMARY KEY (job_id, seq);
+ALTER TABLE ONLY public.belay_jobs
+    ADD CONSTRAINT belay_jobs_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY public.belay_queues
+    ADD CONSTRAINT belay_queues_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_rate
+    ADD CONSTRAINT belay_rate_pkey PRIMARY KEY (bucket, window_start);
+ALTER TABLE ONLY public.belay_signals
+    ADD CONSTRAINT belay_signals_pkey PRIMARY KEY (scope, name);
+ALTER TABLE ONLY public.belay_steps
+    ADD CONSTRAINT belay_steps_pkey PRIMARY KEY (job_id, name);
+ALTER TABLE ONLY public.belay_x_cron_slots
+    ADD CONSTRAINT belay_x_cron_slots_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_crons
+    ADD CONSTRAINT belay_x_crons_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_nodes
+    ADD CONSTRAINT belay_x_nodes_pkey PRIMARY KEY (incarnation);
+ALTER TABLE ONLY public.belay_x_queue_pauses
+    ADD CONSTRAINT belay_x_queue_pauses_pkey PRIMARY KEY (name, node);
+ALTER TABLE ONLY public.belay_x_queues
+    ADD CONSTRAINT belay_x_queues_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_rollup_writers
+    ADD CONSTRAINT belay_x_rollup_writers_pkey PRIMARY KEY (writer);
+ALTER TABLE ONLY public.belay_x_rollups
+    ADD CONSTRAINT belay_x_rollups_pkey PRIMARY KEY (resolution, start, queue, kind);
+ALTER TABLE ONLY public.belay_x_waiters
+    ADD CONSTRAINT belay_x_waiters_pkey PRIMARY KEY (job_id);
+ALTER TABLE ONLY public.django_migrations
+    ADD CONSTRAINT django_migrations_pkey PRIMARY KEY (id);
+CREATE INDEX belay_jobs_await_due_idx ON public.belay_jobs USING btree (queue, ready_at) WHERE ((state = 'awaiting'::text) AND (ready_at IS NOT NULL));
+CREATE INDEX belay_jobs_await_wake_idx ON public.belay_jobs USING btree (await_scope, await_name) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_jobs_claim_idx ON public.belay_jobs USING btree (queue, priority, ready_at, id) WHERE (state = 'ready'::text);
+CREATE UNIQUE INDEX belay_jobs_cron_slot_idx ON public.belay_jobs USING btree (cron_name, cron_slot) WHERE (cron_name IS NOT NULL);
+CREATE INDEX belay_jobs_lease_idx ON public.belay_jobs USING btree (lease_until) WHERE (state = 'running'::text);
+CREATE INDEX belay_jobs_parent_idx ON public.belay_jobs USING btree (parent_id) WHERE (parent_id IS NOT NULL);
+CREATE INDEX belay_jobs_prune_idx ON public.belay_jobs USING btree (state, finished_at) WHERE (finished_at IS NOT NULL);
+CREATE UNIQUE INDEX belay_jobs_unique_incomplete_idx ON public.belay_jobs USING btree (unique_key) WHERE ((unique_key IS NOT NULL) AND (unique_mode = 'incomplete'::text) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE UNIQUE INDEX belay_jobs_unique_window_idx ON public.belay_jobs USING btree (unique_key) WHERE ((unique_key IS NOT NULL) AND (unique_mode = ANY (ARRAY['window'::text, 'always'::text])));
+CREATE INDEX belay_jobs_workflow_idx ON public.belay_jobs USING btree (workflow_id) WHERE (workflow_id IS NOT NULL);
+CREATE INDEX belay_x_jobs_await_name_idx ON public.belay_jobs USING btree (await_name, id) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_x_jobs_awaiting_idx ON public.belay_jobs USING btree (queue, priority, ready_at, id) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_x_jobs_failed_idx ON public.belay_jobs USING btree (queue, id) WHERE (state = 'failed'::text);
+CREATE INDEX belay_x_jobs_failed_members_idx ON public.belay_jobs USING btree (workflow_id) WHERE ((workflow_id IS NOT NULL) AND (state = ANY (ARRAY['failed'::text, 'cancelled'::text])));
+CREATE INDEX belay_x_jobs_held_deps_idx ON public.belay_jobs USING gin ((
+CASE
+    WHEN ((cardinality(wf_deps) > 16) OR (wf_deps[1] IS NULL)) THEN ARRAY[(hashtext(workflow_id) & 1048575)]
+    ELSE array_remove(ARRAY[((hashtext(wf_deps[1]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[2]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[3]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[4]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[5]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[6]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[7]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[8]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[9]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[10]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[11]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[12]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[13]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[14]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[15]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[16]) # hashtext(workflow_id)) & 1048575)], NULL::integer)
+END)) WITH (fastupdate=off) WHERE (((state || ''::text) = 'held'::text) AND (cardinality(wf_deps) > 0));
+CREATE INDEX belay_x_jobs_key_idx ON public.belay_jobs USING btree (unique_key, id) WHERE (unique_key IS NOT NULL);
+CREATE INDEX belay_x_jobs_list_idx ON public.belay_jobs USING btree (state COLLATE "C", queue COLLATE "C", kind COLLATE "C", id) WHERE (state <> 'running'::text);
+CREATE INDEX belay_x_jobs_member_idx ON public.belay_jobs USING btree (((hashtext(wf_name) # hashtext(COALESCE(workflow_id, ''::text))))) WHERE (wf_name IS NOT NULL);
+CREATE INDEX belay_x_jobs_open_children_idx ON public.belay_jobs USING btree (parent_id) WHERE ((parent_id IS NOT NULL) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE INDEX belay_x_jobs_open_members_idx ON public.belay_jobs USING btree (workflow_id, state) WHERE ((workflow_id IS NOT NULL) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE INDEX belay_x_jobs_parked_idx ON public.belay_jobs USING btree (queue, state, id) WHERE (state = ANY (ARRAY['held'::text, 'paused'::text]));
+CREATE INDEX belay_x_jobs_ready_idx ON public.belay_jobs USING btree (queue, priority, ready_at NULLS FIRST, id) WHERE (state = 'ready'::text);
+CREATE INDEX belay_x_jobs_retrying_idx ON public.belay_jobs USING btree (id) WHERE ((state = 'ready'::text) AND (attempt > 0));
+CREATE INDEX belay_x_jobs_unresolved_idx ON public.belay_jobs USING btree (finished_at) INCLUDE (id, kind, queue) WHERE ((state = 'failed'::text) AND ((errors @? '$[last]?(@."dismissed" == true || @."expected" == true)'::jsonpath) IS NOT TRUE));
+CREATE INDEX belay_x_signals_age_idx ON public.belay_signals USING btree (inserted_at);
+CREATE INDEX belay_x_steps_cost_idx ON public.belay_steps USING btree (inserted_at) INCLUDE (usd_micros, tokens) WHERE ((usd_micros <> 0) OR (tokens <> 0));
+CREATE INDEX belay_x_steps_seq_idx ON public.belay_steps USING btree (job_id, seq) WHERE (seq > 32);
