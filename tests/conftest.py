@@ -57,6 +57,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="postgres",
         help="the storage backend of the Django project under test",
     )
+    add("--belay-owner", choices=("on", "off"), default="on", help="off: API tests open the journal per call")
     add("--belay-wakeups", choices=("on", "off"), default="on", help="off: workers rely on polling alone")
 
 

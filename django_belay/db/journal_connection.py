@@ -178,6 +178,7 @@ class OnDemandStore:
         self._has_owned = False
 
     capabilities = JournalStore.capabilities
+    pinned_to = JournalStore.pinned_to  # Forwarding it would return a store that is closed later.
 
     def listener(self) -> Any:
         """Return a notification listener, or ``None`` if no owner is running to send notifications."""
@@ -266,6 +267,7 @@ class SupervisedStore:
         self._take_over()
 
     capabilities = JournalStore.capabilities
+    pinned_to = JournalStore.pinned_to  # Forwarding it would return a store that is closed later.
 
     def listener(self) -> Any:
         """Return a notification listener that keeps working when the journal owner changes."""

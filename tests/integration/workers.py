@@ -217,14 +217,14 @@ def worker_site(path: Path) -> Iterator[tuple[Site, StartWorker]]:
 
 
 @contextmanager
-def journal_site(path: Path) -> Iterator[dict[str, Any]]:
+def journal_site(path: Path, **options: Any) -> Iterator[dict[str, Any]]:
     """Use a journal under ``path`` and yield its settings for subprocesses. Yield ``{}`` on PostgreSQL."""
     belay = settings.BELAY
     if "STORAGE" not in belay:
         yield {}
         return
     directory = path / "belay"
-    options = {**belay["STORAGE"]["OPTIONS"], "directory": str(directory)}
+    options = {**belay["STORAGE"]["OPTIONS"], "directory": str(directory), **options}
     storage = {"STORAGE": {**belay["STORAGE"], "OPTIONS": options}}
     with (
         override_settings(BELAY={**belay, **storage}),

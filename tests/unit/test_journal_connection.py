@@ -95,3 +95,19 @@ def test_supervisor_does_not_recreate_a_missing_store(
         with pytest.raises(Unavailable, match="no longer exists"):
             store.insert_jobs([NewJob(kind="k")], now=NOW)
         assert not journal_dir.store.exists()
+
+
+def test_pinned_view_outlives_the_operation_that_created_it(client: OnDemandStore) -> None:
+    [inserted] = client.insert_jobs([NewJob(kind="k")], now=NOW)
+    view = client.pinned_to([client.get_job(inserted.job_id)])
+    client.append_event(inserted.job_id, "later", now=NOW)
+    assert [event.payload for event in view.list_events(inserted.job_id)] == ["later"]
+
+
+def test_pinned_view_of_a_supervisor_outlives_its_owner(options: conf.JournalOptions) -> None:
+    with closing(SupervisedStore(options)) as store:
+        view, owner = store.pinned_to([]), store._owner
+        owner._fail(OSError("the disk is gone"))
+        assert owner.stopped.wait(10.0)
+        [inserted] = store.insert_jobs([NewJob(kind="k")], now=NOW)
+        assert view.get_job(inserted.job_id).kind == "k"

@@ -1,10 +1,52 @@
-"""Fixtures for tests that define their own jobs."""
+"""Fixtures for the tests of the public API."""
+
+from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
+from django_belay import conf
+from django_belay.db import journal, journal_connection
 from django_belay.registry import registry
+from django_belay.storage.journal.index.direct import DirectIndex
+from django_belay.storage.journal.rpc import owner
+from django_belay.testing._drain import _Drain
+from tests.integration.workers import journal_site
 
 
 @pytest.fixture
 def restore_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_by_kind", dict(registry._by_kind))
+
+
+@pytest.fixture(autouse=True)
+def without_owner(request, monkeypatch):
+    """Under ``--belay-owner=off``, use a journal that has ``"auto_serve": False`` and no owner."""
+    if request.config.getoption("--belay-owner") == "on":
+        yield
+        return
+    # Don't start a writer process for every call.
+    monkeypatch.setattr(owner, "JournalOptions", partial(owner.JournalOptions, writer="inline"))
+    monkeypatch.setattr(journal, "index_path", build_index)
+    monkeypatch.setattr(journal_connection, "start_index", None)
+    monkeypatch.setattr(_Drain, "run", serving()(_Drain.run))
+    with journal_site(request.getfixturevalue("tmp_path"), auto_serve=False):
+        yield
+
+
+@contextmanager
+def serving():
+    """Own the journal while ``drain()`` runs jobs, as a worker does."""
+    options = conf.get().journal
+    with journal_connection.try_serve(journal_connection.journal_directory(options), options):
+        yield
+
+
+def build_index(_configured):
+    """Let the tests' assertions read the models, whose index only a running owner updates."""
+    options = conf.get().journal
+    directory = journal_connection.journal_directory(options)
+    journal.storage_for_client()  # Applies deferred writes, as for a test's temporary journal.
+    with journal_connection.open_owner(directory, options, wait_s=10) as opened:
+        DirectIndex(opened.storage, directory.index).close()
+    return directory.index
