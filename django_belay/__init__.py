@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from django_belay.client import aget as aget_job
     from django_belay.client import get as get_job
     from django_belay.deferred import Deferred
-    from django_belay.engine.context.async_context import AsyncJobContext
-    from django_belay.engine.context.chunk_context import ChunkContext
-    from django_belay.engine.context.messages import Message
-    from django_belay.engine.context.sync_context import JobContext
+    from django_belay.engine.durable.context.async_context import AsyncJobContext
+    from django_belay.engine.durable.context.chunk_context import ChunkContext
+    from django_belay.engine.durable.context.sync_context import JobContext
+    from django_belay.engine.durable.waits.messages import Message
     from django_belay.jobs import JobFunction, job
     from django_belay.steps import (
         apatched,
@@ -80,14 +80,14 @@ __all__ = [
 
 # Imported on first use, so that importing the version or an exception does not load a database driver.
 _LAZY = {
-    "AsyncJobContext": ("django_belay.engine.context.async_context", "AsyncJobContext"),
+    "AsyncJobContext": ("django_belay.engine.durable.context.async_context", "AsyncJobContext"),
     "Batch": ("django_belay.batches", "Batch"),
-    "ChunkContext": ("django_belay.engine.context.chunk_context", "ChunkContext"),
+    "ChunkContext": ("django_belay.engine.durable.context.chunk_context", "ChunkContext"),
     "Deferred": ("django_belay.deferred", "Deferred"),
-    "JobContext": ("django_belay.engine.context.sync_context", "JobContext"),
+    "JobContext": ("django_belay.engine.durable.context.sync_context", "JobContext"),
     "JobFunction": ("django_belay.jobs", "JobFunction"),
     "JobHandle": ("django_belay.client", "JobHandle"),
-    "Message": ("django_belay.engine.context.messages", "Message"),
+    "Message": ("django_belay.engine.durable.waits.messages", "Message"),
     "Workflow": ("django_belay.workflows", "Workflow"),
     "aenqueue_job": ("django_belay.client", "aenqueue_job"),
     "aget_job": ("django_belay.client", "aget"),

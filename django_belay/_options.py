@@ -11,10 +11,10 @@ from typing import Any
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay.contract.json_value import check_json
 from django_belay.contract.money import Budget
-from django_belay.contract.parsing import hint_for
-from django_belay.contract.settings import as_delays, as_seconds
 from django_belay.contract.validation import MAX_INT4, check_name
 from django_belay.exceptions import ConfigurationError, InvalidInput
+from django_belay.parsing import hint_for
+from django_belay.parsing.settings import as_delays, as_seconds
 from django_belay.registry import Chunk, Debounce, Isolation, JobOptions, Unique
 
 #: Options that are stored with each job, so ``.using()`` can override them.

@@ -15,19 +15,15 @@ from django_belay._api import control, form_data
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.waits import list_awaited_names
 from django_belay.contract import envelope
-from django_belay.contract.approval_record import ANSWER, REQUEST, open_requests
-from django_belay.contract.erasure import ERASED
 from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import is_terminal
-from django_belay.contract.step_history import Header, read_value, unwrap
 from django_belay.contract.validation import check_text
-from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.db import storage_for_client
-from django_belay.engine.context.attempt import Attempt
-from django_belay.engine.context.signal_waits import SignalWait, WaitOutcome
-from django_belay.engine.context.waits import as_timeout
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.waits.base import as_timeout
+from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     ApprovalNotPending,
@@ -36,6 +32,10 @@ from django_belay.exceptions import (
     InvalidInput,
     SignalTimeout,
 )
+from django_belay.records.approval_record import ANSWER, REQUEST, open_requests
+from django_belay.records.erasure import ERASED
+from django_belay.records.step_history import Header, read_value, unwrap
+from django_belay.records.wait_record import parse_utc_timestamp
 from django_belay.steps import current_step, require_attempt, step
 from django_belay.storage.base import JobFilter, NewStep
 

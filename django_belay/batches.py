@@ -15,7 +15,6 @@ from asgiref.sync import sync_to_async
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async, make_async_method
 from django_belay._api.enqueue import JobBuilder
-from django_belay.contract.batch import BATCH_ID, COMPLETION_NAMES
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.workflow_graph import IGNORABLE
@@ -24,6 +23,7 @@ from django_belay.deferred import Deferred
 from django_belay.exceptions import InvalidWorkflow, WorkflowNotFound
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
+from django_belay.records.batch import BATCH_ID, COMPLETION_NAMES
 from django_belay.storage.base import Controlled
 from django_belay.workflows._calls import AnyCall, ForeignCall, as_call, foreign_rows
 from django_belay.workflows._handle import Group, WorkflowHandle, check_text

@@ -46,7 +46,7 @@ from django_belay.contract.state import STATES, State
 from django_belay.contract.validation import check_name, check_number, check_text
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
-from django_belay.engine.replay import Replay
+from django_belay.engine.durable.replay import Replay
 from django_belay.exceptions import InvalidInput
 from django_belay.handles import Duplicate, EnqueueReport, JobHandle, StepRecord
 from django_belay.registry import JobOptions, registry

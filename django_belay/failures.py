@@ -15,11 +15,11 @@ from django.db.models.lookups import Exact
 from django_belay import bulk, client, conf
 from django_belay._api.timezones import to_aware, to_project_time
 from django_belay.contract.actions import Retry
-from django_belay.contract.erasure import ERASED
 from django_belay.contract.job import Job as JobRow
-from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.inspection.last_error import ErrorSummary, FailureKey
 from django_belay.models import Job
+from django_belay.records.erasure import ERASED
+from django_belay.records.wait_record import parse_utc_timestamp
 from django_belay.routers import BelayRouter
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents

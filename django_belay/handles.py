@@ -21,11 +21,11 @@ from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.money import Budget, to_dollars
 from django_belay.contract.names import is_reserved
 from django_belay.contract.state import State, is_terminal
-from django_belay.contract.step_history import HIDDEN, plain_value
 from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import Deferred
-from django_belay.engine.replay import Replay
+from django_belay.engine.durable.replay import Replay
 from django_belay.exceptions import StillDeferred
+from django_belay.records.step_history import HIDDEN, plain_value
 from django_belay.storage.base import Controlled, Inserted
 
 T = TypeVar("T")

@@ -20,8 +20,6 @@ from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.enqueue import JobBuilder, check_mapping, insert_many, insert_one
 from django_belay._api.messages import Receipt, send_message
 from django_belay._options import OF_THE_CODE, OF_THE_ROW, merge_options
-from django_belay.contract.inputs import InputCodec, ModelInputCodec
-from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
 from django_belay.contract.job import JSON
 from django_belay.contract.pydantic_models import is_model
 from django_belay.contract.validation import check_name
@@ -29,11 +27,13 @@ from django_belay.db import CallersTransaction
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError
 from django_belay.handles import EnqueueReport, JobHandle
+from django_belay.inputs import InputCodec, ModelInputCodec
+from django_belay.inputs.signatures import read_signature, resolve_annotation
 from django_belay.registry import Chunk, JobDefinition, JobOptions, registry
 
 if TYPE_CHECKING:
-    from django_belay.engine.context.async_context import AsyncJobContext
-    from django_belay.engine.context.sync_context import JobContext
+    from django_belay.engine.durable.context.async_context import AsyncJobContext
+    from django_belay.engine.durable.context.sync_context import JobContext
 
 P = ParamSpec("P")
 R = TypeVar("R")

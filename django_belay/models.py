@@ -21,12 +21,12 @@ from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
 from django_belay.contract.names import is_reserved, sleep_step
 from django_belay.contract.state import INCOMPLETE, TERMINAL
-from django_belay.contract.step_history import plain_value
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
 from django_belay.inspection.last_error import IsUnresolved, LastErrorTime
+from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled
 
 

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
-from django_belay.contract.cleanup import CLEANUP
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, UnknownKind
+from django_belay.records.cleanup import CLEANUP
 
 if TYPE_CHECKING:
-    from django_belay.contract.inputs import InputCodec
     from django_belay.extensions import Extension
+    from django_belay.inputs import InputCodec
 
 #: A sequence of retry delays, or a function from the attempt number (starting at 1) to a delay.
 BackoffOption: TypeAlias = Callable[[int], float | timedelta] | Sequence[float]

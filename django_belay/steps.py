@@ -13,21 +13,21 @@ from typing import Any, TypeVar, overload
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 
 from django_belay._options import merge_options
-from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.money import Cost
-from django_belay.engine.context.async_context import AsyncJobContext, get_async_context
-from django_belay.engine.context.attempt import Attempt, current_attempt
-from django_belay.engine.context.fingerprints import fingerprint_argument
-from django_belay.engine.context.frames import Frame, RunningStep, StepInfo, current_frame
-from django_belay.engine.context.pools import join_submitter
-from django_belay.engine.context.steps import CostOption, check_step_name
-from django_belay.engine.context.sync_context import JobContext, get_context
-from django_belay.engine.execution.step_call import StepCall, StepDefinition
+from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.durable.calls.frames import Frame, RunningStep, StepInfo, current_frame
+from django_belay.engine.durable.calls.step_call import StepCall, StepDefinition
+from django_belay.engine.durable.concurrency.pools import join_submitter
+from django_belay.engine.durable.context.async_context import AsyncJobContext, get_async_context
+from django_belay.engine.durable.context.sync_context import JobContext, get_context
+from django_belay.engine.durable.history.fingerprints import fingerprint_argument
+from django_belay.engine.durable.history.steps import CostOption, check_step_name
 from django_belay.engine.options import Backoff
 from django_belay.engine.run import current_run
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
 from django_belay.exceptions import ConfigurationError
+from django_belay.inputs.signatures import read_signature
 from django_belay.registry import JobOptions
 
 __all__ = [

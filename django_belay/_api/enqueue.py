@@ -6,25 +6,37 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.crypto import salted_hmac
+
 from django_belay import conf
-from django_belay._api.replayed_enqueues import insert_once
-from django_belay._compat.django import has_receivers
+from django_belay._compat.django import has_receivers, is_test_block
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted, keyed_digest
-from django_belay.contract.inputs.signatures import omit_defaults, read_signature
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb, json_text
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
+from django_belay.deferred import JoiningDeferred, list_pending_writes
+from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.durable.calls import enqueues
+from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.rows import Decode, RowBuilder, wrap_insert
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput
+from django_belay.inputs.signatures import omit_defaults, read_signature
+from django_belay.records.debounce import is_next
+from django_belay.records.step_history import ENQUEUED
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted, NewStep
+
+#: Part of the unique keys of stored jobs, so it must not change.
+_KEY_SALT = "django_belay._api.replayed_enqueues"
 
 
 def make_row_builder(kind: str, options: JobOptions, *, now: datetime, decode: Decode = dict) -> RowBuilder:
@@ -111,8 +123,70 @@ def insert_one(job: NewJob, now: datetime) -> Insertion:
 def insert_many(
     jobs: Sequence[NewJob], now: datetime, *, is_random_id: bool = False, **options: Any
 ) -> Insertion:
-    """Call ``insert_rows()``, unless the caller is a job whose earlier run has made this call."""
-    return insert_once(partial(insert_rows, now=now, **options), jobs, is_random_id=is_random_id)
+    """Call ``insert_rows()``, or return the results that an earlier run of the calling job got for the rows.
+
+    With ``is_random_id``, a workflow that differs only in its ID also matches. The result then has that ID.
+    """
+    insert = partial(insert_rows, now=now, **options)
+    attempt = current_attempt.get() or join_submitter()
+    if attempt is None or not jobs or (effects := enqueues.get_effects(attempt)) is None:
+        return insert(jobs)
+    workflow_id = jobs[0].workflow_id
+    random_id = workflow_id if is_random_id else None
+    call, found = effects.find(
+        enqueues.digest(jobs, random_id, conf.get().encryption_keys, conf.meta_sources())
+    )
+    if len(found) == len(jobs):
+        # The job may have changed its data again, so calls of a debounced job are repeated.
+        if calls := [job for job in jobs if is_next(job.unique_key)]:
+            insert(calls)
+        results = [Inserted(job_id=pk, state=state, duplicate=duplicate) for pk, state, duplicate, _ in found]
+        return Insertion(results, workflow_id=found[0][3])
+
+    enqueues.warn_if_replaying(attempt, jobs[0].kind)
+    client, remember = storage_for_client(), effects.begin(call)
+    in_transaction = client.session.is_in_callers_transaction()
+    # A duplicate would invalidate a workflow, or the IDs that the journal reserves until the commit.
+    is_immediate = client.storage.capabilities.transactional_enqueue or not in_transaction
+    if workflow_id is None and is_immediate and (point := effects.get_restart_point()):
+        insertion = _insert_with_keys(insert, jobs, f"{point}:{call}")
+    else:
+        insertion = insert(jobs)
+
+    def committed() -> None:
+        results, deferred = insertion.results, insertion.deferred
+        if not (deferred and deferred.is_done and results[0].duplicate is None):  # The insert failed.
+            remember([[one.job_id, one.state, bool(one.duplicate), workflow_id] for one in results])
+
+    if not in_transaction:
+        committed()
+    elif (connection := client.session.connection).in_atomic_block:
+        write = JoiningDeferred.until_commit(
+            committed, using=connection.alias, description="noting an enqueue"
+        )
+        if is_test_block(connection, 0):
+            effects.before_call.append(lambda: _emulate_commit(connection, write))
+    return insertion
+
+
+def _insert_with_keys(insert: Callable[..., Insertion], jobs: Sequence[NewJob], point: str) -> Insertion:
+    """Give the rows unique keys, so that the run after a crash finds them instead of inserting them again."""
+    with suppress(ImproperlyConfigured):  # Keys are not payloads, so they must not help to guess the input.
+        point = salted_hmac(_KEY_SALT, point, algorithm="sha256").hexdigest()[:32]
+    rows = [
+        job if job.unique_key else replace(job, unique_key=f"{ENQUEUED}{point}:{index}", unique_mode="always")
+        for index, job in enumerate(jobs)
+    ]
+    if (insertion := insert(rows)).deferred:  # The results of debounced calls change at the commit.
+        return insertion
+    results = zip(jobs, insertion.results, strict=True)
+    return Insertion([one if job.unique_key else replace(one, duplicate=False) for job, one in results])
+
+
+def _emulate_commit(connection: Any, write: JoiningDeferred[None]) -> None:
+    """Run a write whose ``atomic()`` block has exited inside a ``TestCase``, which never commits."""
+    if not write.is_done and is_test_block(connection, -1) and write in list_pending_writes(connection):
+        write.run()
 
 
 def insert_rows(

@@ -7,21 +7,21 @@ from collections.abc import Iterator, Sequence
 from django_belay import conf
 from django_belay._api import control, enqueue
 from django_belay.contract import envelope
-from django_belay.contract.cleanup import CLEANUP
-from django_belay.contract.erasure import check_input_not_erased, check_result_not_erased
-from django_belay.contract.fork import ORIGIN_KEY, cut_history
 from django_belay.contract.job import Job, NewJob, Step
-from django_belay.contract.messages import CONTINUATION_KEYS
 from django_belay.contract.money import Budget
 from django_belay.contract.names import spawn_step
-from django_belay.contract.shared_budget import SHARED_KEY, get_ancestors, shares_budget, without_budget_keys
 from django_belay.contract.state import is_terminal
-from django_belay.contract.step_history import CHILD
 from django_belay.contract.validation import check_budget, check_text
 from django_belay.db import Insertion, storage_for_client
-from django_belay.engine.context.child_waits import encode_outcome
-from django_belay.engine.context.step_records import find_foreign_step
+from django_belay.engine.durable.history.step_records import find_foreign_step
+from django_belay.engine.durable.waits.child_waits import encode_outcome
 from django_belay.exceptions import InvalidInput
+from django_belay.records.cleanup import CLEANUP
+from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
+from django_belay.records.fork import ORIGIN_KEY, cut_history
+from django_belay.records.messages import CONTINUATION_KEYS
+from django_belay.records.shared_budget import SHARED_KEY, get_ancestors, shares_budget, without_budget_keys
+from django_belay.records.step_history import CHILD
 from django_belay.storage.base import NewStep
 
 

@@ -15,8 +15,8 @@ from django.forms import BaseForm, ModelChoiceField
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.json_encoding import parse_duration
-from django_belay.contract.parsing import hint_for
 from django_belay.exceptions import ConfigurationError, InvalidAnswer
+from django_belay.parsing import hint_for
 
 
 def _deferred_instance(reference: list[Any]) -> Model:

@@ -14,17 +14,17 @@ from django_belay._api.enqueue import send_job_enqueued
 from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import check_json
-from django_belay.contract.messages import MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox, digest
 from django_belay.contract.state import is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import after_insert_hooks, storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.deferred import Deferred
-from django_belay.engine.context.attempt import current_attempt
-from django_belay.engine.context.fingerprints import fingerprint
-from django_belay.engine.context.messages import send_once
-from django_belay.engine.context.pools import join_submitter
+from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.durable.concurrency.pools import join_submitter
+from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.waits.messages import send_once
 from django_belay.exceptions import ConfigurationError, NoRecipient
+from django_belay.records.messages import MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox, digest
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
 Recipient: TypeAlias = NewJob | Callable[[], int | str]

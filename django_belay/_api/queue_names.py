@@ -7,8 +7,8 @@ from collections.abc import Collection
 from django.utils.translation import gettext as _
 
 from django_belay import conf
-from django_belay.contract.parsing import suggest
 from django_belay.db import storage_for_client
+from django_belay.parsing import suggest
 from django_belay.registry import registry
 
 

@@ -9,11 +9,12 @@ from django.db import connections, transaction
 
 from django_belay import conf
 from django_belay._api.control import check_id, get_row
-from django_belay.contract.erasure import check_input_not_erased
 from django_belay.db import storage_for_client
-from django_belay.engine.replay import Replay
-from django_belay.engine.replay import replay as replay_job
+from django_belay.engine.durable.replay import Replay
+from django_belay.engine.durable.replay import replay as replay_job
+from django_belay.engine.execution.runner import Runner
 from django_belay.engine.services import Services
+from django_belay.records.erasure import check_input_not_erased
 from django_belay.registry import registry
 
 
@@ -40,7 +41,7 @@ def replay(job_id: int) -> Replay:
         options=conf.worker_options(),
     )
     with _rolled_back():
-        return replay_job(job, services)
+        return replay_job(job, services, Runner)
 
 
 @contextmanager

@@ -14,7 +14,6 @@ from django_belay._api.control import check_id, follow
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import job_error
-from django_belay.contract.inputs import return_codec
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
@@ -23,6 +22,7 @@ from django_belay.db.pooling import releasing_connections
 from django_belay.engine.run import active_run
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
+from django_belay.inputs import return_codec
 from django_belay.registry import registry
 
 T = TypeVar("T")

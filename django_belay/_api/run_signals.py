@@ -15,7 +15,7 @@ from django_belay.contract.settlement import DOOMED
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.db.step_transactions import watch_transactions
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.engine.telemetry import Hooks, StoredOutcome, call_hook, outcome_name
 from django_belay.registry import registry
 from django_belay.storage.base import JobFilter, Storage

@@ -9,9 +9,9 @@ from django.db.models.functions import Concat, Substr
 from django.http import HttpRequest
 
 from django_belay import conf
-from django_belay.contract.approval_record import ANSWER, REQUEST
-from django_belay.contract.step_history import FAILED
 from django_belay.models import Step
+from django_belay.records.approval_record import ANSWER, REQUEST
+from django_belay.records.step_history import FAILED
 
 from .base import has_perm
 from .job_query import IdRange, JobListQuerySet, ScanResult

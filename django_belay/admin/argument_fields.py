@@ -18,14 +18,13 @@ from django import forms
 from django.utils.timezone import get_current_timezone
 from django.utils.translation import gettext_lazy as _
 
-from django_belay import conf
+from django_belay import conf, parsing
 from django_belay._api.timezones import to_project_time
-from django_belay.contract import parsing
-from django_belay.contract.inputs.scalars import TypeCodec
 from django_belay.contract.job import JSON
 from django_belay.contract.json_encoding import encode_enum, format_duration
 from django_belay.contract.json_value import JsonError
-from django_belay.contract.masking import is_secret_name, mask_secrets
+from django_belay.inputs.scalars import TypeCodec
+from django_belay.utils.masking import is_secret_name, mask_secrets
 
 from .actions.forms import JSONTextField
 from .typed_fields import ParsedField

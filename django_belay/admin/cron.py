@@ -21,11 +21,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import conf, schedules
 from django_belay._api import queue_names
-from django_belay.contract.cron import CATCH_UP, find_zone, parse_schedule
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.parsing import clean
 from django_belay.contract.validation import MAX_INT4
 from django_belay.exceptions import BelayError, InvalidCron, InvalidInput, PayloadTooLarge
+from django_belay.parsing import clean
+from django_belay.parsing.cron import CATCH_UP, find_zone, parse_schedule
 from django_belay.registry import JobDefinition, registry
 from django_belay.schedules import Schedule
 

@@ -20,11 +20,11 @@ from django.views.decorators.debug import sensitive_post_parameters, sensitive_v
 
 from django_belay import client
 from django_belay._api import queue_names
-from django_belay.contract.parsing import clean
-from django_belay.contract.step_history import ENQUEUED
 from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
+from django_belay.parsing import clean
+from django_belay.records.step_history import ENQUEUED
 from django_belay.registry import JobDefinition, Unique, registry
 
 from .actions.forms import JSONTextField

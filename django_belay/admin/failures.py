@@ -10,8 +10,8 @@ from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
 from django_belay._api.formatting import DisplayCount, format_duration, format_number
-from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.failures import MAX_JOBS, Failures, group_failures
+from django_belay.records.wait_record import parse_utc_timestamp
 
 from .actions.definitions import ACTIONS
 from .actions.selection import MAX_GROUPS, get_text, load_last_errors

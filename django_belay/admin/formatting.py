@@ -16,9 +16,9 @@ from django_belay._api.formatting import format_duration, format_number
 from django_belay._api.timezones import to_project_time
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
-from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.models import JobState
+from django_belay.records.wait_record import parse_utc_timestamp
 from django_belay.schedules import Schedule
 
 

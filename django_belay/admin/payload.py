@@ -16,8 +16,8 @@ from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.envelope import Opaque, decode_or_opaque
-from django_belay.contract.erasure import ERASED
 from django_belay.contract.etf import Limits
+from django_belay.records.erasure import ERASED
 
 #: Maximum characters of a value shown on a page. Longer payloads link to the full value.
 MAX_TEXT: Final = 20_000

@@ -18,9 +18,9 @@ from django_belay._api.formatting import format_number
 from django_belay._api.queue_names import get_spelling_warning
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import MAX_COUNT
-from django_belay.contract.parsing import is_rate, parse_integer, parse_period, parse_rate
 from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 from django_belay.db import storage_for_client
+from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rate
 from django_belay.queues import QueueInfo
 
 from .formatting import format_relative, with_problem

@@ -7,7 +7,7 @@ from typing import Any
 
 from django import forms
 
-from django_belay.contract.parsing import ParseError, clean, parse_integer
+from django_belay.parsing import ParseError, clean, parse_integer
 
 
 class ParsedField(forms.Field):

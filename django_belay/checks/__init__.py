@@ -22,15 +22,15 @@ from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay.conf import _default_journal
-from django_belay.contract.cron import find_zone, parse_schedule
-from django_belay.contract.inputs import return_codec
-from django_belay.contract.masking import mask_secrets
-from django_belay.contract.parsing import suggest
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.engine.execution.middleware import is_guessed_async
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
+from django_belay.inputs import return_codec
 from django_belay.inspection.connection import index_connection
+from django_belay.parsing import suggest
+from django_belay.parsing.cron import find_zone, parse_schedule
 from django_belay.registry import JobDefinition, registry
+from django_belay.utils.masking import mask_secrets
 
 DATABASE_PATH = 'BELAY["STORAGE"]["OPTIONS"]["database"]'
 MAX_KINDS_SHOWN = 3

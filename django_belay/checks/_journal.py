@@ -13,11 +13,11 @@ from django.db import connections
 
 from django_belay import conf
 from django_belay.conf import _default_journal
-from django_belay.contract.masking import mask_secrets
 from django_belay.db.journal_connection import auto_serve_blocker
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.filesystem import check_store_path
 from django_belay.storage.journal.rpc.peer_credentials import ROOT, is_trusted
+from django_belay.utils.masking import mask_secrets
 
 PATH = 'BELAY["STORAGE"]["OPTIONS"]'
 

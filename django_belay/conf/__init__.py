@@ -19,6 +19,7 @@ from django.conf import settings
 from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
+from django_belay import parsing
 from django_belay.conf import _default_journal
 from django_belay.conf._alerts import AlertSettings as AlertSettings
 from django_belay.conf._alerts import read_alerts
@@ -29,14 +30,14 @@ from django_belay.conf._celery import (
     CelerySettings,
     read_celery,
 )
-from django_belay.contract import parsing, queue_opts
+from django_belay.contract import queue_opts
 from django_belay.contract.admission import Partition
-from django_belay.contract.cron import CATCH_UP, to_expression
 from django_belay.contract.notification import PokePolicy
-from django_belay.contract.settings import Problem, Section, get_keys, setting
 from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.options import NOTIFY_MODES, BaseSettings, MetaSource, QueueOptions, WorkerOptions
 from django_belay.exceptions import ConfigurationError
+from django_belay.parsing.cron import CATCH_UP, to_expression
+from django_belay.parsing.settings import Problem, Section, get_keys, setting
 from django_belay.registry import registry
 from django_belay.storage.base import CronRow
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from django.conf import settings
 
-from django_belay.contract.settings import Section, get_keys, setting
+from django_belay.parsing.settings import Section, get_keys, setting
 
 
 def _read_site_url(section: Section, key: str, default: None) -> str | None:

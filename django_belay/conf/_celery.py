@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from django_belay.contract.settings import Section, get_keys, setting
+from django_belay.parsing.settings import Section, get_keys, setting
 
 #: The default of ``MAX_INPUT_BYTES`` with the bridge, because brokers accept large messages.
 MAX_MESSAGE_BYTES = 32_000_000

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -15,10 +14,10 @@ from datetime import datetime
 from typing import Final
 
 from django_belay.contract.job import JSON
-from django_belay.contract.masking import MASK, is_secret_name, mask_secrets
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import State
 from django_belay.exceptions import BudgetExceeded, JobCancelled, JobError, JobFailed
+from django_belay.utils.masking import MASK, clean_text, is_secret_name, mask_and_truncate
 
 ERROR_BYTES: Final = 2048
 TRACEBACK_BYTES: Final = 4096
@@ -35,13 +34,9 @@ _STEPS: Final = "_belay_steps"
 _MAX_FRAMES: Final = 50
 _NOT_A_LOCATION: Final = sys.stdlib_module_names | {"", "django_belay"}
 _MAX_INT: Final = 2**63
-# jsonb cannot store NUL, and UTF-8 cannot encode lone surrogates.
-_UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
-_REPLACEMENT: Final = "\ufffd"
-_ELLIPSIS: Final = "…"
 #: Exception classes that are stored under the import path they had when they were released.
 STORED_CLASS_PATHS = {
-    "django_belay.contract.parsing.ParseError": "django_belay.contract.parsing.words.ParseError",
+    "django_belay.parsing.ParseError": "django_belay.contract.parsing.words.ParseError",
     "django_belay.tasks_backend._run.UnstorableResult": "django_belay._tasks_run.UnstorableResult",
     "django_belay.storage.journal.rpc.frames.TooMuch": "django_belay.storage.journal.serving.frames.TooMuch",
 }
@@ -159,26 +154,6 @@ def mark_dismissed(errors: JSON) -> list[JSON]:
     """Return ``errors`` with the last entry marked as dismissed. Other SDKs may have stored any JSON value."""
     *earlier, last = (errors if isinstance(errors, list) else [errors]) or [{}]
     return [*earlier, {**(last if isinstance(last, dict) else {"error": last}), "dismissed": True}]
-
-
-def clean_text(text: str, *, max_bytes: int, keep_end: bool = False) -> str:
-    """Replace characters that ``jsonb`` cannot store and truncate to ``max_bytes`` with an ellipsis."""
-    # Each character takes at least one byte, so slice first to avoid encoding a huge string.
-    too_long = len(text) > max_bytes
-    text = text[-max_bytes:] if keep_end else text[:max_bytes]
-    data = _UNSTORABLE.sub(_REPLACEMENT, text).encode()
-    if not too_long and len(data) <= max_bytes:
-        return data.decode()
-    available = max_bytes - len(_ELLIPSIS.encode())
-    if keep_end:
-        return _ELLIPSIS + data[-available:].decode(errors="ignore")
-    return data[:available].decode(errors="ignore") + _ELLIPSIS
-
-
-def mask_and_truncate(text: str, *, max_bytes: int, keep_end: bool = False) -> str:
-    """Mask secrets, then truncate. The reverse order could drop a key name and leave its secret visible."""
-    excerpt = text[-4 * max_bytes :] if keep_end else text[: 4 * max_bytes]
-    return clean_text(mask_secrets(excerpt), max_bytes=max_bytes, keep_end=keep_end)
 
 
 _ESSENTIAL_KEYS: Final = frozenset({"error", "reason", "type", "location", "at", "traceback", "detail"})

@@ -18,7 +18,6 @@ from django.core.signals import setting_changed
 
 from django_belay import conf, db
 from django_belay.conf import _default_journal
-from django_belay.contract.debounce import is_next
 from django_belay.contract.job import NewJob
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import InsertCallback, Insertion, journal_connection
@@ -26,6 +25,7 @@ from django_belay.db.database_tie import DatabaseTie, TiedStore
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.exceptions import ConfigurationError
+from django_belay.records.debounce import is_next
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.rpc.client import check_fork_size, check_workflow_size

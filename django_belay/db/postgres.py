@@ -28,14 +28,13 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 
 from django_belay import conf, db
 from django_belay._compat.django import has_execute_wrappers, is_test_block, without_execute_wrappers
-from django_belay.contract.debounce import is_next
 from django_belay.contract.job import NewJob
-from django_belay.contract.masking import mask_secrets
 from django_belay.db import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError, SchemaMissing
+from django_belay.records.debounce import is_next
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.connect import ConnectionSource
@@ -55,6 +54,7 @@ from django_belay.storage.postgres.session import (
 )
 from django_belay.storage.postgres.statements import is_unprepared, statement
 from django_belay.storage.postgres.store import PostgresStore
+from django_belay.utils.masking import mask_secrets
 
 #: A statement is prepared the third time it runs on a connection.
 PREPARE_AFTER = 2

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from django_belay.contract import parsing
+from django_belay import parsing
 from django_belay.contract.admission import Limits
 from django_belay.contract.encryption import Key
 from django_belay.contract.envelope import MAX_STEP_BYTES
@@ -18,11 +18,11 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_value import MAX_DEPTH
 from django_belay.contract.notification import NotifyMode
 from django_belay.contract.queue_opts import QueueOpts
-from django_belay.contract.settings import Section, as_delays, as_seconds, setting
 from django_belay.contract.state import State
+from django_belay.parsing.settings import Section, as_delays, as_seconds, setting
 
 if TYPE_CHECKING:
-    from django_belay.engine.context.sync_context import JobContext
+    from django_belay.engine.durable.context.sync_context import JobContext
 
 Backoff: TypeAlias = Callable[[int], float | timedelta] | Sequence[float]
 CallNext: TypeAlias = Callable[["JobContext"], Any]

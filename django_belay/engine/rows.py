@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
 
-from django_belay.contract.debounce import make_call
 from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, dump_jsonb
-from django_belay.contract.settings import as_seconds
-from django_belay.contract.shared_budget import SHARED_KEY, without_budget_keys
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
+from django_belay.parsing.settings import as_seconds
+from django_belay.records.debounce import make_call
+from django_belay.records.shared_budget import SHARED_KEY, without_budget_keys
 from django_belay.registry import JobDefinition, JobOptions, Registry
 from django_belay.storage.base import Inserted
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from django_belay.contract.debounce import NEXT
 from django_belay.contract.job import NewJob
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.exceptions import BelayError
+from django_belay.records.debounce import NEXT
 from django_belay.registry import registry
 from django_belay.storage.base import Inserted, JobFilter, Storage
 from django_belay.utils.log import get_logger

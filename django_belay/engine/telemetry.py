@@ -26,7 +26,7 @@ from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.utils.log import get_logger
 
 if TYPE_CHECKING:
-    from django_belay.engine.context.sync_context import JobContext
+    from django_belay.engine.durable.context.sync_context import JobContext
     from django_belay.engine.run import Run
 
 

@@ -1,4 +1,4 @@
-"""Connect the arguments of the management commands to ``contract.parsing``.
+"""Connect the arguments of the management commands to ``parsing``.
 
 ``call_command()`` passes keyword arguments without applying an argument's ``type``. Options that callers pass
 as text are therefore converted in ``handle()``, with ``parse()``.
@@ -20,10 +20,9 @@ from typing import Any, TypeVar
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 from django.utils.timezone import get_current_timezone
 
-from django_belay import conf
+from django_belay import conf, parsing
 from django_belay._api import queue_names
-from django_belay.contract import parsing
-from django_belay.contract.printable import printable
+from django_belay.utils.printable import printable
 
 ValueT = TypeVar("ValueT")
 

@@ -22,15 +22,15 @@ from django_belay._api import admin_log
 from django_belay._api.waits import list_awaited_names
 from django_belay._version import __version__
 from django_belay.contract.actions import Cancel, Retry
-from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.parsing import parse_name
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
 from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import output
+from django_belay.parsing import parse_name
 from django_belay.problems import find_problems
+from django_belay.records.approval_record import is_raw_answer
 from django_belay.storage.base import Controlled
 
 #: Longer payloads are truncated, so that one job cannot fill the model's context.

@@ -22,9 +22,9 @@ from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import ANY_SIGNAL
-from django_belay.contract.printable import printable as one_line
 from django_belay.exceptions import BelayError
 from django_belay.management.arguments import ParsingCommand
+from django_belay.utils.printable import printable as one_line
 
 ResultT = TypeVar("ResultT")
 

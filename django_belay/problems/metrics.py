@@ -10,12 +10,12 @@ from typing import Any, Final, cast
 from django_belay import client, conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.timezones import to_aware
-from django_belay.contract.cron import CatchUp
 from django_belay.contract.job import JSON
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.engine.supervisor.scheduler import find_missed_slots
 from django_belay.failures import count_retrying, stored_jobs
+from django_belay.parsing.cron import CatchUp
 from django_belay.problems.failing import FailingKind, find_failing_kinds
 from django_belay.problems.rates import read_units_spent
 from django_belay.queues import QueueInfo

@@ -8,9 +8,9 @@ from datetime import datetime
 from django.db.models import QuerySet, Sum
 
 from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
-from django_belay.contract.slices import Slices
 from django_belay.failures import stored_jobs
 from django_belay.models import RateWindow
+from django_belay.records.slices import Slices
 
 
 def read_units_spent(rates: Mapping[str, Rate], now: datetime, *, key: str | None = None) -> dict[str, int]:

@@ -14,15 +14,15 @@ from django.utils.translation import ngettext
 
 from django_belay import conf
 from django_belay._api.formatting import DisplayCount, format_duration, format_number, format_seconds
-from django_belay.contract.cron import MAX_AGE
-from django_belay.contract.printable import printable
 from django_belay.engine.supervisor.scheduler import MAX_CLOCK_SKEW
 from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
 from django_belay.exceptions import BelayError
+from django_belay.parsing.cron import MAX_AGE
 from django_belay.problems.base import Level, Link, Problem
 from django_belay.problems.metrics import Metrics, QueueMetrics, Worker, read_metrics
 from django_belay.problems.rates import is_exhausted
 from django_belay.schedules import Schedule
+from django_belay.utils.printable import printable
 
 #: A due job that has waited this long is a problem.
 LONG_WAIT: Final = timedelta(minutes=5)

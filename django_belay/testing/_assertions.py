@@ -8,13 +8,13 @@ from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
 from django_belay import conf
-from django_belay.contract.batch import decode_arguments
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
-from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import Job
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.handles import JobHandle
+from django_belay.inputs.signatures import read_signature
+from django_belay.records.batch import decode_arguments
 from django_belay.registry import registry
 from django_belay.storage.base import JobFilter
 

@@ -19,8 +19,8 @@ from django_belay.contract.outcome import Failed, Outcome, Retried
 from django_belay.contract.state import State
 from django_belay.db import after_insert_hooks, shared_storage
 from django_belay.engine.clock import Clock
-from django_belay.engine.context.step_records import find_foreign_step
-from django_belay.engine.context.sync_context import JobContext, get_attempt
+from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
+from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
 from django_belay.engine.run import Run

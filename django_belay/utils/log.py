@@ -8,9 +8,8 @@ import traceback
 from functools import cache
 from typing import Any, Final
 
-from django_belay.contract.error_entry import mask_and_truncate
-from django_belay.contract.masking import mask_secrets
-from django_belay.contract.printable import printable
+from django_belay.utils.masking import mask_and_truncate, mask_secrets
+from django_belay.utils.printable import printable
 
 #: How many bytes to log from each end of a long exception text. Scanning megabytes for secrets would
 #: block every other thread in the process for minutes.

@@ -10,10 +10,10 @@ from typing import Any, TypeAlias
 from django_belay._api import enqueue
 from django_belay._options import OF_THE_ROW, merge_options
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.validation import check_name
 from django_belay.exceptions import ConfigurationError
+from django_belay.inputs.signatures import read_signature
 from django_belay.jobs import JobFunction
 from django_belay.registry import JobOptions, registry
 

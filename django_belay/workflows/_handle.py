@@ -23,7 +23,6 @@ from django_belay._api.results import (
 )
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Retry
-from django_belay.contract.debounce import is_next
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import workflow_scope
 from django_belay.contract.settlement import DOOMED, Member
@@ -35,6 +34,7 @@ from django_belay.db.pooling import releasing_connections
 from django_belay.deferred import Deferred
 from django_belay.exceptions import InvalidWorkflow, ResultTimeout, WorkflowNotFound
 from django_belay.handles import JobHandle
+from django_belay.records.debounce import is_next
 from django_belay.storage.base import Controlled, MemberState
 
 FIRST_POLL_S = 0.01

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import timeit
 
-from django_belay.contract.masking import mask_secrets
+from django_belay.utils.masking import mask_secrets
 
 FACTOR = 8
 PARTS = (

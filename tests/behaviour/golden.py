@@ -21,7 +21,7 @@ from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.names import spawn_key
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
-from django_belay.contract.wait_record import wait_record
+from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store

@@ -25,7 +25,7 @@ from django_belay.contract.outcome import (
     Succeeded,
 )
 from django_belay.contract.state import STATES
-from django_belay.contract.wait_record import wait_record
+from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
 from tests.behaviour.comparison import Backend, Comparison, claim_order
 

@@ -10,7 +10,7 @@ from textwrap import dedent
 
 import pytest
 
-from django_belay.contract.cron import parse_schedule
+from django_belay.parsing.cron import parse_schedule
 
 celery = pytest.importorskip("celery")
 

@@ -134,7 +134,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "budget check before a step (§8.2)",
-        "engine/context/budgets.py",
+        "engine/durable/history/budgets.py",
         "if status.over_budget:",
         "if False:",
         "tests/behaviour/engine/test_steps.py::test_no_step_runs_after_crash_with_exceeded_budget",

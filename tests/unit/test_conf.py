@@ -10,8 +10,8 @@ from django.test import override_settings
 
 from django_belay import conf
 from django_belay.contract.admission import Partition, Rate
-from django_belay.contract.settings import Section, get_keys, setting
 from django_belay.exceptions import ConfigurationError
+from django_belay.parsing.settings import Section, get_keys, setting
 
 
 def problems(**belay: object) -> dict[str, str]:

@@ -8,16 +8,16 @@ from typing import Final
 from django.db.models import F
 
 from django_belay import client
-from django_belay.contract import fork
-from django_belay.contract.approval_record import ANSWER
 from django_belay.contract.envelope import decode_or_opaque
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.job import Step as StepRow
-from django_belay.contract.messages import read_link
 from django_belay.contract.names import spawn_step
 from django_belay.exceptions import JobNotFound
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, Step
+from django_belay.records import fork
+from django_belay.records.approval_record import ANSWER
+from django_belay.records.messages import read_link
 
 #: Limits on the jobs that are read one by one, and on those that are searched together.
 MAX_PREDECESSORS: Final = 20

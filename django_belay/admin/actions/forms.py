@@ -24,15 +24,15 @@ from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.actions import Move
-from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
-from django_belay.contract.parsing import clean, parse_integer, parse_json, parse_name
 from django_belay.contract.validation import MAX_INT4, MAX_TEXT
-from django_belay.contract.wait_record import WAIT_LIST
 from django_belay.exceptions import EnqueueError
 from django_belay.models import Job, Signal
+from django_belay.parsing import clean, parse_integer, parse_json, parse_name
+from django_belay.records.approval_record import is_raw_answer
+from django_belay.records.wait_record import WAIT_LIST
 
 #: An action's cleaned form data. It must be JSON-serializable to be carried between requests.
 ActionParams: TypeAlias = dict[str, Any]

@@ -24,13 +24,13 @@ from django_belay.admin.payload import sanitize
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.actions import Retry
-from django_belay.contract.fork import list_points
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
-from django_belay.contract.parsing import parse_integer, parse_money
-from django_belay.contract.shared_budget import get_ancestors
 from django_belay.exceptions import BelayError, JobNotFound
 from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
+from django_belay.parsing import parse_integer, parse_money
+from django_belay.records.fork import list_points
+from django_belay.records.shared_budget import get_ancestors
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
 

@@ -17,11 +17,11 @@ from django_belay.admin.error_display import get_errors
 from django_belay.admin.urls import page_url
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import RunStatus
-from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.contract.settlement import DOOMED
-from django_belay.contract.shared_budget import get_ancestors, shares_budget
 from django_belay.models import Job
+from django_belay.records.messages import MESSAGE_SIGNAL
+from django_belay.records.shared_budget import get_ancestors, shares_budget
 
 
 class Button(NamedTuple):

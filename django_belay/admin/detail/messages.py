@@ -8,11 +8,11 @@ from typing import Any, Final
 from django.db.models import Q
 
 from django_belay.admin.payload import decode
-from django_belay.contract.messages import CONTINUED, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox
-from django_belay.contract.step_history import unwrap
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
 from django_belay.models import Signal
+from django_belay.records.messages import CONTINUED, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox
+from django_belay.records.step_history import unwrap
 
 from .queries import HistoryPage, read_signal_rows
 

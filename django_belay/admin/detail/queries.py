@@ -20,15 +20,15 @@ from django_belay.admin.history import entries_since
 from django_belay.admin.payload import MAX_BYTES, format_full_value
 from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
-from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.names import STATE_SIGNAL, job_scope, read_scopes, without_until
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE
-from django_belay.contract.step_history import HIDDEN, plain_value
-from django_belay.contract.wait_record import HIDDEN_SIGNALS, WAIT_LIST
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
+from django_belay.records.approval_record import ANSWER, REQUEST
+from django_belay.records.step_history import HIDDEN, plain_value
+from django_belay.records.wait_record import HIDDEN_SIGNALS, WAIT_LIST
 
 #: The columns of a job that require the permission ``view_job_payload``.
 PAYLOADS: Final = ("input", "meta", "result", "errors")

@@ -28,15 +28,15 @@ from django_belay.admin.formatting import (
 )
 from django_belay.admin.payload import format_name, sanitize
 from django_belay.admin.urls import JobUrls
-from django_belay.contract import fork, messages
-from django_belay.contract.cleanup import Cancellation
-from django_belay.contract.debounce import current_key, is_debounced, is_next, next_key
-from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE, STATES
-from django_belay.contract.step_history import RETRY
 from django_belay.models import Job
+from django_belay.records import fork, messages
+from django_belay.records.cleanup import Cancellation
+from django_belay.records.debounce import current_key, is_debounced, is_next, next_key
+from django_belay.records.messages import MESSAGE_SIGNAL
+from django_belay.records.step_history import RETRY
 
 from .queries import PAYLOADS, ChildSummary, HistoryPage, count_states, get_urgency, read_most_urgent
 from .step_display import describe_internal_step

@@ -15,9 +15,9 @@ from django_belay._api.formatting import format_number
 from django_belay.admin.formatting import format_time, format_timestamp, parse_timestamp
 from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
-from django_belay.contract.messages import MESSAGE_SIGNAL
 from django_belay.contract.names import CHILDREN_SIGNAL, sleep_step
-from django_belay.contract.step_history import plain_value
+from django_belay.records.messages import MESSAGE_SIGNAL
+from django_belay.records.step_history import plain_value
 
 NO_VALUE: Final = object()
 

@@ -22,8 +22,6 @@ from django_belay.admin.error_display import describe_error, get_error_message, 
 from django_belay.admin.formatting import format_cost, format_time, format_tokens, parse_timestamp
 from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
-from django_belay.contract.approval_record import ANSWER, REQUEST
-from django_belay.contract.fork import failed_steps, get_point
 from django_belay.contract.names import (
     CANCEL_SIGNAL,
     CHILDREN_SIGNAL,
@@ -34,8 +32,10 @@ from django_belay.contract.names import (
     spawn_key_prefix,
 )
 from django_belay.contract.settlement import DOOMED
-from django_belay.contract.step_history import unwrap
 from django_belay.models import Job
+from django_belay.records.approval_record import ANSWER, REQUEST
+from django_belay.records.fork import failed_steps, get_point
+from django_belay.records.step_history import unwrap
 
 from .messages import read_replies, read_unread
 from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, get_request_id, read_events, signal_key

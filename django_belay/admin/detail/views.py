@@ -29,11 +29,11 @@ from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
 from django_belay.admin.urls import JobUrls, parse_digits
-from django_belay.contract.erasure import ERASED
-from django_belay.contract.messages import CONTINUATION_KEYS, CONTINUED
 from django_belay.contract.names import STATE_SIGNAL, job_scope
 from django_belay.exceptions import BelayError
 from django_belay.models import Job, retrying_condition
+from django_belay.records.erasure import ERASED
+from django_belay.records.messages import CONTINUATION_KEYS, CONTINUED
 
 from .buttons import JobButtons
 from .limits import describe_obstacle

@@ -20,7 +20,6 @@ from django.apps import apps
 
 from django_belay import conf
 from django_belay._api import enqueue
-from django_belay.contract.cron import Interval, Schedule, parse_schedule
 from django_belay.contract.job import NewJob
 from django_belay.contract.names import CRON_SCOPE
 from django_belay.contrib.celery import beat
@@ -29,6 +28,7 @@ from django_belay.contrib.celery.current import scheduled_enqueue
 from django_belay.engine.supervisor.scheduler import TIMINGS_REFRESH
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import Unavailable
+from django_belay.parsing.cron import Interval, Schedule, parse_schedule
 from django_belay.storage.base import CronRow, Storage
 
 ENTRIES_SIGNAL = "beat entries"

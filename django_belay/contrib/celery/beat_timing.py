@@ -12,9 +12,9 @@ from celery import schedules
 from celery.utils.time import timezone
 from django.conf import settings
 
-from django_belay.contract.cron import parse_schedule, to_expression
-from django_belay.contract.cron.wall_clock import BOTH_DAYS
 from django_belay.exceptions import InvalidCron
+from django_belay.parsing.cron import parse_schedule, to_expression
+from django_belay.parsing.cron.wall_clock import BOTH_DAYS
 
 
 def find_timing(schedule: Any) -> tuple[str, str | None] | None:

@@ -23,7 +23,6 @@ from django.utils.translation import gettext_lazy
 from django_belay import conf
 from django_belay._api.cron_job import HostedSchedule
 from django_belay.conf._celery import CelerySettings
-from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, beat, embedded, unique_key
 from django_belay.contrib.celery.beat_host import BeatHost
@@ -41,6 +40,7 @@ from django_belay.contrib.celery.runner import CHORD_UNLOCK
 from django_belay.contrib.celery.worker import Worker
 from django_belay.exceptions import ConfigurationError
 from django_belay.extensions import Extension, WorkerState
+from django_belay.inputs import InputCodec
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import Storage
 

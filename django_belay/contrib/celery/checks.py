@@ -15,13 +15,13 @@ from kombu.serialization import prepare_accept_content
 
 from django_belay import conf
 from django_belay._compat.django import is_test_run
-from django_belay.contract.masking import mask_secrets
 from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import find_default_queue, get_settings, is_bridged
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
 from django_belay.registry import registry
+from django_belay.utils.masking import mask_secrets
 
 #: The prefixes of the settings that Celery's broker connection, worker or beat applies.
 REPLACED = (

@@ -17,8 +17,8 @@ from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
 from django_belay.db import CallersTransaction, storage_for_client
-from django_belay.engine.context.outage import retry_during_outage
-from django_belay.engine.context.sync_context import JobContext, get_attempt
+from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
+from django_belay.engine.outage import retry_during_outage
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Storage
 

@@ -22,8 +22,8 @@ from django_belay.contrib.celery.message import Message, read_input
 from django_belay.contrib.celery.monitor import Monitor, Terminated
 from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.db import storage_for_client
-from django_belay.engine.context.sync_context import JobContext, get_attempt
-from django_belay.engine.execution.outcomes import set_expected, set_retry_time
+from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
+from django_belay.engine.outcomes import set_expected, set_retry_time
 from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
 
 CHORD_UNLOCK = "celery.chord_unlock"

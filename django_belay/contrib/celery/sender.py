@@ -16,7 +16,7 @@ from celery import Celery, Task
 from django_belay import conf
 from django_belay._api import enqueue
 from django_belay._options import OF_THE_ROW, merge_options
-from django_belay.contract.error_entry import TEXT_BYTES, clean_text
+from django_belay.contract.error_entry import TEXT_BYTES
 from django_belay.contract.job import NewJob
 from django_belay.contrib.celery import _compat, unique_key
 from django_belay.contrib.celery.current import (
@@ -30,11 +30,12 @@ from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
 from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
-from django_belay.engine.context.sync_context import get_attempt
+from django_belay.engine.durable.context.sync_context import get_attempt
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge
 from django_belay.registry import JobOptions, Unique
 from django_belay.storage.base import Inserted
 from django_belay.utils.log import get_logger
+from django_belay.utils.masking import clean_text
 
 logger = get_logger("django_belay.client")
 

@@ -23,7 +23,7 @@ from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.monitor import Monitor
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
-from django_belay.engine.context.sync_context import JobContext, get_attempt
+from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.launcher import rss_bytes
 from django_belay.exceptions import Snooze
 from django_belay.extensions import WorkerState

@@ -18,8 +18,8 @@ from django_belay.contrib.pydantic_ai._models import ModelSteps
 from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blocking
 from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound
 from django_belay.contrib.pydantic_ai._tools import ToolSteps
-from django_belay.engine.context.attempt import current_attempt
-from django_belay.engine.context.frames import Frame
+from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.durable.calls.frames import Frame
 from django_belay.exceptions import ConfigurationError
 from django_belay.steps import current_step, require_attempt, step
 

@@ -12,8 +12,8 @@ from pydantic_ai import ModelResponse
 
 from django_belay import client
 from django_belay.contract.money import Cost
-from django_belay.contract.shared_budget import get_ancestors
 from django_belay.engine.telemetry import worker_log
+from django_belay.records.shared_budget import get_ancestors
 from django_belay.steps import current_async_context
 
 Price: TypeAlias = Callable[[ModelResponse], Decimal | int | None]

@@ -9,11 +9,11 @@ from itertools import count
 
 from pydantic_ai import ToolCallPart
 
-from django_belay.contract.step_history import FAILED, STARTED, join_path
-from django_belay.engine.context.fingerprints import fingerprint_argument
-from django_belay.engine.context.frames import Frame
-from django_belay.engine.context.history import History
+from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.history.fingerprints import fingerprint_argument
+from django_belay.engine.durable.history.index import History
 from django_belay.exceptions import ConfigurationError
+from django_belay.records.step_history import FAILED, STARTED, join_path
 
 
 def get_prompt(call: ToolCallPart) -> str:

@@ -35,7 +35,7 @@ from pydantic_ai.toolsets import (
 from django_belay import approvals
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound, get_prompt
-from django_belay.engine.context.fingerprints import context_types
+from django_belay.engine.durable.history.fingerprints import context_types
 from django_belay.exceptions import Interrupt
 from django_belay.steps import current_step, require_attempt, step
 

@@ -16,7 +16,7 @@ from psycopg.pq import TransactionStatus
 from django_belay import conf
 from django_belay._compat.django import keep_execute_wrapper, last_savepoint_number
 from django_belay.db.job_connections.admission import Admission
-from django_belay.engine.context.outage import retry_during_outage
+from django_belay.engine.outage import retry_during_outage
 from django_belay.engine.run import Run, active_run
 from django_belay.exceptions import StorageError
 from django_belay.storage.base.job_transaction import find_job_transaction, job_transaction

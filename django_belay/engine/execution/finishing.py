@@ -14,12 +14,11 @@ from typing import Any
 
 from django_belay.contract import envelope
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.error_entry import clean_text, format_error_entry
+from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.job import Job
-from django_belay.contract.messages import CONTINUED, Continuation, link_to
 from django_belay.contract.outcome import Continued, Failed, Outcome, Retried, Succeeded
 from django_belay.engine.execution.on_failure import build_follow_ups
-from django_belay.engine.execution.outcomes import build_error_entry, classify_exception, is_expected
+from django_belay.engine.outcomes import build_error_entry, classify_exception, is_expected
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import (
@@ -31,7 +30,9 @@ from django_belay.engine.telemetry import (
     worker_log,
 )
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
+from django_belay.records.messages import CONTINUED, Continuation, link_to
 from django_belay.storage.base import Ack
+from django_belay.utils.masking import clean_text
 
 #: Writes acks. If its second argument is true, it waits and returns what each ack stored.
 Submit = Callable[[Sequence[Ack], bool], Sequence[StoredOutcome | None]]

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from asgiref.sync import async_to_sync, sync_to_async
 
-from django_belay.engine.context.blocking import call_for_future
+from django_belay.engine.durable.concurrency.blocking import call_for_future
 from django_belay.engine.options import CallNext, Middleware
 
 if TYPE_CHECKING:
-    from django_belay.engine.context.sync_context import JobContext
+    from django_belay.engine.durable.context.sync_context import JobContext
 
 _AWAITABLE_NAMES = {"isawaitable", "iscoroutine", "isfuture", "current_task", "get_running_loop"}
 _LOOP_FUNCTIONS = (asyncio.create_task, asyncio.ensure_future, asyncio.gather, asyncio.shield, asyncio.Task)

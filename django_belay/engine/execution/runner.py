@@ -13,30 +13,30 @@ from typing import Any
 from asgiref.sync import async_to_sync
 
 from django_belay.contract.backoff import unknown_kind_delay
-from django_belay.contract.batch import decode_arguments
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
-from django_belay.contract.erasure import check_input_not_erased
 from django_belay.contract.error_entry import named_entry
-from django_belay.contract.inputs import ModelArguments
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Failed, Snoozed
 from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.context.async_context import get_async_context
-from django_belay.engine.context.attempt import Attempt
-from django_belay.engine.context.child_waits import park_again
-from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
-from django_belay.engine.context.debits import confirm_start, is_late
-from django_belay.engine.context.pools import track_pools
-from django_belay.engine.context.sync_context import JobContext, get_attempt, get_context
-from django_belay.engine.execution import cancellation
+from django_belay.engine.debits import confirm_start, is_late
+from django_belay.engine.durable import job_call
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.concurrency.pools import track_pools
+from django_belay.engine.durable.context.async_context import get_async_context
+from django_belay.engine.durable.context.chunk_context import ChunkContext, ItemOutcome, Result
+from django_belay.engine.durable.context.sync_context import JobContext, get_attempt, get_context
+from django_belay.engine.durable.waits.child_waits import park_again
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
-from django_belay.engine.execution.outcomes import build_error_entry
 from django_belay.engine.isolation import IsolatedRun
+from django_belay.engine.outcomes import build_error_entry
 from django_belay.engine.run import AsyncRun, Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
+from django_belay.inputs import ModelArguments
+from django_belay.records.batch import decode_arguments
+from django_belay.records.erasure import check_input_not_erased
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.storage.base import Ack
 
@@ -186,7 +186,7 @@ class Runner:
         function = partial(definition.function, *arguments, **self._decode_input(attempt.run))
         if self._is_late(attempt):
             self._confirm_start(attempt.run, [attempt.run])
-        return attempt.call(partial(cancellation.call, attempt, function))
+        return attempt.call(partial(job_call.call, attempt, function))
 
     def _is_late(self, attempt: Attempt) -> bool:
         return is_late(attempt.run, self._services) and not attempt.steps.is_read_only
@@ -204,7 +204,7 @@ class Runner:
             run.check()  # The attempt may have been stopped while middleware ran in a thread.
             arguments = (get_async_context(attempt),) if run.definition.takes_context else ()
             function = partial(run.definition.function, *arguments, **self._decode_input(run))
-            start = partial(attempt.call_async, partial(cancellation.call_async, attempt, function))
+            start = partial(attempt.call_async, partial(job_call.call_async, attempt, function))
             return start_late(start) if self._is_late(attempt) else start()
 
         async def start_late(start: Callable[[], Awaitable[Any]]) -> Any:

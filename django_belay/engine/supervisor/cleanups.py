@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
-from django_belay.contract.cleanup import Cancellation, build_cleanup_job
 from django_belay.contract.job import Job
 from django_belay.engine.telemetry import job_log_fields, sweeper_log
 from django_belay.exceptions import JobNotFound, StorageError, Unavailable
+from django_belay.records.cleanup import Cancellation, build_cleanup_job
 from django_belay.storage.base import NewStep, Storage
 
 BATCH = 200

@@ -13,13 +13,13 @@ from functools import partial
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Retried
-from django_belay.contract.slices import RATE_TTL
 from django_belay.engine.execution.on_failure import build_follow_ups, defer_failure, enqueue_deferred
-from django_belay.engine.execution.outcomes import default_delay
+from django_belay.engine.outcomes import default_delay
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.engine.telemetry import StoredOutcome, call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import Unavailable
+from django_belay.records.slices import RATE_TTL
 from django_belay.storage.base import Applied, Reclaimed
 
 RECLAIM_BATCH = 200

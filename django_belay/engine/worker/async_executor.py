@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from django_belay._compat.cpython import allow_another_thread
-from django_belay.engine.context.attempt import Attempt
-from django_belay.engine.context.blocking import BlockingCalls
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.concurrency.blocking import BlockingCalls
 from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import AsyncRun, Resource, Run, active_run, current_run

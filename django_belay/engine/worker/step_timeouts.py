@@ -11,7 +11,7 @@ from functools import cache
 from time import monotonic
 from typing import Any
 
-from django_belay.engine.context.attempt import Attempt
+from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.loop import Loop
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog

@@ -9,9 +9,9 @@ from django.forms import BaseForm, BooleanField, Field, MultiValueField, MultiWi
 from django.http import QueryDict
 
 from django_belay import approvals
-from django_belay.contract.parsing import clean, hint_for, parse_boolean
 from django_belay.exceptions import ConfigurationError
 from django_belay.management import arguments, output
+from django_belay.parsing import clean, hint_for, parse_boolean
 
 
 def _parse_fields(texts: Sequence[str], approval: approvals.PendingApproval) -> QueryDict:

@@ -9,11 +9,11 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import schedules
 from django_belay._api.cron_job import external_schedule_error
-from django_belay.contract.cron import CATCH_UP, find_zone
-from django_belay.contract.parsing import clean
 from django_belay.exceptions import BelayError
 from django_belay.handles import JobHandle
 from django_belay.management import arguments, job_options, output
+from django_belay.parsing import clean
+from django_belay.parsing.cron import CATCH_UP, find_zone
 from django_belay.schedules import Schedule
 
 Change: TypeAlias = Callable[[str], object]

@@ -9,8 +9,8 @@ from django.utils.translation import gettext as _
 
 from django_belay.contract.envelope import EnvelopeError, Opaque, decode, is_etf
 from django_belay.contract.etf import DEFAULT_LIMITS
-from django_belay.contract.parsing import clean
 from django_belay.management.output import PrintingCommand, add_format, dump
+from django_belay.parsing import clean
 
 
 class Command(PrintingCommand):

@@ -14,7 +14,6 @@ from django_belay._api.extension_jobs import find_extension, format_attempts
 from django_belay.contract.actions import ACTIONS, Action, Move, Reschedule, Retry
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget, format_amount
-from django_belay.contract.parsing import clean, parse_ids, parse_money
 from django_belay.contract.state import STATES
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
@@ -23,6 +22,7 @@ from django_belay.inspection.search import filter_terms, parse_terms
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.management.output import PrintingCommand
+from django_belay.parsing import clean, parse_ids, parse_money
 from django_belay.registry import registry
 from django_belay.storage.base import Controlled
 

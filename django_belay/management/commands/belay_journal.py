@@ -16,12 +16,12 @@ from typing import Any, NoReturn
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
-from django_belay.contract.parsing import ParseError, clean, parse_duration, parse_size
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
 from django_belay.management import arguments
 from django_belay.management.journal_access import recover_journal, release_idle_owner
 from django_belay.management.output import PrintingCommand, add_format, printable, to_command_error
 from django_belay.management.progress import ProgressBar
+from django_belay.parsing import ParseError, clean, parse_duration, parse_size
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store

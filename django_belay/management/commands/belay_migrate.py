@@ -7,9 +7,9 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, connections
 
 from django_belay import conf
-from django_belay.contract.masking import mask_secrets
-from django_belay.contract.parsing import clean
 from django_belay.management.output import PrintingCommand, add_format, to_command_error
+from django_belay.parsing import clean
+from django_belay.utils.masking import mask_secrets
 
 
 class Command(PrintingCommand):

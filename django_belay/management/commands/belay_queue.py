@@ -10,9 +10,9 @@ from django_belay import conf, queues
 from django_belay._api import queue_names
 from django_belay._api.elixir import find_elixir_queues, get_override_warning
 from django_belay.contract import queue_opts
-from django_belay.contract.parsing import parse_queue_option, suggest
 from django_belay.db import storage_for_client
 from django_belay.management import arguments, output
+from django_belay.parsing import parse_queue_option, suggest
 from django_belay.queues import QueueInfo
 
 COLUMNS = (

@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_belay import client
-from django_belay.engine.replay import Replay, display_text, replay_to_json
+from django_belay.engine.durable.replay import Replay, display_text, replay_to_json
 from django_belay.management import arguments, output
 
 EXIT_MISMATCH = 3

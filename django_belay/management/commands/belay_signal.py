@@ -8,9 +8,9 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import client, conf
 from django_belay.contract.job import Signal
-from django_belay.contract.parsing import parse_id, parse_name
 from django_belay.deferred import Deferred
 from django_belay.management import arguments, output
+from django_belay.parsing import parse_id, parse_name
 
 COLUMNS = ("name", "sent", "payload")
 

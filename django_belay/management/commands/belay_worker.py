@@ -13,7 +13,6 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf, db, schedules
 from django_belay._api import queue_names
-from django_belay.contract.parsing import parse_integer, parse_name, parse_size
 from django_belay.contrib import sentry
 from django_belay.engine.launcher import set_up_service_process, spawn
 from django_belay.engine.options import WorkerOptions
@@ -27,6 +26,7 @@ from django_belay.management.processes.hooks import supervisor_hooks
 from django_belay.management.processes.worker import Overrides
 from django_belay.management.reloader import MANAGE, Reloader, Service
 from django_belay.management.worker_logging import configure_logging
+from django_belay.parsing import parse_integer, parse_name, parse_size
 from django_belay.problems.alerts import watch_problems
 from django_belay.registry import registry
 

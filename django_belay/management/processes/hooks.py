@@ -18,7 +18,7 @@ from django_belay._api.run_signals import signal_hooks
 from django_belay._compat.cpython import watch_thread_state
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
-from django_belay.engine.context.blocking import call_for_future
+from django_belay.engine.durable.concurrency.blocking import call_for_future
 from django_belay.engine.telemetry import Hooks, worker_log
 
 MAX_IDLE_THREADS = 100

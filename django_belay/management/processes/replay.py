@@ -61,7 +61,7 @@ def main(arguments: list[str]) -> int:
     setup_django()
 
     from django_belay import client
-    from django_belay.engine.replay import replay_to_json
+    from django_belay.engine.durable.replay import replay_to_json
     from django_belay.exceptions import BelayError
     from django_belay.management import output
 

@@ -1,4 +1,4 @@
-"""Queue messages for jobs. :mod:`django_belay.contract.messages` describes how they are stored."""
+"""Queue messages for jobs. :mod:`django_belay.records.messages` describes how they are stored."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Protocol
 
 from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
-from django_belay.contract.messages import Inbox
+from django_belay.records.messages import Inbox
 from django_belay.storage.base.jobs import Inserted
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.base.steps import NewStep

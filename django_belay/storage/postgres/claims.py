@@ -13,8 +13,8 @@ from typing import Any
 from django_belay.contract.admission import Limits, window_overlap, window_start
 from django_belay.contract.job import Job
 from django_belay.contract.names import queue_lock, resource_lock
-from django_belay.contract.slices import Slices
 from django_belay.exceptions import Contended
+from django_belay.records.slices import Slices
 from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRound, Demand, LimitedDemand
 from django_belay.storage.postgres.acks import simple_ack_params
 from django_belay.storage.postgres.bookmark import Bookmark, BookmarkMixin, Positions, mark_params

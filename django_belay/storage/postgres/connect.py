@@ -9,7 +9,7 @@ import psycopg
 from psycopg import IsolationLevel, pq
 
 from django_belay._compat.psycopg import BoundedConnection
-from django_belay.contract.masking import mask_secrets
+from django_belay.utils.masking import mask_secrets
 
 #: psycopg's connection parameters, or a function that takes default parameters and opens a connection.
 ConnectionSource: TypeAlias = Mapping[str, Any] | Callable[[Mapping[str, Any]], psycopg.Connection[Any]]

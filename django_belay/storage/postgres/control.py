@@ -8,9 +8,9 @@ from datetime import datetime
 from functools import partial
 
 from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry, Subject, Transition, Update
-from django_belay.contract.debounce import is_next
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict
+from django_belay.records.debounce import is_next
 from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, read_rows

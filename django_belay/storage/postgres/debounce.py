@@ -1,4 +1,4 @@
-"""Merge the calls of debounced jobs, and release next jobs. See :mod:`django_belay.contract.debounce`.
+"""Merge the calls of debounced jobs, and release next jobs. See :mod:`django_belay.records.debounce`.
 
 Each merge is a short transaction that follows the commit of a call, or of the ack of a current job. Of two such
 commits, the merge after the later one sees both. The sweeper makes the merges that fail or are lost in a crash.
@@ -10,10 +10,10 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any
 
-from django_belay.contract.debounce import current_key, is_debounced, next_key
 from django_belay.contract.job import NewJob
 from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import StorageError
+from django_belay.records.debounce import current_key, is_debounced, next_key
 from django_belay.storage.base import Inserted
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.grouping import chunks

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 
-from django_belay.contract import slices
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.exceptions import StorageError, Unavailable
+from django_belay.records import slices
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.utils.log import get_logger
 

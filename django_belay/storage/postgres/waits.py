@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
-from django_belay.contract.wait_record import (
+from django_belay.records.wait_record import (
     decode_wait_list,
     describe_wait,
     latest_newer_than,

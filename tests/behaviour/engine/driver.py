@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from django_belay.contract import envelope
-from django_belay.engine.replay import replay
+from django_belay.engine.durable.replay import replay
+from django_belay.engine.execution.runner import Runner
 from django_belay.storage.base import NewStep
 from tests.behaviour.workbench import Workbench
 
@@ -51,4 +52,4 @@ class Driver:
             )
 
     def replay(self):
-        return replay(self.row, self.bench.services)
+        return replay(self.row, self.bench.services, Runner)

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 from django_belay.contract import envelope
-from django_belay.engine.context.async_context import AsyncJobContext
+from django_belay.engine.durable.context.async_context import AsyncJobContext
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.worker import executor, process
 from django_belay.exceptions import Timeout
@@ -130,7 +130,7 @@ def test_unfinished_step_is_cancelled_before_next_run(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """``gather()`` leaves its other tasks running when one of them raises."""
-    monkeypatch.setattr("django_belay.engine.context.activity.GRACE_S", 0)
+    monkeypatch.setattr("django_belay.engine.durable.concurrency.activity.GRACE_S", 0)
     started: list[int] = []
     finished: list[int] = []
 

@@ -12,7 +12,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay import current_context, step
 from django_belay.contract.actions import Retry
-from django_belay.engine.context import activity, polling
+from django_belay.engine.durable.concurrency import activity, polling
 from django_belay.exceptions import ChildrenFailed, SignalTimeout
 
 calls = []

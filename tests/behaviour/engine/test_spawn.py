@@ -11,7 +11,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.names import spawn_key
 from django_belay.contract.outcome import Succeeded
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.exceptions import ChildrenFailed, JobCancelled, JobFailed
 from django_belay.registry import JobOptions, Unique
 from django_belay.storage.base import Ack, ClaimRound, Demand, NewStep, Storage
@@ -113,7 +113,7 @@ def test_crash_during_spawn_creates_no_duplicates(
     bench: Workbench, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The crash happens after some child jobs are inserted, before the spawn is recorded."""
-    monkeypatch.setattr("django_belay.engine.context.child_jobs.INSERT_BATCH", 4)
+    monkeypatch.setattr("django_belay.engine.durable.calls.child_jobs.INSERT_BATCH", 4)
     parent = add_parent(bench, lambda ctx: ctx.map_children("fan", "double", inputs(10)))
     insert, batches = bench.storage.insert_jobs, []
 

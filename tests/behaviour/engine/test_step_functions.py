@@ -10,7 +10,7 @@ from decimal import Decimal
 import pytest
 
 from django_belay import Cost, current_context, current_step, patched, step
-from django_belay.engine.context import steps
+from django_belay.engine.durable.history import steps
 from django_belay.exceptions import ConfigurationError
 from tests.behaviour.engine.driver import Driver
 

@@ -9,11 +9,12 @@ import pytest
 
 from django_belay.contract import envelope
 from django_belay.contract.money import Cost
-from django_belay.contract.shared_budget import ANCESTORS_KEY
-from django_belay.engine.context import attempt, steps
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.durable import attempt
+from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.durable.history import steps
 from django_belay.engine.execution.runner import Runner
 from django_belay.exceptions import StepTooLarge, Unavailable
+from django_belay.records.shared_budget import ANCESTORS_KEY
 from django_belay.storage.base import NewStep, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench

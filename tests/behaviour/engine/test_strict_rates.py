@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 
-from django_belay.contract import slices
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.job import NewJob
 from django_belay.engine.chunk_run import ChunkRun
@@ -25,6 +24,7 @@ from django_belay.engine.options import QueueOptions
 from django_belay.engine.worker import producer
 from django_belay.engine.worker.process import WorkerProcess
 from django_belay.exceptions import Contended, Unavailable
+from django_belay.records import slices
 from django_belay.registry import Chunk
 from django_belay.storage.base import ClaimRound, Demand
 from django_belay.testing.clock import SimClock

@@ -15,7 +15,7 @@ from django_belay.contract import admission
 from django_belay.contract.admission import Limits, Partition, Rate, WindowUsage
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
-from django_belay.contract.slices import Slices
+from django_belay.records.slices import Slices
 from django_belay.storage.base import Ack, ClaimRound, Demand, LimitedDemand
 from django_belay.storage.postgres import bookmark, claims, schema
 from django_belay.storage.postgres.partition import index_name

@@ -5,8 +5,8 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from django_belay.contract.debounce import current_key, make_call
 from django_belay.contract.job import NewJob
+from django_belay.records.debounce import current_key, make_call
 from tests.behaviour.postgres.test_bookmarks import Worker
 
 

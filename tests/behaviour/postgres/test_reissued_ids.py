@@ -10,8 +10,8 @@ from django_belay import Cost, current_step, step
 from django_belay.contract import envelope
 from django_belay.contract.job import NewJob
 from django_belay.contract.names import STEER_SIGNAL, spawn_key
-from django_belay.contract.shared_budget import ANCESTORS_KEY
 from django_belay.exceptions import JobNotFound, Unavailable
+from django_belay.records.shared_budget import ANCESTORS_KEY
 from django_belay.storage.base import NewStep
 from django_belay.storage.postgres import signals, steps
 from django_belay.storage.postgres.coalescing import RunSeparately

@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 
 from django_belay.contract.actions import Cancel, Retry
-from django_belay.contract.cleanup import NEEDED, Cancellation
 from django_belay.engine.supervisor import cleanups
 from django_belay.engine.supervisor.cleanups import CleanupScanner
+from django_belay.records.cleanup import NEEDED, Cancellation
 from django_belay.storage.base import JobFilter, NewStep
 from tests.behaviour.operations import ack_job, add_running, make_awaiting
 

@@ -13,7 +13,8 @@ import pytest
 
 from django_belay.contract.actions import Cancel, Erase
 from django_belay.contract.job import Job, Lease, NewJob
-from django_belay.contract.messages import (
+from django_belay.contract.outcome import Awaiting, Continued, Failed
+from django_belay.records.messages import (
     CONTINUED,
     FIRST_KEY,
     INBOX_SCOPE,
@@ -21,7 +22,6 @@ from django_belay.contract.messages import (
     RECEIPT_SCOPE,
     Inbox,
 )
-from django_belay.contract.outcome import Awaiting, Continued, Failed
 from django_belay.storage.base import Applied, NewStep, Stale, Storage
 from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.store import PostgresStore

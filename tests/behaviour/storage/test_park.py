@@ -8,7 +8,7 @@ import pytest
 
 from django_belay.contract import envelope
 from django_belay.contract.names import await_until_step
-from django_belay.contract.wait_record import wait_record
+from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Applied, NewStep, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running, claim, make_ack, make_awaiting

@@ -10,7 +10,7 @@ import pytest
 
 from django_belay.contract import envelope
 from django_belay.contract.names import await_until_step
-from django_belay.contract.wait_record import wait_record
+from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import NewStep, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock

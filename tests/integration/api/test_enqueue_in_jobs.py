@@ -11,7 +11,7 @@ from django.db import transaction
 from django_belay import client, current_context, job, step
 from django_belay.batches import Batch
 from django_belay.db import storage_for_client
-from django_belay.engine.context import side_effects
+from django_belay.engine.durable.calls import side_effects
 from django_belay.exceptions import LeaseLost, Snooze
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import JobFilter

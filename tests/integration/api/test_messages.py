@@ -16,10 +16,9 @@ from django.db import transaction
 
 from django_belay import Budget, Cost, Unique, Workflow, client, job, step
 from django_belay._api import messages
-from django_belay.contract.messages import INBOX_SCOPE, RECEIPT_SCOPE
 from django_belay.db import storage_for_client
-from django_belay.engine.context import history
-from django_belay.engine.context.messages import MessageWait
+from django_belay.engine.durable.history import index as history
+from django_belay.engine.durable.waits.messages import MessageWait
 from django_belay.exceptions import (
     BudgetExceeded,
     Cancel,
@@ -33,6 +32,7 @@ from django_belay.exceptions import (
     SignalTimeout,
     Unavailable,
 )
+from django_belay.records.messages import INBOX_SCOPE, RECEIPT_SCOPE
 from django_belay.testing import drain, override_belay, simulated_time
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]

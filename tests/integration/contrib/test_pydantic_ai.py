@@ -864,7 +864,7 @@ def test_error_in_one_tool_is_not_held_up_by_another_that_waits(ask) -> None:
 
 
 def test_errors_in_parallel_delegates_do_not_wait_for_each_other(ask, monkeypatch) -> None:
-    monkeypatch.setattr("django_belay.engine.context.activity.GRACE_S", 3600)
+    monkeypatch.setattr("django_belay.engine.durable.concurrency.activity.GRACE_S", 3600)
     inner = Script([["fail"]]).agent(Tool(lambda: 1 / 0, name="fail"))
 
     async def delegate() -> None:

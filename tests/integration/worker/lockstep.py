@@ -46,8 +46,8 @@ SETTINGS = {
 CONSTANTS = {
     "django_belay.storage.postgres.coalescing.MAX_BATCH_SIZE": 1,
     "django_belay.engine.worker.acks.DEFER_S": 600,
-    "django_belay.engine.context.steps.STATUS_GAP_S": 600,
-    "django_belay.engine.context.steps.STATUS_MAX_AGE": timedelta(minutes=10),
+    "django_belay.engine.durable.history.steps.STATUS_GAP_S": 600,
+    "django_belay.engine.durable.history.steps.STATUS_MAX_AGE": timedelta(minutes=10),
     "django_belay.db.job_connections.pool.IDLE_S": 600,
     "django_belay.db.job_connections.pool.LIFETIME_S": 600,
 }

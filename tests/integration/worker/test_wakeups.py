@@ -18,15 +18,15 @@ import pytest
 from django.db import connection, transaction
 
 from django_belay import client
-from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import NewJob
 from django_belay.db import storage_for_worker
 from django_belay.engine.clock import SystemClock
-from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Contended
+from django_belay.inputs import InputCodec
 from django_belay.models import Job
 from django_belay.registry import JobDefinition, Registry
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, Storage

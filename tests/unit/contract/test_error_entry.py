@@ -19,12 +19,12 @@ from django_belay.contract.error_entry import (
     OMITTED,
     TRACEBACK_BYTES,
     append_error_entry,
-    clean_text,
     error_entry,
     named_entry,
     storable_entry,
 )
 from django_belay.exceptions import ProcessDied
+from django_belay.utils.masking import clean_text
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 

@@ -14,9 +14,9 @@ from pydantic import BaseModel, Field, HttpUrl, RootModel, SecretStr, computed_f
 from pydantic.alias_generators import to_camel
 
 from django_belay.contract import envelope
-from django_belay.contract.inputs import InputCodec
 from django_belay.contract.json_value import loads
 from django_belay.exceptions import InvalidInput
+from django_belay.inputs import InputCodec
 
 T = TypeVar("T")
 SECRET = "hunter2"

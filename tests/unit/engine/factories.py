@@ -7,9 +7,9 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import Job, Lease
 from django_belay.engine.run import Run
+from django_belay.inputs import InputCodec
 from django_belay.registry import JobDefinition, JobOptions
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

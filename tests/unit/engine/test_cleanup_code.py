@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from django_belay import exceptions, step
-from django_belay.engine.context.cleanup_code import has_cleanup
+from django_belay.engine.durable.cleanup.cleanup_code import has_cleanup
 from django_belay.exceptions import Cancel as Stop
 from tests.unit.engine import test_cleanup_code as this_module
 

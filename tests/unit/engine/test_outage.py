@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from django_belay.engine.context import outage
-from django_belay.engine.context.outage import retry_during_outage
+from django_belay.engine import outage
+from django_belay.engine.outage import retry_during_outage
 from django_belay.exceptions import Unavailable
 from tests.unit.engine.factories import make_run
 

@@ -24,7 +24,7 @@ from django.db import IntegrityError
 from django.utils.functional import SimpleLazyObject
 
 from django_belay.contract import envelope
-from django_belay.engine.context.stored_exceptions import decode_exception, encode_exception
+from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.exceptions import ChildrenFailed, JobFailed, SignalTimeout
 
 

@@ -12,7 +12,6 @@ from typing import Any, TypeAlias
 
 import orjson
 
-from django_belay.contract import slices
 from django_belay.contract.admission import (
     Limits,
     Rate,
@@ -25,6 +24,7 @@ from django_belay.contract.admission import (
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Succeeded, apply_outcome, reclaim_outcome
 from django_belay.exceptions import BelayError
+from django_belay.records import slices
 from django_belay.storage.base import (
     Ack,
     AckResult,

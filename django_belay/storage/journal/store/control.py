@@ -20,13 +20,13 @@ from django_belay.contract.actions import (
     Transition,
     Update,
 )
-from django_belay.contract.debounce import is_next
-from django_belay.contract.erasure import ERASED, ERASED_TEXT
 from django_belay.contract.error_entry import MARKS, mark_dismissed
 from django_belay.contract.outcome import iso
-from django_belay.contract.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.contract.state import INCOMPLETE
-from django_belay.contract.wait_record import FORCED_TIMEOUT
+from django_belay.records.debounce import is_next
+from django_belay.records.erasure import ERASED, ERASED_TEXT
+from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
+from django_belay.records.wait_record import FORCED_TIMEOUT
 from django_belay.storage.base.control import Controlled, ControlStorage
 
 from . import transitions

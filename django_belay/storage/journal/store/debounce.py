@@ -1,11 +1,12 @@
-"""Merge the calls of debounced jobs, and release next jobs. See :mod:`django_belay.contract.debounce`."""
+"""Merge the calls of debounced jobs, and release next jobs. See :mod:`django_belay.records.debounce`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Final
 
-from django_belay.contract.debounce import (
+from django_belay.contract.outcome import Cancelled, apply_outcome
+from django_belay.records.debounce import (
     DELAYS_KEY,
     current_key,
     get_due_time,
@@ -13,8 +14,7 @@ from django_belay.contract.debounce import (
     is_next,
     next_key,
 )
-from django_belay.contract.messages import FIRST_KEY
-from django_belay.contract.outcome import Cancelled, apply_outcome
+from django_belay.records.messages import FIRST_KEY
 
 from . import transitions
 from .row import Row

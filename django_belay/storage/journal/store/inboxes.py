@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from django_belay.contract.job import JSON, Job
-from django_belay.contract.messages import INBOX_SCOPE, RECEIPT_SCOPE, Inbox
+from django_belay.records.messages import INBOX_SCOPE, RECEIPT_SCOPE, Inbox
 
 from .row import Row, row_to_job
 from .transaction import Transaction

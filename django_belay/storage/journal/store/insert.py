@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Final
 
-from django_belay.contract.debounce import is_next
 from django_belay.contract.job import NewJob
 from django_belay.contract.state import State
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, StorageError
+from django_belay.records.debounce import is_next
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.base.marks import write
 from django_belay.storage.journal.format.messages import REJECTED

@@ -9,10 +9,10 @@ import sys
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 
-from django_belay.contract.cleanup import NEEDED, Cancellation
-from django_belay.contract.shared_budget import get_child_meta
 from django_belay.contract.state import TERMINAL, State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
+from django_belay.records.cleanup import NEEDED, Cancellation
+from django_belay.records.shared_budget import get_child_meta
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
 

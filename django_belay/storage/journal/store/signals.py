@@ -8,7 +8,6 @@ from itertools import islice
 from typing import Any
 
 from django_belay.contract.job import JSON, Lease, Signal
-from django_belay.contract.messages import INBOX_SCOPE, has_continued
 from django_belay.contract.names import (
     CHILDREN_SIGNAL,
     STATE_SIGNAL,
@@ -18,8 +17,9 @@ from django_belay.contract.names import (
 )
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.transition import wake
-from django_belay.contract.wait_record import SUBSCRIPTIONS
 from django_belay.exceptions import JobNotFound
+from django_belay.records.messages import INBOX_SCOPE, has_continued
+from django_belay.records.wait_record import SUBSCRIPTIONS
 from django_belay.storage.base import NewStep
 
 from . import transitions

@@ -11,12 +11,13 @@ from collections.abc import Iterable, Sequence, Set
 from dataclasses import replace
 from datetime import datetime
 
-from django_belay.contract import names, transition, wait_record
+from django_belay.contract import names, transition
 from django_belay.contract.error_entry import append_error_entry, storable_entry
 from django_belay.contract.job import JSON
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal
+from django_belay.records import wait_record
 
 from .indexes import Workflow, list_awaited_signals
 from .row import Row, pack, unpack

@@ -1,4 +1,4 @@
--- The units that a key's slices may hold: the allowance, less what was used without slices (contract.slices).
+-- The units that a key's slices may hold: the allowance, less what was used without slices (records.slices).
 -- The null LIMIT and the series make the planner use the index, whatever the statistics.
 share AS MATERIALIZED (
   SELECT %(allowed)s::bigint - COALESCE(sum(GREATEST(r.count::bigint - COALESCE((

@@ -1,5 +1,5 @@
 -- find_unmerged_keys · belay_x_jobs_key_idx, belay_jobs_unique_incomplete_idx
--- Return the debounce keys that have a call, or a next job without a current one. See contract.debounce.
+-- Return the debounce keys that have a call, or a next job without a current one. See records.debounce.
 -- The keys end in hexadecimal digits, so they sort before "z" in any collation.
 SELECT n.unique_key
   FROM (SELECT j.unique_key, j.unique_mode FROM belay_jobs AS j, generate_series(1, (SELECT 1))

@@ -1,6 +1,6 @@
 -- merge_calls · belay_x_jobs_key_idx, belay_jobs_unique_incomplete_idx
 -- Merge the calls of each debounce key into its waiting job, and release that job if the key has no current
--- one. See contract.debounce. The caller holds the keys' advisory locks.
+-- one. See records.debounce. The caller holds the keys' advisory locks.
 -- No row lock is waited for, and a row that changes during the statement counts as locked. A key with a locked
 -- call is left to the sweeper, so that calls keep their order. A locked current job is probably being claimed,
 -- so it counts as started.

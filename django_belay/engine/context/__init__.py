@@ -1,1 +1,0 @@
-"""The ``ctx`` objects that job code calls, and the steps, waits and child jobs behind them."""

@@ -1,0 +1,167 @@
+"""Correct the time and amount of the rate limit usage that was counted when a job was claimed (§6)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+from django_belay.contract.admission import MAX_COUNT, Limits, Rate, window_start
+from django_belay.contract.names import resource_bucket
+from django_belay.engine.outage import retry_during_outage
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import Snooze, StorageError, Unavailable
+from django_belay.records.slices import Slices, get_margin
+
+
+def is_late(run: Run, services: Services) -> bool:
+    """Return whether a run that starts now would outlast the margin of its queue's strict rate limit."""
+    rate = services.queues.get_limits(run.job.queue).rate
+    return rate is not None and rate.strict and services.clock.now() - run.charged_at > get_margin(rate) / 2
+
+
+def confirm_start(runs: Sequence[Run], services: Services) -> Iterator[Callable[[], None]]:
+    """Yield blocking writes that move the estimates of one queue's late runs to the present, until none is late.
+
+    Raises:
+        Snooze: The runs cannot be counted, so they keep their place in the queue. If their estimates have
+            stopped counting, other jobs may have used the units since.
+    """
+    lead, snooze = timedelta(0), Snooze(min(run.job.ready_at or run.claimed_at for run in runs))
+
+    def write(changes: _Changes, expires_at: datetime) -> None:
+        try:
+            if (now := services.clock.now()) < expires_at and (debits := changes.to_list()):
+                services.storage.debit_counters(debits, now=now)
+        except StorageError as error:
+            raise snooze from error
+        if services.clock.now() >= expires_at:
+            raise snooze
+
+    while late := [run for run in runs if is_late(run, services)]:
+        queue, now = late[0].job.queue, services.clock.now()
+        if (rate := (limits := services.queues.get_limits(queue)).rate) is None:
+            break
+        expires_at = min(run.charged_at for run in late) + timedelta(seconds=rate.period_s)
+        changes = _Changes(queue, limits, rate)
+        for run in late:
+            changes.add(run, -rate.estimate, at=run.charged_at)
+            run.charged_at = now + lead
+            changes.add(run, rate.estimate, at=run.charged_at)
+        yield partial(write, changes, expires_at)
+        lead = 2 * (services.clock.now() - now)  # If the write made them late again, allow for the next one.
+
+
+class _Changes:
+    """The net changes to the counters of one queue's rate limit."""
+
+    def __init__(self, queue: str, limits: Limits, rate: Rate) -> None:
+        self.queue, self.rate, self._limits = queue, rate, limits
+        self._amounts: Counter[tuple[str, int]] = Counter()
+
+    def add(self, run: Run, amount: int, *, at: datetime) -> None:
+        for counter in Slices(self.rate, self.queue, at).list_counters(self._limits.get_rate_key(run.job)):
+            self._amounts[counter] += amount
+
+    def to_list(self) -> list[tuple[str, int, int]]:
+        return [(bucket, window, amount) for (bucket, window), amount in self._amounts.items() if amount]
+
+
+class Debits:
+    """The rate limit debits of one run. The ``members`` of a chunk share each debit equally.
+
+    The first debit against the queue's own rate limit refunds the estimate to the time at which it was counted.
+    Under a strict limit, debits use up the estimate instead, and ``refund()`` returns the rest when the run ends.
+    During an outage, a debit may count twice and a refund may be lost, so usage is never undercounted.
+    """
+
+    def __init__(self, run: Run, services: Services, *, members: Sequence[Run] = ()) -> None:
+        self._run = run
+        self._services = services
+        self._members = members or (run,)
+        # The part of each member's estimate that is neither used nor refunded, from the first debit on.
+        self._unused: dict[Run, int] = {}
+
+    def debit(self, amount: int, *, resource: str | None) -> bool:
+        """Debit ``amount`` and return whether a matching rate limit exists."""
+        _check(amount, resource)
+        changes = self._find(resource)
+        if changes is None:
+            self._warn(resource)
+            return False
+        rate, now, is_own = changes.rate, self._services.clock.now(), changes.queue == self._run.job.queue
+        with self._run.engine():
+            for index, member in enumerate(self._members):
+                units = (amount + index) // len(self._members)
+                if is_own:
+                    unused = self._unused.get(member, rate.estimate)
+                    covered = min(units, unused) if rate.strict else 0
+                    self._unused[member], units = unused - covered, units - covered
+                changes.add(member, units, at=now)
+            if is_own and not rate.strict:
+                self._add_refunds(changes)
+            self._apply(changes, now)
+        return True
+
+    @property
+    def has_refund(self) -> bool:
+        """Whether to call ``refund()``. An interrupted run may have used units that it has not reported."""
+        return any(self._unused.values()) and not self._run.is_interrupted
+
+    def refund(self) -> None:
+        """Return the part of the estimate that the run's debits did not use."""
+        if self.has_refund and (changes := self._find(None)):
+            # The job has done its work, so a lost refund must not fail it.
+            with suppress(StorageError):
+                self._add_refunds(changes)
+                self._apply(changes, self._services.clock.now())
+
+    def _add_refunds(self, changes: _Changes) -> None:
+        for member, unused in self._unused.items():
+            changes.add(member, -unused, at=member.charged_at)
+            self._unused[member] = 0
+
+    def _apply(self, changes: _Changes, now: datetime) -> None:
+        if refunded := [change for change in changes.to_list() if change[2] < 0]:
+            with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
+                self._write(changes.rate, refunded, now)
+        if used := [change for change in changes.to_list() if change[2] > 0]:
+            write = partial(self._write, changes.rate, used, now)
+            retry_during_outage(self._run, write, timeout_s=self._services.options.ack_retry_s)
+
+    def _find(self, resource: str | None) -> _Changes | None:
+        """Find the rate limit of ``resource``, or of the job's queue if it is ``None``."""
+        queue, queues = self._run.job.queue, self._services.queues
+        for name, rate in queues.rates(queue):
+            if name == queue if resource is None else rate.resource == resource:
+                return _Changes(name, queues.get_limits(name), rate)
+        return None
+
+    def _write(self, rate: Rate, debits: Sequence[tuple[str, int, int]], now: datetime) -> None:
+        if rate.strict:
+            self._services.storage.debit_counters(debits, now=now)
+            return
+        for bucket, window, amount in debits:  # Older journal owners have only this operation.
+            at = now if window == window_start(now, rate.period_s) else datetime.fromtimestamp(window, UTC)
+            self._services.storage.debit_rate(bucket, amount=amount, period_s=rate.period_s, now=at)
+
+    def _warn(self, resource: str | None) -> None:
+        # Rate limits can be removed at run time, which must not fail a job that has done its work.
+        if resource is not None:
+            worker_log.warning(
+                "Ignoring a debit by job %s: none of this worker's queues has a rate limit for %r.",
+                self._run.job.id,
+                resource_bucket(resource),
+                extra=job_log_fields(self._run.job),
+            )
+
+
+def _check(amount: object, resource: object) -> None:
+    if type(amount) is not int or not 0 <= amount <= MAX_COUNT:
+        raise ValueError(f"amount must be an integer from 0 to {MAX_COUNT:,}, got {amount!r:.60}.")
+    if resource is not None and not (isinstance(resource, str) and resource):
+        raise ValueError(f"resource must be a non-empty string, got {resource!r:.60}.")

@@ -1,0 +1,381 @@
+"""The state of one run of a job's code, which both kinds of ``ctx`` and all ``@step`` calls share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextvars import Context, ContextVar, copy_context
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from time import monotonic
+from typing import Any, TypeVar
+
+from django_belay._compat.cpython import find_running_loop
+from django_belay.contract.error_entry import note_step
+from django_belay.contract.job import Job
+from django_belay.engine.debits import Debits
+from django_belay.engine.durable.calls.blocks import block
+from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
+from django_belay.engine.durable.calls.matching import Calls, called_from_task
+from django_belay.engine.durable.calls.side_effects import SideEffects
+from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
+from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
+from django_belay.engine.durable.concurrency.coordinator import Coordinator
+from django_belay.engine.durable.concurrency.tasks import track_tasks
+from django_belay.engine.durable.history.steps import Steps, StepSpec
+from django_belay.engine.durable.history.stored_exceptions import encode_exception
+from django_belay.engine.durable.waits.base import (
+    Wait,
+    build_suspension,
+    in_branch,
+    leave_branch,
+    prepare_to_park,
+)
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.exceptions import BudgetStop, Park, Snooze
+from django_belay.records.cleanup import ERROR
+from django_belay.records.messages import find_continuation
+from django_belay.records.step_history import Header
+from django_belay.storage.base import ChildOutcome
+from django_belay.storage.base.job_transaction import WatchedTransaction
+
+T = TypeVar("T")
+
+
+class Attempt:
+    """One run of a job. Most jobs make no durable calls, so its parts are created on first use.
+
+    Attributes:
+        root: The frame of the job's function.
+        started: The monotonic time at which the job's function was called.
+        has_returned: Whether the function has returned or raised. Tasks that it started may still be running.
+        contexts: The job's ``ctx`` objects by class, while it runs.
+        caller: Runs the storage calls of async code.
+        variables: The context variables of an async job's function, if ``caller`` depends on them.
+        debits: The run's rate limit debits, once it has made any.
+        parked_on: The waits for which the run was suspended.
+        spawned_at: When a first run last began a spawn whose insert then added every child job.
+        succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.
+    """
+
+    __slots__ = (
+        "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
+        "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "spawned_at",
+        "started", "succeeded", "variables",
+    )  # fmt: skip
+
+    def __init__(
+        self, run: Run, services: Services, *, caller: Caller = call_sync, steps: Steps | None = None
+    ) -> None:
+        self.run = run
+        self.caller = caller
+        self.variables: Context | None = None
+        self.root = Frame()
+        self.started: float | None = None
+        self.has_returned = False
+        self.contexts: dict[type, Any] = {}
+        self.debits: Debits | None = None
+        self.parked_on: Sequence[Wait[object]] = ()
+        self.spawned_at: datetime | None = None
+        self.succeeded: dict[int, ChildOutcome] | None = None
+        self._process_services = services
+        self._pinned_services: Services | None = None
+        self._calls = [] if steps is None else [Calls(run, services, steps, self.root)]
+        self._coordinators: dict[asyncio.AbstractEventLoop, Coordinator] = {}
+
+    @property
+    def services(self) -> Services:
+        """The process's services, with a storage that cannot reach another job with this job's ID."""
+        if self._pinned_services is None:
+            services = self._process_services
+            self._pinned_services = replace(services, storage=services.storage.pinned_to([self.run.job]))
+        return self._pinned_services
+
+    @property
+    def calls(self) -> Calls:
+        if not self._calls:  # If threads race to create it, they all use the first.
+            steps = Steps(self.run, self.services, self.started)
+            self._calls.append(Calls(self.run, self.services, steps, self.root))
+        return self._calls[0]
+
+    @property
+    def has_calls(self) -> bool:
+        return bool(self._calls)
+
+    @property
+    def accepts_calls(self) -> bool:
+        """Whether calls still belong to the job. After an interrupt, its threads can outlive its function."""
+        return not self.has_returned or (self.run.is_interrupted and not self.run.has_ended)
+
+    @property
+    def job(self) -> Job:
+        """The job whose code is running, and which owns its child jobs. A cleanup job runs another job's."""
+        return self.calls.cleanup.job
+
+    @property
+    def steps(self) -> Steps:
+        return self.calls.steps
+
+    @property
+    def effects(self) -> SideEffects:
+        calls = self.calls
+        with calls.numbering_lock:
+            calls.effects = calls.effects or SideEffects(self.run, calls)
+            return calls.effects
+
+    @property
+    def coordinator(self) -> Coordinator:
+        """The coordinator of the running event loop. A synchronous job can run several loops."""
+        return self._get_coordinator(asyncio.get_running_loop())
+
+    def _get_coordinator(self, loop: asyncio.AbstractEventLoop) -> Coordinator:
+        if loop not in self._coordinators:
+            for closed in [other for other in list(self._coordinators) if other.is_closed()]:
+                self._coordinators.pop(closed, None)
+            self._coordinators.setdefault(loop, Coordinator(self, loop))
+        return self._coordinators[loop]
+
+    def _find_thread_coordinator(self) -> Coordinator | None:
+        """Return the coordinator for synchronous code that one of several tasks has called in a thread."""
+        task = self.root.owner
+        if self.root.live_tasks and isinstance(task, asyncio.Task) and not find_running_loop():
+            return None if called_from_task.get() else self._get_coordinator(task.get_loop())
+        return None
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        """Call the job's function."""
+        try:
+            with self:
+                value = function()
+        except (Exception, Park, Snooze) as error:
+            if self._calls:
+                self.calls.end(error)
+            raise
+        if self._calls:
+            self.calls.end()
+        return self._continuation or value
+
+    async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Await the job's function."""
+        track_tasks(asyncio.get_running_loop())
+        try:
+            with self:
+                self.variables = copy_context() if self.caller is call_sync else None
+                value = await function()
+        except (Exception, BudgetStop, Park, Snooze) as error:
+            self.root.owner = None
+            if self._coordinators:  # Record the work in progress, so that a retry skips it.
+                await self.coordinator.wait_for_steps()
+            if self._calls and self.calls.effects:
+                await self.coordinator.call(partial(self.calls.end, error))
+            raise
+        finally:
+            self.root.owner = None
+        for wait in list(self.calls.receiving) if self._calls else ():
+            await self.coordinator.call(wait.give_back)
+        if self._calls and (self.calls.caught or self.calls.effects):
+            await self.coordinator.call(self.calls.end)
+        return self._continuation or value
+
+    def __enter__(self) -> None:
+        self.started, self.has_returned, self.root.owner = monotonic(), False, get_caller()
+        self._tokens = current_attempt.set(self), current_frame.set(self.root)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        self.has_returned = True
+        current_frame.reset(self._tokens[1])
+        current_attempt.reset(self._tokens[0])
+        del self._tokens
+        self._continuation = None if error is None else find_continuation(error)
+        if self._calls:
+            self.calls.finish(None if self._continuation else error)
+        return self._continuation is not None
+
+    def check_budget(self) -> None:
+        """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O."""
+        if self._calls:
+            self.steps.check_budget()
+
+    async def end_tasks(self) -> None:
+        """Cancel leftover waits and steps, so that they cannot overlap with the next run."""
+        self.has_returned = True
+        if self._calls:
+            await self.coordinator.end()
+
+    def close(self) -> None:
+        """Forget the contexts, exceptions and tasks of a finished run, which refer back to it."""
+        self.root.release_tasks()
+        self.contexts, self.parked_on, self._coordinators, self.variables = {}, (), {}, None
+        if self._calls:
+            self.calls.close()
+
+    def write(self, operation: Callable[..., T], *args: Any) -> T:
+        """Call a storage method with the current time, and retry it during an outage. This blocks."""
+
+        def call() -> T:
+            with self.services.gate:
+                return operation(*args, now=self.services.clock.now())
+
+        return self.steps.retry(call)
+
+    def run_step(self, name: str, body: Callable[[], T]) -> T:
+        """Call ``body``, which runs or replays a step, and return when it is the step's turn."""
+        coordinator = self._find_thread_coordinator()
+        return body() if coordinator is None else coordinator.run_step_in_thread(name, body)
+
+    async def perform_async(self, spec: StepSpec, body: Callable[[], Awaitable[Any]]) -> Any:
+        """Like ``Steps.perform()``. Any transaction, such as a middleware's, is in the thread of the ORM calls."""
+        call, steps, resources = self.coordinator.call, self.steps, list(self.run.resources.values())
+        transactions: Sequence[WatchedTransaction] = ()
+        if (watch := self.services.hooks.watch_transactions) and (
+            self.caller is call_sync or any(resource.is_in_transaction() for resource in resources)
+        ):
+            transactions = await call(watch, in_job_thread=True)
+        record = partial(steps.record_result, spec, await body(), transactions)
+        return await call(record, in_job_thread=bool(transactions))
+
+    def get_waited_s(self, step: str) -> float:
+        """Return how long a running step has been blocked in durable calls while other tasks continued."""
+        return sum(
+            coordinator.activity.get_waited_s(step) for coordinator in list(self._coordinators.values())
+        )
+
+    @block
+    def in_step(self, frame: Frame) -> Generator[None, None, None]:
+        """Enter the frame of a step's function."""
+        try:
+            with frame.entered():
+                yield
+        except BaseException as error:
+            note_step(error, frame.parents)
+            self.steps.untrack_name(frame.path)
+            if isinstance(error, Exception) and self.steps.defers_cancel and frame.header is None:
+                self._keep_error(frame, error)
+            raise
+        finally:
+            self.calls.drop_deferred(frame.path)
+
+    def _keep_error(self, frame: Frame, error: Exception) -> None:
+        """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""
+        if ERROR + frame.path not in self.steps.history.steps:
+            header = Header(parents=frame.parents[:-1])
+            self.calls.defer_record(ERROR + frame.path, header, encode_exception(error))
+
+    def admit(self, function: Callable[..., Any]) -> None:
+        """Raise ``Cancel`` in a step that has just been entered, unless its function may run."""
+        if self.calls.cleanup.is_requested:
+            if self._is_cancelled(function):
+                self.wait(self._create_cancel_wait)
+            self.calls.cleanup.start()
+        if self._must_release():
+            self.effects.release()
+
+    async def admit_async(self, function: Callable[..., Any]) -> None:
+        if self.calls.cleanup.is_requested:
+            if self._is_cancelled(function):
+                await self.wait_async(self._create_cancel_wait)
+            await self.coordinator.call(self.calls.cleanup.start)
+        if self._must_release():
+            async with self.coordinator.in_order():
+                await self.coordinator.call(self.effects.release)
+
+    def _must_release(self) -> bool:
+        """Return whether a call is held, and the step that has just been entered has nothing to replay."""
+        calls = self.calls
+        return bool(calls.effects and calls.effects.held) and not calls.history.nested_in(calls.frame.path)
+
+    def _is_cancelled(self, function: Callable[..., Any]) -> bool:
+        cleanup, frame = self.calls.cleanup, self.calls.frame
+        cleanup.begin_call()  # The step's own status check may have found the request.
+        cleanup.replay_error(frame.path)
+        if cleanup.is_caller(frame) or cleanup.holds_cleanup(frame.path, function):
+            return False
+        self.steps.skip(frame.path)
+        return True
+
+    def _create_cancel_wait(self) -> CancelWait:
+        return CancelWait(self.calls.cleanup, self.calls.frame)
+
+    def wait(self, create: Callable[[], Wait[T]]) -> T:
+        """Return the result of a wait in synchronous code, or suspend the job."""
+        with self.calls.durable():
+            coordinator = self._find_thread_coordinator()
+            if coordinator is None or in_branch.get():
+                return self._finish_wait(create).result()
+            return coordinator.wait_in_thread(lambda: [self._create_wait(create)]).result()  # type: ignore[return-value]
+
+    async def wait_async(self, create: Callable[[], Wait[T]]) -> T:
+        """Return the result of a wait in async code. The job is suspended once no other task can continue."""
+        coordinator = self.coordinator
+        try:
+            if coordinator.is_alone():
+                return (await self._call_in_order(partial(self._finish_wait, create))).result()
+            await coordinator.add_wait(wait := await self._call_in_order(partial(self._create_wait, create)))
+            return wait.result()
+        except (Park, Snooze) as request:
+            if self.calls.stop is None:
+                coordinator.refuse_timeouts(self.parked_on)
+            await coordinator.suspend(request)
+        except asyncio.CancelledError:
+            cleanup = self.calls.cleanup
+            is_running = self.calls.stop is None and not (self.run.is_interrupted or self.has_returned)
+            if is_running and cleanup.is_delivered and not cleanup.is_caller(self.calls.frame):
+                raise TaskCancel(cleanup.reason) from None
+            raise
+
+    async def call_durable(self, function: Callable[[], T], *, in_job_thread: bool = False) -> T:
+        """Make a short durable call from async code, optionally in the thread of the job's ORM calls."""
+        try:
+            return await self._call_in_order(function, in_job_thread)
+        except (Park, Snooze) as request:
+            await self.coordinator.suspend(request)
+
+    async def _call_in_order(self, function: Callable[[], T], in_job_thread: bool = False) -> T:
+        self.calls.begin_call()
+        async with self.coordinator.in_order():
+            self.calls.check_stop()
+            return await self.coordinator.call(function, in_job_thread=in_job_thread)
+
+    def _create_wait(self, create: Callable[[], Wait[T]]) -> Wait[T]:
+        self.calls.record_caught()
+        cleanup = self.calls.cleanup
+        is_requested = cleanup.is_requested  # If create() finds the request, the job parks and is cancelled.
+        with self.run.engine():
+            wait = create()
+            wait.is_recorded = wait.has_ended()
+            if wait.is_recorded or wait.is_cancelled:
+                return wait
+            if is_requested and not (cleanup.is_past(wait, self.calls.frame) and wait.poll()):
+                if not cleanup.is_caller(self.calls.frame):
+                    return self._create_cancel_wait()
+                cleanup.start()
+            # A cleanup job must be able to tell whether the job got past this wait.
+            if wait.is_implied and self.steps.defers_cancel and not self.steps.history.is_replaying():
+                wait.is_contested = True
+            return wait
+
+    def _finish_wait(self, create: Callable[[], Wait[T]]) -> Wait[T]:
+        if not (wait := self._create_wait(create)).is_recorded:
+            self.end_first([wait])
+        return wait
+
+    def end_first(self, waits: Sequence[Wait[object]]) -> Wait[object]:
+        """Record and return the first of several waits to end, or suspend the job."""
+        if in_branch.get():
+            raise leave_branch(waits)
+        if coordinator := self._find_thread_coordinator():
+            return coordinator.wait_in_thread(lambda: waits)
+        with self.run.engine():
+            while not (ready := [wait for wait in waits if wait.poll()]):
+                if prepare_to_park(waits):
+                    self.parked_on = waits
+                    raise build_suspension(waits)
+            # The event that happened first wins, however late the job resumes.
+            first = ready[0] if len(ready) == 1 else min(ready, key=lambda wait: wait.get_end_time())
+            first.record()
+            return first
+
+
+current_attempt: ContextVar[Attempt | None] = ContextVar("belay_attempt", default=None)

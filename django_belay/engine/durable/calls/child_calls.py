@@ -1,0 +1,83 @@
+"""Run one child job and return its typed result, for ``ctx.call()``."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from django_belay.contract.encryption import keyed_digest
+from django_belay.contract.json_value import JsonError, json_text
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.child_jobs import SPAWN, ChildJobs
+from django_belay.engine.durable.waits.child_waits import ChildrenWait
+from django_belay.engine.rows import Spawnable
+from django_belay.exceptions import ChildrenFailed, ConfigurationError, StepMismatch
+from django_belay.inputs import return_codec
+from django_belay.records.step_history import CALLED, Header, read_value
+
+
+class ChildCall:
+    """One ``ctx.call()``: a spawn with an automatic name, followed by a wait for it."""
+
+    def __init__(
+        self, attempt: Attempt, job: Spawnable, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> None:
+        if not isinstance(job, Spawnable) or job.definition.options.chunk is not None:
+            raise ConfigurationError(
+                f"ctx.call() requires a @job function that is not a chunk job, got {job!r:.60}. "
+                "Use ctx.map_children() for other jobs."
+            )
+        self._attempt, self._job = attempt, job
+        self._codec = return_codec(job.definition.function)
+        self._input = job.definition.codec.encode(args, kwargs, max_depth=attempt.services.options.max_depth)
+        calls = attempt.calls
+        name, step = calls.local_name(job.definition.kind[-100:].lstrip("$")), calls.frame.step
+        self._name = name.removeprefix(f"{step.name}/") if step else name  # A spawn adds the step's name.
+
+    def spawn(self) -> None:
+        """Enqueue the child job, unless an earlier run has."""
+        attempt, calls = self._attempt, self._attempt.calls
+        with calls.durable(), attempt.run.engine():
+            name, digests = calls.qualify(self._name), self._list_digests()
+            if (record := attempt.steps.find(CALLED + name)) is None:
+                value = {"step": SPAWN + name, "number": 1, "input": digests[0]}
+                record = attempt.steps.record_step(
+                    CALLED + name, Header(parents=calls.frame.parents).wrap(value)
+                )
+            if read_value(record)["input"] not in digests:
+                calls.stop = StepMismatch(
+                    f"Job {attempt.run.job.id} called {name!r}, but an earlier run passed different arguments. "
+                    "Compute changing values, such as the time or a query's results, in a step. If the code has "
+                    f"changed, guard the change with patched(), or fork the job from {name!r}."
+                )
+                raise calls.stop
+        ChildJobs(attempt).spawn(self._name, self._job, [self._job.definition.codec.decode(self._input)])
+
+    def _list_digests(self) -> list[str]:
+        """Return the input's digest. A secret input has one for each key, because keys can be rotated."""
+        data = json_text(self._job.definition.codec.normalize(self._input)).encode()
+        keys = self._attempt.services.options.encryption_keys if self._job.options.encrypted else ()
+        return [keyed_digest(data, [key]) for key in keys] or [hashlib.sha256(data).hexdigest()]
+
+    def create_wait(self) -> ChildrenWait:
+        return ChildrenWait(self._attempt, self._name, return_exceptions=False)
+
+    def run(self) -> Any:
+        self.spawn()
+        try:
+            return self._decode(self._attempt.wait(self.create_wait))
+        except ChildrenFailed as error:
+            raise error.failures[0] from error
+
+    async def wait_async(self) -> Any:
+        try:
+            return self._decode(await self._attempt.wait_async(self.create_wait))
+        except ChildrenFailed as error:
+            raise error.failures[0] from error
+
+    def _decode(self, results: Sequence[Any]) -> Any:
+        try:
+            return self._codec.decode(results[0])
+        except JsonError as error:
+            raise error.as_invalid_input("result") from error.__cause__

@@ -1,0 +1,85 @@
+"""Replace a running job with one that has the same address and an empty step history."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, NoReturn
+
+from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.job import NewJob
+from django_belay.contract.names import STATE_SIGNAL, job_scope
+from django_belay.contract.state import is_terminal
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.rows import RowBuilder
+from django_belay.exceptions import ConfigurationError
+from django_belay.records.fork import ORIGIN_KEY
+from django_belay.records.messages import FIRST_KEY, Continuation, Continue, Inbox
+from django_belay.records.shared_budget import shares_budget
+from django_belay.records.step_history import ENQUEUED
+from django_belay.registry import JobOptions
+from django_belay.storage.base import Storage
+
+
+def continue_as_new(attempt: Attempt, arguments: Mapping[str, Any]) -> NoReturn:
+    """Raise ``Continue`` with the next job, or ``ConfigurationError`` if this job cannot have one."""
+    with attempt.calls.durable(), attempt.run.engine():
+        attempt.calls.check_cancel()
+        if obstacle := _find_obstacle(attempt):
+            raise ConfigurationError(f"Job {attempt.run.job.id} cannot continue as a new job {obstacle}.")
+        row, watch = _build_row(attempt, arguments), attempt.services.hooks.watch_transactions
+        rollbacks = [transaction.on_commit(lambda: None) for transaction in (watch() if watch else ())]
+
+    def get_result() -> Continuation:
+        if any(has_rolled_back() for has_rolled_back in rollbacks):
+            raise ConfigurationError(
+                "ctx.continue_as_new() rolled back an atomic() block. Call it after the block."
+            )
+        return Continuation(row)
+
+    raise Continue(get_result)
+
+
+def _find_obstacle(attempt: Attempt) -> str | None:
+    job, services = attempt.run.job, attempt.services
+    if job.parent_id is not None or job.workflow_id is not None:
+        return "because its parent or workflow would treat it as finished"
+    if (
+        job.unique_key is not None
+        and job.unique_mode != "incomplete"
+        and not job.unique_key.startswith(ENQUEUED)
+    ):
+        return "because it keeps its unique key after it has finished"
+    if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):
+        return "while child jobs still spend its budget"
+    return None
+
+
+def _has_open_descendant(storage: Storage, job_id: int) -> bool:
+    children = storage.children(job_id)
+    return any(not is_terminal(child.state) or _has_open_descendant(storage, child.id) for child in children)
+
+
+def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
+    """Return a row with the job's options. The ack adds what is left of the budget."""
+    job, definition, services = attempt.run.job, attempt.run.definition, attempt.services
+    inbox, meta = Inbox.of(job), dict(job.meta) if isinstance(job.meta, dict) else {}
+    meta.pop(ORIGIN_KEY, None)
+    meta[FIRST_KEY] = inbox.first_id
+    if state := attempt.steps.retry(lambda: services.storage.find_signal([job_scope(job.id)], STATE_SIGNAL)):
+        meta[STATE_SIGNAL] = state.payload
+    options = JobOptions(
+        queue=job.queue,
+        priority=job.priority,
+        max_attempts=job.max_attempts,
+        partition_key=job.partition_key,
+        encrypted=is_encrypted(job.input),
+    )
+    builder = RowBuilder(
+        definition.kind, options, limits=services.options, meta_sources=(), now=services.clock.now()
+    )
+    value, data = definition.codec.encode_json(
+        (), arguments, path="input", max_depth=services.options.max_depth
+    )
+    row = builder.make(value, data, unique_key=inbox.address, unique_mode="incomplete")
+    return replace(row, meta=meta)

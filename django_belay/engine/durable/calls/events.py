@@ -1,0 +1,51 @@
+"""Emit a job's events and publish its current value, without repeating the calls of earlier runs."""
+
+from __future__ import annotations
+
+from django_belay.contract.job import JSON
+from django_belay.contract.payloads import check_payload
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.exceptions import JobNotFound, LeaseLost
+
+
+def emit(attempt: Attempt, payload: JSON) -> int:
+    """Append an event and return its sequence number, or return 0 if an earlier run has emitted it."""
+    services, effects = attempt.services, attempt.effects
+    attempt.calls.check_stop()
+    with attempt.run.engine():
+        payload = check_payload(payload, services.options, "the event")
+        call, found = ("", []) if effects.is_full else effects.find(f"emit-{fingerprint(payload)}")
+        if found or attempt.steps.is_read_only:
+            return 0
+        try:
+            number = attempt.write(services.storage.append_event, attempt.run.job.id, payload)
+        except JobNotFound:
+            raise LeaseLost from None
+        effects.begin(call)([None])
+        return number
+
+
+def publish(attempt: Attempt, value: JSON) -> None:
+    """Replace the job's value, unless an earlier run has made this call.
+
+    Calls match by their order, so that a value with a timestamp does not move backwards. A fork matches none.
+    """
+    services, effects = attempt.services, attempt.effects
+
+    def write() -> None:
+        if not attempt.write(services.storage.put_state, attempt.run.lease, value):
+            raise LeaseLost
+        remember([fingerprint(value)])
+
+    attempt.calls.check_stop()
+    with attempt.run.engine():
+        value = check_payload(value, services.options, "the published value")
+        call, found = effects.find(f"publish-{attempt.job.id}")
+        remember, effects.held = effects.begin(call), None
+        if attempt.steps.is_read_only or found == [fingerprint(value)]:
+            return
+        if found:
+            effects.held = call, write, bool(attempt.root.live_tasks)
+        else:
+            write()

@@ -1,0 +1,154 @@
+"""Track which job, step and concurrent task the calling code is in."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import ref
+
+from django_belay._compat.cpython import find_running_loop
+from django_belay.engine.durable.calls.blocks import block
+from django_belay.exceptions import Cancel
+from django_belay.records.step_history import Header, join_path
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepInfo:
+    """The running call of a ``@step`` function.
+
+    Attributes:
+        name: The call's name in the step history, such as ``charge#2``.
+        attempt: The step's own attempt number, starting at 1.
+        idempotency_key: A key that is the same whenever this call runs again, and differs between calls,
+            jobs and forks. Outside a job, every call gets a random key.
+    """
+
+    name: str
+    attempt: int
+    idempotency_key: str
+
+
+@dataclass(slots=True)
+class RunningStep:
+    """The source of a ``StepInfo``. Most steps never need their key, so it is computed on request."""
+
+    name: str
+    attempt: int
+    get_key: Callable[[], str]
+
+
+@dataclass(slots=True, weakref_slot=True, kw_only=True, eq=False)
+class Frame:
+    """A sequence of durable calls: the job's function, a step's function or a concurrent task in either.
+
+    Each frame counts its own calls, so that their names do not depend on skipped steps or on other tasks.
+
+    Attributes:
+        path: The name of the step or task. It is empty for the job's function.
+        parents: The names of the steps that the calls are inside, outermost first.
+        step: The innermost ``@step`` call.
+        header: What to record before the first call, for a ``@step`` call or a task.
+        owner: The asyncio task or the thread that runs the frame.
+        submitted_at: The monotonic time at which the frame's call was submitted to a thread pool, if it was.
+        steps: The number of ``@step`` calls so far.
+        counts: The number of other calls so far, by name.
+        tasks: The paths of the tasks that the frame has created.
+        handles_cancel: Whether the frame is a task that was started while handling ``Cancel``.
+        live_frames: The frames of the run that still exist.
+        live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
+    """
+
+    outer: Frame | None = None
+    path: str = ""
+    parents: tuple[str, ...] = ()
+    step: RunningStep | None = None
+    header: Header | None = None
+    is_task: bool = False
+    owner: object = None
+    submitted_at: float | None = None
+    steps: int = 0
+    counts: dict[str, int] = field(default_factory=dict)
+    tasks: set[str] = field(default_factory=set)
+    handles_cancel: bool = field(init=False)
+    live_frames: set[ref[Frame]] = field(init=False, repr=False)
+    live_tasks: set[asyncio.Task[Any]] = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        self.handles_cancel = self.is_task and is_handling(Cancel)
+        self.live_tasks = set() if self.outer is None else self.outer.live_tasks
+        self.live_frames = set() if self.outer is None else self.outer.live_frames
+        self.live_frames.add(ref(self, self.live_frames.discard))
+
+    def release_tasks(self) -> None:
+        """Release the tasks of a finished run. Their context variables refer back to the frames."""
+        self.live_tasks.clear()
+        for reference in list(self.live_frames):
+            if frame := reference():
+                frame.owner = None
+
+    @property
+    def base(self) -> Frame:
+        """The frame of the job's or step's function that this frame is, or is a task of."""
+        return next(frame for frame in self.chain() if not frame.is_task)
+
+    @property
+    def position(self) -> str:
+        """The position of the next ``@step`` call."""
+        return f"{self.path}#{self.steps + 1}"
+
+    def count(self, name: str) -> int:
+        """Count a call and return its number, starting at 1."""
+        number = self.counts[name] = self.counts.get(name, 0) + 1
+        return number
+
+    def chain(self) -> Iterator[Frame]:
+        """Yield this frame and the frames around it, innermost first."""
+        frame: Frame | None = self
+        while frame is not None:
+            yield frame
+            frame = frame.outer
+
+    def add_task(self, name: str) -> Frame:
+        """Return a frame for the next task with this name."""
+        path = join_path(self.path, f"{name}[{self.count(name)}]")
+        self.tasks.add(path)
+        header = Header(parents=self.parents, call=path, position=self.position)
+        return Frame(outer=self, path=path, parents=self.parents, step=self.step, header=header, is_task=True)
+
+    def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        with self.entered():
+            return function(*args)
+
+    @block
+    def entered(self) -> Generator[None, None, None]:
+        self.owner = get_caller()
+        token = current_frame.set(self)
+        try:
+            yield
+        finally:
+            current_frame.reset(token)
+
+
+current_frame: ContextVar[Frame | None] = ContextVar("belay_frame", default=None)
+
+
+def is_handling(kinds: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
+    """Return whether the caller is handling such an exception, or one that was raised while handling it."""
+    error, seen = sys.exception(), set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, kinds) or (isinstance(error, BaseExceptionGroup) and error.subgroup(kinds)):
+            return True
+        seen.add(id(error))
+        error = error.__context__
+    return False
+
+
+def get_caller() -> object:
+    """Return the running asyncio task or, outside an event loop, the thread."""
+    loop = find_running_loop()
+    return threading.current_thread() if loop is None else asyncio.current_task(loop)

@@ -1,0 +1,355 @@
+"""Give each durable call the same name, and the same outcome, in every run of a job."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable, Collection, Generator
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from itertools import takewhile
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Literal
+
+from django_belay.engine.durable.calls.blocks import block
+from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
+from django_belay.engine.durable.calls.side_effects import SideEffects
+from django_belay.engine.durable.cleanup.cancellation import Cleanup
+from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
+from django_belay.engine.durable.history.index import History
+from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
+from django_belay.engine.durable.waits.base import Blocked
+from django_belay.engine.outcomes import RECORDED_FAILURE
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.exceptions import Cancel, LeaseLost, Park, Snooze
+from django_belay.records.cleanup import NEEDED
+from django_belay.records.step_history import (
+    EFFECTS,
+    NESTED,
+    PATCH,
+    STARTED,
+    Header,
+    join_path,
+    read_value,
+    unwrap,
+)
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.waits.messages import MessageWait
+
+#: Whether this thread is making a call for an asyncio task, which handles failures and suspension itself.
+called_from_task: ContextVar[bool] = ContextVar("belay_called_from_task", default=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class DeferredRecord:
+    """An outcome, usually an ``error``, that code in ``frame`` observed while ``other_tasks`` were running."""
+
+    name: str
+    error: BaseException | None
+    header: Header
+    value: Any
+    frame: Frame
+    other_tasks: Collection[object]
+    observed_at: float = field(default_factory=monotonic)
+
+    def precedes(self, frame: Frame) -> bool:
+        """Return whether the caller, in ``frame``, continues from the outcome instead of running beside it."""
+        if not is_caller(frame) and get_caller() in self.other_tasks:
+            return False
+        for outer in frame.chain():
+            if outer in self.frame.chain():
+                return True
+            if not outer.is_task or outer.owner in self.other_tasks or self._is_in_batch(outer):
+                break
+        return False
+
+    def _is_in_batch(self, frame: Frame) -> bool:
+        """Return whether a call in a thread pool was submitted before the outcome, or by the same loop."""
+        if frame.submitted_at is None:
+            return False
+        prefix = frame.path.rpartition("[")[0]
+        return frame.submitted_at < self.observed_at or self.frame.path.startswith(f"{prefix}[")
+
+    def get_task_outcome(self) -> Literal["running", "handled", "raised"]:
+        """Return whether the observing task has ended, and if so, whether it has dealt with the outcome."""
+        task = self.frame.owner
+        if not (self.frame.is_task and isinstance(task, asyncio.Task) and task.done()):
+            return "running"
+        return "raised" if task.cancelled() or task.exception() else "handled"
+
+
+class Calls:
+    """The durable calls of one run.
+
+    Attributes:
+        stop: The suspension or mismatch that ends the run, even if the job's code catches it.
+        caught: The deferred records that the job has moved past and that are yet to be recorded.
+        recorded_errors: The exceptions that later runs will raise again.
+        receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
+        spawn_of_child: The name of the spawn that returned each child job's ID.
+        effects: The run's side effects, once it has needed them.
+        is_polling: Whether the job's own code has snoozed it.
+    """
+
+    def __init__(self, run: Run, services: Services, steps: Steps, root: Frame) -> None:
+        self._run = run
+        self.steps = steps
+        self.cleanup = Cleanup(run, services, steps)
+        self._lock = threading.RLock()
+        self.spawn_of_child: dict[int, str] = {}
+        self._deferred: dict[DeferredRecord, None] = {}
+        self.named_frames: dict[str, Frame] = {}
+        self._highest: dict[str, int] = {}
+        self.numbering_lock = threading.Lock()
+        self.root = root
+        self.stop: BaseException | None = None
+        self.caught: list[DeferredRecord] = []
+        self.recorded_errors: list[BaseException] = []
+        self.effects: SideEffects | None = None
+        self.is_polling = False
+        self.receiving: set[MessageWait] = set()
+
+    @property
+    def history(self) -> History:
+        return self.steps.history
+
+    @property
+    def frame(self) -> Frame:
+        """The frame of the calling code, or the one that it inherited from the code that started it."""
+        inherited, caller = current_frame.get() or self.root, get_caller()
+        if inherited.owner is caller:
+            return inherited
+        # async_to_sync() copies the frame of its finished task back to the caller.
+        for frame in inherited.chain():
+            if frame.owner is caller:
+                return frame
+            if not frame.is_task:
+                break
+        return inherited
+
+    def finish(self, error: BaseException | None) -> None:
+        """Handle the end of the job's function, which raised ``error`` or returned."""
+        if error is not self.stop and (error is None or not self._run.is_interrupted):
+            self.check_stop()
+        if error is None:
+            self.caught.extend(one for one in self._deferred if one.error or not one.name.startswith(EFFECTS))
+        elif self.is_recorded(error):
+            vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
+
+    def end(self, error: BaseException | None = None) -> None:
+        """Write the pending records of a job that has returned or has raised ``error``."""
+        if error is None:
+            self.record_caught()
+        if self.effects:
+            self.effects.release()
+            if isinstance(error, Snooze) and (self.is_polling or error is not self.stop):
+                self.effects.record_snooze()
+
+    def close(self) -> None:
+        """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
+        self._deferred, self.caught, self.recorded_errors = {}, [], []
+        self.effects = None
+        self.stop = self.stop and LeaseLost()
+
+    @block
+    def durable(self) -> Generator[None, None, None]:
+        """Make a durable call from synchronous code."""
+        is_direct = not called_from_task.get()
+        if is_direct:
+            self.begin_call()
+        self.record_caught()
+        try:
+            yield
+        except (Park, Snooze, Blocked) as suspension:
+            if is_direct:
+                self.stop = self.stop or suspension
+            raise
+
+    def begin_call(self) -> None:
+        """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
+        if isinstance(self.stop, Park | Snooze | Blocked):
+            self.cleanup.note_refusal(self.frame)
+        self.check_stop()
+        for function in self.effects.before_call if self.effects else ():
+            function()
+        if self.cleanup.begin_call():
+            marker = DeferredRecord(
+                name=NEEDED, error=None, header=Header(), value=None, frame=self.root, other_tasks=()
+            )
+            self.caught.append(marker)
+        if not self._deferred:
+            return
+        frame = find_frame(self.frame)
+        for record in list(self._deferred):
+            is_handling = record.error is not None and record.error is sys.exception()
+            if is_handling or record.precedes(frame) or record.get_task_outcome() == "handled":
+                self._mark_caught(record)
+
+    def check_cancel(self) -> None:
+        """Raise ``Cancel`` before a short call that has no record, unless it is cleanup. This blocks."""
+        if self.cleanup.is_requested:
+            if not self.cleanup.is_caller(self.frame):
+                self.cleanup.deliver()
+            self.cleanup.start()
+
+    def check_stop(self) -> None:
+        """Keep ``finally`` blocks and exception handlers from running steps while the job is stopping."""
+        if self.stop is not None:
+            raise self.stop
+
+    def defer_record(
+        self,
+        name: str,
+        header: Header,
+        value: Any,
+        error: BaseException | None = None,
+        frame: Frame | None = None,
+    ) -> DeferredRecord:
+        """Hold a record until the job moves past it. If the job fails first, its retry makes the call again."""
+        frame = frame or find_frame(self.frame)
+        if self.root.live_tasks:
+            header = replace(header, observed=self.history.locate_outcome())
+        others = {self.root.owner, *self.root.live_tasks} - {get_caller(), frame.owner}
+        tasks = others if isinstance(frame.owner, asyncio.Task) else ()
+        record = DeferredRecord(
+            name=name, error=error, header=header, value=value, frame=frame, other_tasks=tasks
+        )
+        if not isinstance(error, Cancel):  # A replay gets this at the same call without a record.
+            self._deferred[record] = None
+        return record
+
+    def is_deferred(self, record: DeferredRecord) -> bool:
+        return record in self._deferred
+
+    def drop_deferred(self, parent: str) -> None:
+        """Discard the deferred records inside a step whose function has ended."""
+        for record in list(self._deferred):
+            if parent in record.frame.parents:
+                self._deferred.pop(record, None)
+
+    def mark_caught_before_parking(self) -> None:
+        """Mark the deferred records of a job that is about to suspend, unless their tasks ended with an error."""
+        for record in list(self._deferred):
+            if record.get_task_outcome() != "raised":
+                self._mark_caught(record)
+
+    def _mark_caught(self, record: DeferredRecord) -> None:
+        # A later run can only repeat a cancellation if it also sees the failure that may have caused it.
+        if isinstance(record.error, asyncio.CancelledError):
+            for earlier in list(takewhile(lambda other: other is not record, list(self._deferred))):
+                self._mark_caught(earlier)
+        if self._deferred.pop(record, False) is None:
+            self.caught.append(record)
+
+    def record_caught(self) -> None:
+        if self.caught:
+            with self._run.engine(), self._lock:
+                while self.caught:
+                    record = self.caught[0]
+                    if record.header.observed:
+                        self.history.placed[record.name] = record.header.observed
+                    self.steps.record(record.name, record.header.wrap(record.value))
+                    if (error := self.caught.pop(0).error) is not None:
+                        self.recorded_errors.append(error)
+
+    def is_recorded(self, error: BaseException) -> bool:
+        """Return whether an exception is, contains or was directly caused by a recorded failure."""
+        if isinstance(error, BaseExceptionGroup) and any(map(self.is_recorded, error.exceptions)):
+            return True
+        return any(error is recorded or error.__cause__ is recorded for recorded in self.recorded_errors)
+
+    def record_started(self, frame: Frame) -> None:
+        """Record the unfinished calls around a frame, so that a different call cannot reuse their records."""
+        for outer in reversed(list(frame.chain())):
+            if outer.header and not self.steps.find(STARTED + outer.path):
+                self.steps.record(STARTED + outer.path, outer.header.wrap(None))
+
+    def qualify(self, name: str) -> str:
+        """Return the stored name of a named step or spawn, which is local to the enclosing ``@step`` call."""
+        step = self.frame.step
+        return name if step is None else join_path(step.name, name)
+
+    def local_name(self, kind: str) -> str:
+        """Count a call of this kind in the calling task or step, and return its name, such as ``emit#2``."""
+        frame = find_frame(self.frame)
+        with self.numbering_lock:
+            return join_path(frame.path, f"{kind}#{frame.count(kind)}")
+
+    def restart(self, parent: str) -> None:
+        """Prepare to call a step's function again in this run, so that it repeats its calls."""
+        self.drop_deferred(parent)
+        for name in self.history.nested_in(parent):
+            self.steps.untrack_name(name)
+            self.named_frames.pop(name, None)
+
+    def named_frame(self, name: str) -> Frame:
+        """Return the frame of a ``ctx.step()`` call. A failed step that is repeated continues to count."""
+        check_step_name(name)
+        outer, name = self.frame, self.qualify(name)
+        frame = Frame(outer=outer, path=name, parents=(*outer.parents, name), step=outer.step)
+        return self.named_frames.setdefault(name, frame)
+
+    def look_up(self, frame: Frame) -> RecordedValue | None:
+        """Return the recorded value of a ``ctx.step()`` call, if any."""
+        with self.durable(), self._run.engine():
+            self.link(frame.path)
+            is_recorded = frame.path in self.history.steps
+            if is_recorded and not (caller := find_frame(self.frame)).is_task and is_caller(caller):
+                self.history.infer_nesting(frame.path)
+            return self.steps.look_up(frame.path)
+
+    def link(self, step: str) -> None:
+        """Record which steps a named step or spawn is nested in, if any."""
+        frame = self.frame
+        if frame.parents and not self.steps.find(link := NESTED + join_path(frame.path, step)):
+            self._record_link(link, frame, step, 1)
+
+    def number(self, step_name: Callable[[int], str]) -> int:
+        """Return the number of a wait, sleep or clear. ``step_name`` gives the record's name for a number.
+
+        Calls with the same name share one sequence per job. A nested call records the number that it takes,
+        and the job's own function uses the remaining numbers in order.
+        """
+        frame, key, history = self.frame, step_name(1), self.history
+        with self._lock:
+            number = frame.count(key)
+            if frame is self.root:
+                while step_name(number) in history.linked:
+                    number = frame.count(key)
+            elif recorded := self.steps.find(link := NESTED + join_path(frame.path, step_name(number))):
+                number = read_value(recorded)["number"]
+            else:
+                number = self._find_free_number(frame, step_name)
+                number = self._record_link(link, frame, step_name(number), number)
+            self._highest[key] = max(number, self._highest.get(key, 0))
+            return number
+
+    def _find_free_number(self, frame: Frame, step_name: Callable[[int], str]) -> int:
+        history, number = self.history, self._highest.get(step_name(1), 0)
+        # Inside ctx.step(), a record without a link may be this call's own, from before links existed.
+        may_reuse = not any(outer.header for outer in frame.chain())
+        while True:
+            number += 1
+            name = step_name(number)
+            is_recorded = name in history.steps or f"{name}:until" in history.steps
+            if name not in history.linked and (may_reuse or not is_recorded):
+                return number
+
+    def _record_link(self, link: str, frame: Frame, step: str, number: int) -> int:
+        self.record_started(frame)
+        value = Header(parents=frame.parents).wrap({"step": step, "number": number})
+        return int(unwrap(self.steps.record(link, value))["number"])
+
+    def patched(self, name: str) -> bool:
+        """Record and return whether to run the new code."""
+        parents = self.frame.parents
+        parent = parents[-1] if parents else None
+        step = PATCH + join_path(parent or "", name)
+        with self.durable(), self._run.engine():
+            if recorded := self.steps.find(step):
+                return bool(read_value(recorded))
+            is_new = not any(self.history.unused(parent))
+            return bool(unwrap(self.steps.record(step, Header(parents=parents).wrap(is_new))))

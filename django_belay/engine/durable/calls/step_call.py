@@ -1,0 +1,351 @@
+"""Run or replay one call of a ``@step`` function."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import cached_property, partial
+from typing import Any, NoReturn
+
+from django_belay.contract import envelope
+from django_belay.contract.job import Step
+from django_belay.contract.json_value import JsonError
+from django_belay.contract.outcome import iso
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
+from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
+from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
+from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.history.steps import CostOption, StepSpec
+from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
+from django_belay.engine.durable.waits.base import in_branch
+from django_belay.engine.durable.waits.timers import Timer
+from django_belay.engine.outcomes import delay_after, is_final
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
+from django_belay.inputs import return_codec
+from django_belay.inputs.scalars import TypeCodec
+from django_belay.records.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
+from django_belay.registry import JobOptions
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepDefinition:
+    """A ``@step`` function and its options. ``retries`` has the options that it shares with jobs."""
+
+    function: Callable[..., Any]
+    name: str
+    cost: CostOption
+    atomic: bool
+    ignored: set[str]
+    retries: JobOptions
+
+    @cached_property
+    def codec(self) -> TypeCodec:
+        return return_codec(self.function)
+
+
+class _BackOff(Interrupt):
+    """Raised inside a call whose next attempt must wait."""
+
+    def __init__(self, until: datetime) -> None:
+        self.until = until
+
+
+class StepCall:
+    """A call, which is numbered when it is created. For an async function, that is before it is awaited."""
+
+    def __init__(self, attempt: Attempt, definition: StepDefinition, arguments: dict[str, str]) -> None:
+        self._attempt, self._definition = attempt, definition
+        calls = self._calls = attempt.calls
+        self._steps, self._run = calls.steps, attempt.run
+        self._codec = definition.codec  # This rejects an invalid annotation before any work is done.
+        calls.begin_call()
+        with self._run.engine():
+            history = self._history = self._steps.history
+        with calls.numbering_lock:
+            outer = self._outer = self._find_outer(arguments)
+            position = outer.position
+            outer.steps += 1
+            name = self._name = join_path(outer.path, f"{definition.name}#{outer.steps}")
+        self._header = Header(parents=outer.parents, call=name, position=position, arguments=arguments)
+        self._inner_header = Header(
+            parents=(*outer.parents, name), call=name, position=position, arguments=arguments
+        )
+        self._number = 1
+        while self._steps.find(f"{RETRY}{name}:{self._number}"):
+            self._number += 1
+        self._has_returned = False
+        if history.unreached:  # It has a key for every call and task of earlier runs.
+            history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
+            history.unreached.get(position, set()).discard(name)
+            self._check_history()
+
+    def get_waited_s(self) -> float:
+        """Return the time that does not count toward the step's timeout."""
+        return self._run.waited_s + self._attempt.get_waited_s(self._name)
+
+    @property
+    def _spec(self) -> StepSpec:  # Storing this would create a reference cycle.
+        cost, atomic = self._definition.cost, self._definition.atomic
+        return StepSpec(name=self._name, cost=cost, atomic=atomic, header=self._header, convert=self._encode)
+
+    def run(self, function: Callable[[], Any]) -> Any:
+        with self._calls.durable():
+            if self._is_recorded():
+                return self._attempt.run_step(self._name, self._replay)
+            for delay_s in self._delays_for_tasks():
+                time.sleep(delay_s)
+            try:
+                while True:
+                    try:
+                        return self._attempt.run_step(self._name, partial(self._perform, function))
+                    except _BackOff as backoff:
+                        create_timer = self._back_off(backoff)
+                    self._attempt.wait(create_timer)
+            except (Exception, asyncio.CancelledError) as error:
+                self._note_failure(error)
+                raise
+
+    def _perform(self, function: Callable[[], Any]) -> Any:
+        def body() -> Any:
+            value = function()
+            self._has_returned = True
+            return value
+
+        self._prepare()
+        try:
+            with self._attempt.in_step(self._new_frame()):
+                self._attempt.admit(self._definition.function)
+                return self._decode(self._steps.perform(self._spec, body))
+        except Exception as error:
+            self._retry(error)
+            raise
+
+    async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        coordinator = self._attempt.coordinator
+        if self._calls.caught:
+            async with coordinator.in_order():
+                await coordinator.call(self._calls.record_caught)
+        if self._is_recorded():
+            return await coordinator.run_step(self._name, self._replay_async)
+        for delay_s in self._delays_for_tasks():
+            await asyncio.sleep(delay_s)
+        try:
+            while True:
+                try:
+                    return await coordinator.run_step(self._name, partial(self._perform_async, function))
+                except _BackOff as backoff:
+                    create_timer = self._back_off(backoff)
+                await self._attempt.wait_async(create_timer)
+        except (Exception, asyncio.CancelledError) as error:
+            self._note_failure(error)
+            raise
+
+    async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        async def body() -> Any:
+            value = await function()
+            self._has_returned = True
+            return value
+
+        call = self._attempt.coordinator.call
+        await call(self._prepare)
+        try:
+            with self._attempt.in_step(self._new_frame()):
+                await self._attempt.admit_async(self._definition.function)
+                return self._decode(await self._attempt.perform_async(self._spec, body))
+        except Exception as error:
+            await call(partial(self._retry, error))
+            raise
+
+    def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
+        """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
+        if not self._attempt.root.live_tasks and not in_branch.get():
+            self._calls.stop = self._calls.stop or Snooze(backoff.until)
+            self._calls.check_stop()
+        self._calls.restart(self._name)
+        self._steps.untrack_name(self._name)
+        return partial(Timer, self._attempt, backoff.until)
+
+    def _find_outer(self, arguments: dict[str, str]) -> Frame:
+        frame = find_frame(self._calls.frame)
+        if not is_caller(frame):
+            # A pool thread, or a task in a loop that the job started, is identified by its first call.
+            frame = frame.add_task(f"task-{fingerprint([self._definition.name, arguments])[:12]}")
+            frame.owner = get_caller()
+        if frame.is_task and isinstance(get_caller(), asyncio.Task):
+            current_frame.set(frame)
+        return frame
+
+    def _new_frame(self) -> Frame:
+        step = RunningStep(self._name, self._number, self._make_idempotency_key)
+        header = self._inner_header
+        return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
+
+    def _make_idempotency_key(self) -> str:
+        job = self._attempt.job
+        # The insertion time distinguishes databases that share an account with a service.
+        return f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, self._name])}"
+
+    def _check_history(self) -> None:
+        if (recorded := self._history.calls.get(self._header.position)) is None:
+            return
+        if recorded.call != self._name:
+            self._raise_mismatch(
+                f"an earlier run called {recorded.call!r} at this point",
+                "That run may have taken another branch, such as an exception handler. ",
+            )
+        before, now = recorded.arguments or {}, self._header.arguments or {}
+        for parameter in sorted({*before, *now} - self._definition.ignored):
+            if before.get(parameter) != now.get(parameter):
+                self._raise_mismatch(
+                    f"an earlier run passed a different value for {parameter!r}",
+                    "Compute changing values, such as the time or a query's results, in a step, or list the "
+                    "parameter in ignore_args. ",
+                )
+
+    def _delays_for_tasks(self) -> Iterator[float]:
+        """Yield delays until everything recorded at the position of this call, or its new task, has started."""
+        if not self._history.unreached:
+            return
+        frame, position = self._outer, self._header.position
+        while frame.is_task and frame.outer and frame.header and not self._steps.find(STARTED + frame.path):
+            position, frame = frame.header.position, frame.outer
+        deadline = time.monotonic() + TASK_DELAY_S
+        while unreached := self._history.unreached.get(position, set()) - frame.tasks:
+            if time.monotonic() > deadline:
+                self._raise_mismatch(
+                    f"an earlier run started {min(unreached)!r} at this point",
+                    "The job must create the same tasks in every run. ",
+                )
+            yield 0.05
+
+    def _raise_mismatch(self, problem: str, advice: str = "") -> NoReturn:
+        recorded = self._history.calls.get(self._header.position)
+        origin = repr(recorded.call) if recorded else "an earlier step"
+        self._calls.stop = self._calls.stop or StepMismatch(
+            f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}"
+            f"If the code has changed, guard the change with patched(), or fork the job from {origin}."
+        )
+        raise self._calls.stop
+
+    def _is_recorded(self) -> bool:
+        self._steps.forget_if_rolled_back(self._name)
+        steps = self._history.steps
+        return self._name in steps or FAILED + self._name in steps or self._find_repeat() is not None
+
+    def _find_repeat(self) -> Step | None:
+        """If this call was rolled back and the job then committed an equal one, return that one's record.
+
+        The job retried its transaction, so running the first try again would duplicate the writes.
+        """
+        if self._steps.has_run_before(self._name):
+            prefix, _, number = self._name.rpartition("#")
+            for header in self._history.calls.values():
+                other, _, later = header.call.rpartition("#")
+                is_equal = (other, header.arguments) == (prefix, self._header.arguments)
+                if is_equal and int(later) > int(number) and header.call in self._history.steps:
+                    return self._history.steps[header.call]
+        return None
+
+    async def _replay_async(self) -> Any:
+        """If the job cancelled this call, as ``asyncio.timeout()`` does, wait for it to do so again."""
+        failure = self._steps.find(FAILED + self._name)
+        if failure and (seconds := read_value(failure).get("cancelled_after")) is not None:
+            self._skip_failed()
+            await asyncio.sleep(seconds + TASK_DELAY_S)
+        if self._steps.is_uncharged(self._name):
+            return await self._attempt.coordinator.call(self._replay)
+        return self._replay()
+
+    def _skip_failed(self) -> None:
+        self._history.used.add(self._name)
+        self._steps.skip(self._name)
+
+    def _replay(self) -> Any:
+        # A failure takes precedence over a value that was recorded too late for the job to see it.
+        if failure := self._steps.find(FAILED + self._name):
+            if "error" not in (value := read_value(failure)):
+                self._raise_mismatch("an earlier run cancelled it")
+            self._skip_failed()
+            self._calls.recorded_errors.append(error := decode_exception(value["error"]))
+            raise error
+        if self._name not in self._history.steps and (repeat := self._find_repeat()):
+            return self._decode(envelope.decode(repeat.value))
+        recorded = self._steps.look_up(self._name)
+        assert recorded is not None
+        self._steps.charge_late(self._spec, value := self._decode(recorded.value))
+        return value
+
+    def _prepare(self) -> None:
+        """Check that the function may run now."""
+        self._calls.check_stop()
+        if self._attempt.has_returned and not self._outer.parents:
+            raise LeaseLost
+        with self._run.engine():
+            if self._number > 1 and (retry := self._steps.find(f"{RETRY}{self._name}:{self._number - 1}")):
+                until = datetime.fromisoformat(read_value(retry)["until"])
+                if until > self._attempt.services.clock.now() and not self._steps.is_read_only:
+                    raise _BackOff(until)
+            self._steps.look_up(self._name)
+            self._calls.record_started(self._outer)
+
+    def _note_failure(self, error: BaseException) -> None:
+        if isinstance(error, Exception):
+            # The work is done, unless a commit failed, so the job must not catch this and run a fallback.
+            if self._has_returned and (isinstance(error, BelayError) or not self._definition.atomic):
+                self._calls.stop = self._calls.stop or error
+            value: dict[str, Any] = {"error": encode_exception(error)}
+        else:
+            value = {"cancelled_after": round(time.monotonic() - (self._attempt.started or 0), 3)}
+        self._calls.defer_record(FAILED + self._name, self._inner_header, value, error, self._outer)
+
+    def _retry(self, error: Exception) -> None:
+        """Record a failed attempt and back off, unless the failure is final."""
+        options, services = self._definition.retries, self._attempt.services
+        job = replace(self._run.job, attempt=self._number, max_attempts=options.max_attempts or 1)
+        if (
+            self._has_returned
+            or self._calls.stop
+            or self._calls.is_recorded(error)
+            or is_final(error, job, options)
+        ):
+            return
+        now = services.clock.now()
+        delay = delay_after(error, options.backoff or services.options.backoff, job, now=now)
+        until = now + delay
+        with self._run.engine():
+            value = self._inner_header.wrap({"error": encode_exception(error), "until": iso(until)})
+            self._steps.record(f"{RETRY}{self._name}:{self._number}", value)
+        worker_log.warning(
+            "Step %r of job %s raised %s on attempt %s of %s; retrying in %.1f s.",
+            self._name,
+            job.id,
+            type(error).__name__,
+            job.attempt,
+            job.max_attempts,
+            delay.total_seconds(),
+            extra=job_log_fields(self._run.job),
+        )
+        self._number += 1
+        raise _BackOff(until)
+
+    def _encode(self, value: Any) -> Any:
+        try:
+            return self._header.wrap(self._codec.encode(value))
+        except JsonError as error:
+            raise envelope.EnvelopeError(
+                f"The result of step {self._name!r} does not match its return annotation: "
+                f"value{error.short_path}: {error.message}"
+            ) from None
+
+    def _decode(self, data: Any) -> Any:
+        try:
+            return self._codec.decode(unwrap(data))
+        except JsonError as error:
+            self._raise_mismatch(
+                f"its recorded value does not match its return annotation (value{error.short_path}: {error.message})"
+            )

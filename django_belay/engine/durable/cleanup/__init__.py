@@ -1,0 +1,1 @@
+"""Let the code that handles a cancellation or an interrupt make durable calls."""

@@ -1,0 +1,267 @@
+"""Decide which durable calls a cancelled job may still make.
+
+A job with cleanup code gets ``Cancel`` only *instead of* a call that has no recorded outcome. It therefore sees
+every step that has finished, and a replay gets ``Cancel`` at the same call without a record of which one it was.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from inspect import currentframe
+from itertools import chain, takewhile
+from types import FrameType
+from typing import Any, NoReturn
+
+from django_belay._compat.event_loop import list_frames
+from django_belay.contract import envelope
+from django_belay.contract.outcome import CANCEL_REQUESTED
+from django_belay.contract.state import is_terminal
+from django_belay.engine.durable.calls.frames import Frame, is_handling
+from django_belay.engine.durable.cleanup.cleanup_code import (
+    EXIT_METHODS,
+    get_package,
+    has_cleanup,
+    is_unwinding,
+)
+from django_belay.engine.durable.concurrency.tasks import find_frame, find_owners
+from django_belay.engine.durable.history.steps import Steps
+from django_belay.engine.durable.history.stored_exceptions import decode_exception
+from django_belay.engine.durable.waits.base import Wait
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.exceptions import Cancel, Fail, Snooze
+from django_belay.records.cleanup import CLEANUP, ERROR, NEEDED, STARTED, Cancellation
+from django_belay.records.erasure import check_input_not_erased
+from django_belay.records.step_history import RETRY, read_value
+from django_belay.storage.base import NewStep
+
+#: How long a cleanup job waits for a job that was retried at the same moment.
+RETRY_DELAY = timedelta(seconds=5)
+
+# Whether the code that began the current durable call was handling the cancellation. Threads inherit this.
+_is_handling: ContextVar[bool] = ContextVar("belay_is_handling", default=False)
+
+
+class Cleanup:
+    """The cancellation of one run, which is either the cancelled job's own or that of its cleanup job.
+
+    Attributes:
+        job: The job whose code is running. In a cleanup job, this is the cancelled one.
+        is_due: Whether every task is blocked, so that the next one can get ``Cancel``.
+        tasks: The tasks that have to unwind before the run ends.
+        refused: The markers to record, because the job suspended inside a block with durable cleanup.
+    """
+
+    def __init__(self, run: Run, services: Services, steps: Steps) -> None:
+        self._run, self._services, self._steps = run, services, steps
+        self.job = run.job
+        self.reason = CANCEL_REQUESTED
+        self.is_cleanup_job = run.job.kind.startswith(CLEANUP)
+        self._is_delivered = self.is_due = self.has_started = False
+        self.tasks: set[asyncio.Task[Any]] = set()
+        self.refused: set[str] = set()
+        self._needs_marker = not (self.is_cleanup_job or steps.is_read_only)
+        # The number of the cancellation, and the records that precede it.
+        self._number = Cancellation.latest(run.job.id, run.job.errors).number + 1
+        self._before: dict[str, None] = {}
+
+    @property
+    def is_requested(self) -> bool:
+        return self.is_cleanup_job or self._steps.is_cancel_requested
+
+    @property
+    def is_delivered(self) -> bool:
+        """Whether the job's code has got ``Cancel``. Without known cleanup, that happens at any status check."""
+        return self._is_delivered or (self._steps.is_cancel_requested and not self._steps.defers_cancel)
+
+    def check_abandoned(self) -> None:
+        """Raise ``Cancel`` if this is a cleanup job that has itself been cancelled."""
+        if self.is_cleanup_job and self._steps.is_cancel_requested:
+            raise Cancel(CANCEL_REQUESTED)
+
+    def load(self) -> None:
+        """Prepare to resume the job, or raise the reason why it cannot resume. This blocks."""
+        if self.is_cleanup_job:
+            self._load_cancelled_job()
+        elif STARTED in self._steps.history.steps:
+            raise Fail(
+                "The job ran its cleanup after it was cancelled, so it cannot continue. "
+                "Fork it from the first step that the cleanup undid."
+            )
+        else:
+            self._steps.defers_cancel = NEEDED in self._steps.history.steps
+
+    def _load_cancelled_job(self) -> None:
+        """Put the cancelled job's history in front of the cleanup job's own."""
+        own, storage, retry = self._run.job, self._services.storage, self._steps.retry
+        if (cancellation := Cancellation.handled_by(own.kind, own.unique_key)) is None:
+            raise Fail("Only a sweeper can enqueue a cleanup job.")
+        job_id, self._number = cancellation
+        # Read the row last, so that it shows whether the steps had been erased or pruned.
+        steps, job = retry(lambda: (storage.get_steps(job_id), storage.get_job(job_id)))
+        check_input_not_erased(job_id, job.input)
+        started = next((read_value(step) for step in steps if step.name == STARTED), None)
+        is_current = job.state == "cancelled" and Cancellation.latest(job_id, job.errors) == cancellation
+        is_wanted = is_current if started is None else cancellation.continues(started, job.errors)
+        if job.state == "succeeded" or not is_wanted:
+            raise Cancel("the job was retried")
+        match job.errors:
+            case [*_, {"reason": str(reason)}]:
+                self.reason = reason
+        # A step that was backing off gets Cancel at once.
+        before = takewhile(lambda step: step.name != STARTED, steps)
+        dropped = {step.name for step in before if step.name.startswith(RETRY)}
+        steps = [step for step in steps if step.name not in dropped]
+        self._before = dict.fromkeys(takewhile(lambda name: name != STARTED, (step.name for step in steps)))
+        self._run.prefetched_steps = [*steps, *retry(lambda: storage.get_steps(own.id))]
+        self.job = replace(job, attempt=own.attempt, max_attempts=own.max_attempts)
+
+    def begin_call(self) -> bool:
+        """Note the start of a durable call, and return whether to record ``NEEDED`` before it."""
+        steps = self._steps
+        if self.is_requested:
+            self.check_abandoned()
+            self._is_delivered, steps.defers_cancel = self.is_delivered, not self.is_cleanup_job
+            _is_handling.set(is_handling((Cancel, asyncio.CancelledError) if self.is_delivered else Cancel))
+        elif self._needs_marker:
+            if not steps.defers_cancel and has_cleanup(self._run.definition.function):
+                with self._run.engine():
+                    if steps.history.is_replaying():  # A replay relies on which record is the last.
+                        return False
+                self._needs_marker, steps.defers_cancel = False, True
+                return True
+            self._needs_marker = False
+        return False
+
+    def note_refusal(self, frame: Frame) -> None:
+        """Note a durable call that was refused because the job is suspending."""
+        if not self.is_cleanup_job and (sys.exception() is not None or self.is_caller(frame)):
+            self.refused.update([NEEDED], (f"{NEEDED}:{step}" for step in frame.parents))
+
+    def is_caller(self, frame: Frame) -> bool:
+        """Return whether the code that began the current durable call is cleanup code."""
+        if _is_handling.get() or any(outer.handles_cancel for outer in find_frame(frame).chain()):
+            return True
+        package = get_package(self._run.definition.function)
+        owners = [list(list_frames(task.get_coro())) for task in find_owners(frame)]
+        own = [*_list_stack(), *chain(*owners[:1])]
+        # An outer task is also leaving a block while its TaskGroup does ordinary work.
+        is_leaving = any(caller.f_code.co_name in EXIT_METHODS for caller in own)
+        # Once the job has got Cancel, an outer task may be unwinding although this one started earlier.
+        outer = () if self._is_delivered else owners[1:]
+        return is_leaving or any(is_unwinding(caller, package) for caller in chain(own, *outer))
+
+    def holds_cleanup(self, step: str, function: Callable[..., Any]) -> bool:
+        """Return whether an unfinished step must run again, because the job was cancelled inside its cleanup."""
+        if not any(name in self._before for name in self._steps.history.nested_in(step)):
+            return False
+        return f"{NEEDED}:{step}" in self._before or has_cleanup.__wrapped__(function)
+
+    def replay_error(self, step: str) -> None:
+        """Raise the exception of a ``ctx.step()`` call that the cancelled job handled, instead of repeating it."""
+        if ERROR + step in self._before and ERROR + step not in self._steps.history.used:
+            self._steps.skip(step)
+            raise decode_exception(read_value(self._steps.find(ERROR + step)))  # type: ignore[arg-type]
+
+    def is_past(self, wait: Wait[object], frame: Frame) -> bool:
+        """Return whether the cancelled job got past a wait without recording its outcome."""
+        later = (name for name in self._steps.history.unused() if name in self._before)
+        return wait.is_implied and not find_owners(frame)[1:] and any(later)
+
+    def is_at_cancellation(self) -> bool:
+        """Return whether concurrent tasks have replayed all that they can without getting ``Cancel``."""
+        history = self._steps.history
+        return self.is_cleanup_job and history.position >= len(self._before) and not history.is_replayed
+
+    def deliver(self) -> NoReturn:
+        self._is_delivered, self.is_due = True, False
+        raise Cancel(self.reason)
+
+    @property
+    def must_start(self) -> bool:
+        return not self.has_started and (self.is_delivered or self.is_cleanup_job)
+
+    def start(self) -> None:
+        """Record that the cleanup is about to undo the job's work, so that a retry cannot continue. This blocks."""
+        if not self.must_start:
+            return
+        with self._run.engine():
+            if self.is_cleanup_job:
+                self._start_for_cancelled_job()
+            else:
+                self._record(NEEDED)
+                self._steps.record(STARTED, self._number)
+        self.has_started = True
+
+    def _start_for_cancelled_job(self) -> None:
+        services, step = self._services, NewStep(name=STARTED, value=envelope.encode(self._number))
+        written = self._steps.retry(
+            lambda: services.storage.put_step(self.job.id, step, now=services.clock.now())
+        )
+        if not is_terminal(written.status.state) or written.status.state == "succeeded":
+            raise Snooze(services.clock.now() + RETRY_DELAY)
+
+    def finish(self, *, is_done: bool) -> None:
+        """Record whether the job needs a cleanup job if it ends as cancelled. This blocks."""
+        with self._run.engine():
+            self._steps.defers_cancel = True
+            for name in sorted(self.refused):
+                self._record(name)
+            if is_done and NEEDED in self._steps.history.steps:
+                self._steps.record(Cancellation(self.job.id, self._number).handled_step, None)
+
+    def _record(self, name: str) -> None:
+        if name not in self._steps.history.steps:
+            self._steps.record(name, None)
+
+
+class CancelWait(Wait[NoReturn]):
+    """Replaces a call that a cancelled job may not make.
+
+    It raises ``Cancel`` where the job would park, so running steps finish first. Tasks get it one at a time,
+    because a ``TaskGroup`` would interrupt the cleanup of the others.
+    """
+
+    is_cancelled = is_implied = is_exclusive = True
+
+    def __init__(self, cleanup: Cleanup, frame: Frame) -> None:
+        self._cleanup, owners = cleanup, find_owners(frame)
+        self._depth = len(owners)
+        cleanup.tasks.update(owners)
+
+    def has_ended(self) -> bool:
+        return False
+
+    def poll(self) -> bool:
+        return self._cleanup.is_due or self._cleanup.is_at_cancellation()
+
+    def prepare_to_park(self, *, is_alone: bool) -> bool:
+        self._cleanup.is_due = True
+        return True
+
+    def get_end_time(self) -> datetime:
+        """Put outer tasks first, so that they can cancel the tasks that they started."""
+        return datetime.fromtimestamp(self._depth, UTC)
+
+    def record(self) -> None:
+        self._cleanup.deliver()
+
+    def result(self) -> NoReturn:
+        self._cleanup.deliver()
+
+
+class TaskCancel(Cancel, asyncio.CancelledError):
+    """The ``Cancel`` of a task that another task has cancelled while unwinding."""
+
+
+def _list_stack() -> Iterator[FrameType]:
+    """Yield the job's Python frames in this thread."""
+    caller = currentframe()
+    while caller is not None and caller.f_globals.get("__name__") != "django_belay.engine.execution.runner":
+        yield caller
+        caller = caller.f_back

@@ -1,0 +1,88 @@
+"""Find the next wait to end among those that the tasks of a running job are blocked on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import nullcontext
+from datetime import datetime
+from time import monotonic
+
+from django_belay.engine.durable.history.steps import Steps
+from django_belay.engine.durable.waits.base import Wait
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+
+#: How often a job that is still running checks whether its waits can end.
+POLL_S = 0.5
+
+
+class Poller:
+    """Polls a new wait immediately, and then every ``POLL_S`` or at the earliest deadline."""
+
+    def __init__(self, run: Run, services: Services, steps: Steps) -> None:
+        self._run, self._clock, self._steps = run, services.clock, steps
+        self._is_ready: dict[Wait[object], bool] = {}
+        self._end_times: dict[Wait[object], datetime] = {}
+        self._next_poll = 0.0
+        self._current: Wait[object] | None = None
+
+    @property
+    def delay_s(self) -> float:
+        """The time until all waits are polled again."""
+        return max(self._next_poll - monotonic(), 0.0)
+
+    def reset(self) -> None:
+        self._next_poll = 0.0
+
+    def has_work(self, waits: Collection[Wait[object]]) -> bool:
+        return any(not self.delay_s or self._is_ready.get(wait, True) for wait in waits)
+
+    def end_next(
+        self, waits: Collection[Wait[object]], has_unobserved: Callable[[], bool]
+    ) -> tuple[Wait[object] | None, BaseException | None]:
+        """Record and return the wait whose event came first, or return a wait with its error. This blocks.
+
+        Args:
+            has_unobserved: Returns whether the history has an outcome that the job is yet to observe. That
+                outcome may make the job cancel a wait, so the wait must not consume anything before then.
+        """
+        try:
+            with self._run.engine():
+                return self._end_next(waits, has_unobserved), None
+        except BaseException as error:
+            return self._current or next(iter(waits)), error
+        finally:
+            self._current = None
+
+    def _end_next(
+        self, waits: Collection[Wait[object]], has_unobserved: Callable[[], bool]
+    ) -> Wait[object] | None:
+        known, is_due = self._is_ready, not self.delay_s
+        self._is_ready = {
+            wait: known[wait] for wait in waits if known.get(wait) or (wait in known and not is_due)
+        }
+        fresh = {wait for wait in waits if wait not in self._is_ready and self._poll(wait)}
+        now = self._clock.now()
+        delays = [
+            (wait.deadline - now).total_seconds() for wait in waits if wait.deadline and wait.deadline > now
+        ]
+        self._next_poll = monotonic() + min([POLL_S if is_due else self.delay_s, *delays])
+        if not (ready := [wait for wait in waits if self._is_ready[wait]]):
+            return None
+        first = self._current = ready[0] if len(ready) == 1 else min(ready, key=self._get_end_time)
+        with self._steps.write_lock if first.is_exclusive else nullcontext():
+            if first.is_exclusive and (has_unobserved() or not (first in fresh or self._poll(first))):
+                return None
+            first.record()
+        self._end_times.pop(first, None)
+        return first
+
+    def _poll(self, wait: Wait[object]) -> bool:
+        self._current = wait
+        self._is_ready[wait] = wait.poll()
+        return self._is_ready[wait]
+
+    def _get_end_time(self, wait: Wait[object]) -> datetime:
+        if wait not in self._end_times:
+            self._end_times[wait] = wait.get_end_time()
+        return self._end_times[wait]

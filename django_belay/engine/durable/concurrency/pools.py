@@ -1,0 +1,86 @@
+"""Attribute the calls in a ``ThreadPoolExecutor`` to the job that submitted them.
+
+Threads do not inherit context variables, so ``submit()`` is wrapped. The job's own variables are not passed on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from contextvars import Context, ContextVar
+from functools import cache, partial, wraps
+from time import monotonic
+from typing import Any, TypeAlias
+
+from asgiref.sync import SyncToAsync
+
+from django_belay._compat import cpython
+from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
+from django_belay.engine.durable.cleanup.interrupts import call_for_handler, is_handling_interrupt
+from django_belay.engine.durable.concurrency.tasks import find_frame
+from django_belay.engine.run import Run, active_run, current_run
+from django_belay.records.step_history import join_path
+
+_Task: TypeAlias = tuple[Attempt, Frame]
+
+# This becomes the current attempt and frame at the call's first @step. Until then, ctx calls ignore it.
+_pool_task: ContextVar[_Task | None] = ContextVar("belay_pool_task", default=None)
+
+
+@cache
+def track_pools() -> None:
+    """Wrap ``ThreadPoolExecutor.submit()``, unless that has been done."""
+    executor_submit: Callable[..., Any] = ThreadPoolExecutor.submit
+
+    @wraps(executor_submit)
+    def submit(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        run, task = active_run(), _create_task(function)
+        if (run or task) and cpython.runs_in_this_interpreter(self):
+            if is_handling_interrupt():
+                function = partial(call_for_handler, function)
+            function = partial(_call, run, task, function)
+        return executor_submit(self, function, *args, **kwargs)
+
+    cpython.patch_executor_submit(submit)
+
+
+def join_submitter() -> Attempt | None:
+    """Make a pool thread part of the running job that submitted its call, and return the job's attempt."""
+    if (task := _pool_task.get()) is None or task[0].run.has_ended:
+        return None
+    current_attempt.set(task[0])
+    current_frame.set(task[1])
+    return task[0]
+
+
+def _create_task(function: Any) -> _Task | None:
+    """Number a call like an asyncio task. It has no header, as earlier releases recorded nothing for it."""
+    function = function.func if isinstance(function, partial) else function
+    if isinstance(getattr(function, "__self__", None), Context | SyncToAsync):
+        return None  # The call brings its own context.
+    attempt = current_attempt.get()
+    if (submitter := (attempt, find_frame(attempt.calls.frame)) if attempt else _pool_task.get()) is None:
+        return None
+    attempt, outer = submitter
+    name = f"thread-{getattr(function, '__name__', 'call')}"
+    return attempt, Frame(
+        outer=outer,
+        path=join_path(outer.path, f"{name}[{outer.count(name)}]"),
+        parents=outer.parents,
+        step=outer.step,
+        is_task=True,
+        submitted_at=monotonic(),
+    )
+
+
+def _call(run: Run | None, task: _Task | None, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    values: dict[ContextVar[Any], object] = {current_run: run}
+    if task:
+        task[1].owner = get_caller()
+        values |= {_pool_task: task, current_attempt: None, current_frame: None}
+    with ExitStack() as stack:
+        for variable, value in values.items():
+            stack.callback(variable.reset, variable.set(value))
+        return function(*args, **kwargs)

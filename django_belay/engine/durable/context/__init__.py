@@ -1,0 +1,1 @@
+"""The ``ctx`` objects that job code calls."""

@@ -1,0 +1,240 @@
+"""The ``ctx`` argument of an ``async def`` job."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from datetime import datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
+
+from django_belay.contract.job import JSON, Job
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.child_calls import ChildCall
+from django_belay.engine.durable.concurrency.blocking import call_sync
+from django_belay.engine.durable.context.sync_context import get_context
+from django_belay.engine.durable.history.steps import CostOption, StepSpec
+from django_belay.engine.durable.waits.child_waits import ChildrenWait
+from django_belay.engine.durable.waits.messages import Message, receive
+from django_belay.engine.durable.waits.races import race_tasks
+from django_belay.engine.durable.waits.signal_waits import SignalWait
+from django_belay.engine.durable.waits.timers import Sleep
+from django_belay.engine.rows import ChildJob
+from django_belay.exceptions import Snooze
+
+if TYPE_CHECKING:
+    from django_belay.jobs import JobFunction
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class AsyncJobContext:
+    """The ``ctx`` argument of an ``async def`` job.
+
+    Every method must be awaited. Arguments, results and exceptions are the same as in ``JobContext``.
+
+    Attributes:
+        job: The job's row at the time it was claimed.
+        id: The job's id.
+        kind: The job's registered name.
+        attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
+    """
+
+    __slots__ = ("_attempt", "_context", "attempt", "id", "job", "kind")
+
+    def __init__(self, attempt: Attempt) -> None:
+        self.job: Job = attempt.run.job
+        self.id = self.job.id
+        self.kind = self.job.kind
+        self.attempt = self.job.attempt
+        self._attempt = attempt
+        self._context = get_context(attempt)
+
+    @property
+    def meta(self) -> JSON:
+        """The free-form data the job was enqueued with."""
+        return self.job.meta
+
+    @property
+    def log(self) -> logging.LoggerAdapter[logging.Logger]:
+        """The logger of the job's module, adapted to add the job's id to each message."""
+        return self._context.log
+
+    async def step(
+        self,
+        name: str,
+        function: Callable[..., Awaitable[T]] | Callable[..., T],
+        /,
+        *args: Any,
+        cost: CostOption = None,
+        atomic: bool = False,
+        **kwargs: Any,
+    ) -> T:
+        """Call ``function`` and record its result, or return the result that is already recorded.
+
+        The function may be async. A synchronous function runs in the thread of the job's ORM calls, so it
+        does not block the event loop. See ``JobContext.step()`` for the arguments and other exceptions.
+
+        Raises:
+            TypeError: ``atomic`` is true and the function is async.
+        """
+        if atomic and inspect.iscoroutinefunction(function):
+            raise TypeError(
+                f"Step {name!r} needs a synchronous function for atomic=True, "
+                "because Django does not support async transactions."
+            )
+        attempt = self._attempt
+        calls, steps, coordinator = attempt.calls, attempt.steps, attempt.coordinator
+        frame = calls.named_frame(name)
+        spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
+        call = partial(function, *args, **kwargs)
+
+        async def await_function() -> Any:
+            value = call() if _is_async(function) else await call_sync(lambda: frame.call(call))
+            with frame.entered():
+                while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
+                    value = await value
+            return value
+
+        async def body() -> Any:
+            look_up = partial(calls.look_up, frame)
+            if recorded := look_up() if steps.is_read_only else await coordinator.call(look_up):
+                if steps.is_uncharged(spec.name):
+                    await coordinator.call(partial(steps.charge_late, spec, recorded.value))
+                return recorded.value
+            with attempt.in_step(frame):
+                await attempt.admit_async(function)
+                if atomic:
+                    return await call_sync(lambda: frame.call(steps.perform, spec, call))
+                return await attempt.perform_async(spec, await_function)
+
+        calls.begin_call()
+        return await coordinator.run_step(frame.path, body)
+
+    async def wait_signal(
+        self,
+        name: str,
+        timeout: float | timedelta | None = None,
+        scope: str | None = None,
+        newer: bool = False,
+    ) -> JSON:
+        """Wait for a signal and return its payload. See ``JobContext.wait_signal()``."""
+        return await self._attempt.wait_async(partial(SignalWait, self._attempt, name, timeout, scope, newer))
+
+    async def receive(self, timeout: float | timedelta | None = None) -> Message:
+        """Wait for the job's next message and return it. See ``JobContext.receive()``."""
+        return await receive(self._attempt, timeout)
+
+    async def reply(self, message: Message, value: JSON = None) -> None:
+        """Reply to the sender of a message. See ``JobContext.reply()``."""
+        await self._attempt.coordinator.call(lambda: self._context.reply(message, value))
+
+    async def clear_signal(self, name: str, scope: str | None = None) -> bool:
+        """Delete a signal and return whether one was deleted. See ``JobContext.clear_signal()``."""
+        return await self._attempt.call_durable(lambda: self._context.clear_signal(name, scope=scope))
+
+    async def steering(self) -> JSON:
+        """Return the latest payload sent with ``steer()``, or ``None``. See ``JobContext.steering()``."""
+        return await self._attempt.coordinator.call(self._context.steering)
+
+    async def sleep(self, name: str, seconds: float | timedelta | datetime) -> None:
+        """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
+        await self._attempt.wait_async(partial(Sleep, self._attempt, name, seconds))
+
+    async def first(self, /, **branches: Awaitable[Any]) -> tuple[str, Any]:
+        """Run awaitables, such as ``paid=ctx.wait_signal("paid")``, until one finishes, and cancel the others.
+
+        See ``JobContext.first()``.
+        """
+        return await race_tasks(branches)
+
+    @overload
+    async def call(
+        self, job: JobFunction[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def call(self, job: JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def call(self, job: JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a job as a child job and return its typed result. See ``JobContext.call()``."""
+        call = ChildCall(self._attempt, job, args, kwargs)
+        await self._call_enqueuing(call.spawn)
+        return await call.wait_async()
+
+    async def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
+        """Enqueue a child job and return its id. See ``JobContext.spawn()``."""
+        return await self._call_enqueuing(lambda: self._context.spawn(name, job, input))
+
+    async def spawn_many(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
+        """Enqueue a child job for each input and return their ids. See ``JobContext.spawn_many()``."""
+        return await self._call_enqueuing(lambda: self._context.spawn_many(name, job, inputs))
+
+    async def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
+        """Wait for child jobs to finish and return their results. See ``JobContext.wait_children()``."""
+        create = partial(ChildrenWait, self._attempt, name, return_exceptions=return_exceptions)
+        return await self._attempt.wait_async(create)
+
+    async def map_children(
+        self,
+        name: str,
+        job: ChildJob,
+        inputs: Iterable[Mapping[str, Any]],
+        *,
+        return_exceptions: bool = False,
+    ) -> list[JSON]:
+        """Run a child job for each input and return their results. See ``JobContext.map_children()``."""
+        await self.spawn_many(name, job, inputs)
+        return await self.wait_children(name, return_exceptions=return_exceptions)
+
+    async def emit(self, payload: JSON) -> int:
+        """Append an event to the job's stream and return its sequence number. See ``JobContext.emit()``."""
+        return await self._attempt.coordinator.call(lambda: self._context.emit(payload))
+
+    async def publish(self, value: JSON) -> None:
+        """Replace the job's current value, such as its progress. See ``JobContext.publish()``."""
+        async with self._attempt.coordinator.in_order():  # The latest call must also be the last write.
+            await self._attempt.coordinator.call(lambda: self._context.publish(value))
+
+    async def debit(self, amount: int, *, resource: str | None = None) -> bool:
+        """Count actual usage against a rate limit. See ``JobContext.debit()``."""
+        return await self._attempt.coordinator.call(lambda: self._context.debit(amount, resource=resource))
+
+    async def continue_as_new(self, /, **arguments: Any) -> NoReturn:
+        """Finish the job and enqueue it with an empty history. See ``JobContext.continue_as_new()``."""
+        await self._attempt.call_durable(lambda: self._context.continue_as_new(**arguments))
+        raise AssertionError("unreachable")
+
+    async def cancel(self, reason: str) -> NoReturn:
+        """Stop the job and mark it as cancelled, recording ``reason``."""
+        self._context.cancel(reason)
+
+    async def fail(self, reason: str) -> NoReturn:
+        """Stop the job and mark it as failed without further retries, recording ``reason``."""
+        self._context.fail(reason)
+
+    async def snooze(self, delay: float | timedelta) -> NoReturn:
+        """Stop the job and run it again after ``delay``, without consuming an attempt."""
+        try:
+            self._context.snooze(delay)
+        except Snooze as snooze:
+            await self._attempt.coordinator.suspend(snooze)
+
+    async def _call_enqueuing(self, function: Callable[[], T]) -> T:
+        """Call a function that enqueues jobs, in a thread where ``META`` functions see the job's state."""
+        has_meta = bool(self._attempt.services.options.meta_sources)
+        return await self._attempt.call_durable(function, in_job_thread=has_meta)
+
+    def __repr__(self) -> str:
+        return f"<AsyncJobContext of {self.kind} {self.id}, attempt {self.attempt}>"
+
+
+def get_async_context(attempt: Attempt) -> AsyncJobContext:
+    """Return the ``ctx`` for async code, which a synchronous job can run with ``async_to_sync()``."""
+    if AsyncJobContext not in attempt.contexts:
+        attempt.contexts.setdefault(AsyncJobContext, AsyncJobContext(attempt))
+    return attempt.contexts[AsyncJobContext]  # type: ignore[no-any-return]
+
+
+def _is_async(function: Callable[..., Any]) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)

@@ -1,0 +1,410 @@
+"""The ``ctx`` argument of a synchronous job."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Coroutine, Iterable, Mapping, MutableMapping
+from datetime import datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
+
+from django_belay.contract.job import JSON, Job
+from django_belay.contract.names import STEER_SIGNAL
+from django_belay.engine.debits import Debits
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls import continuation, events
+from django_belay.engine.durable.calls.child_calls import ChildCall
+from django_belay.engine.durable.calls.child_jobs import ChildJobs
+from django_belay.engine.durable.history.steps import CostOption, StepSpec
+from django_belay.engine.durable.waits import messages, signal_waits
+from django_belay.engine.durable.waits.child_waits import ChildrenWait
+from django_belay.engine.durable.waits.races import Race
+from django_belay.engine.durable.waits.timers import Sleep
+from django_belay.engine.rows import ChildJob
+from django_belay.engine.telemetry import job_log_fields
+from django_belay.exceptions import Cancel, Fail, Snooze
+
+if TYPE_CHECKING:
+    from django_belay.jobs import JobFunction
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class JobContext:
+    """The ``ctx`` argument of a job, which provides steps, signals, child jobs and events.
+
+    Attributes:
+        job: The job's row at the time it was claimed.
+        id: The job's id.
+        kind: The job's registered name.
+        attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
+    """
+
+    __slots__ = ("_attempt", "_log", "attempt", "id", "job", "kind")
+
+    def __init__(self, attempt: Attempt) -> None:
+        self.job: Job = attempt.run.job
+        self.id = self.job.id
+        self.kind = self.job.kind
+        self.attempt = self.job.attempt
+        self._attempt = attempt
+        self._log: logging.LoggerAdapter[logging.Logger] | None = None
+
+    @property
+    def meta(self) -> JSON:
+        """The free-form data the job was enqueued with."""
+        return self.job.meta
+
+    @property
+    def log(self) -> logging.LoggerAdapter[logging.Logger]:
+        """The logger of the job's module, adapted to add the job's id to each message."""
+        if self._log is None:
+            logger = logging.getLogger(self._attempt.run.definition.function.__module__)
+            self._log = JobLog(logger, [self.id], job_log_fields(self.job))
+        return self._log
+
+    def step(
+        self,
+        name: str,
+        function: Callable[..., T],
+        /,
+        *args: Any,
+        cost: CostOption = None,
+        atomic: bool = False,
+        **kwargs: Any,
+    ) -> T:
+        """Call ``function`` and record its result, or return the result that is already recorded.
+
+        If the function raises, or the worker dies before the result is recorded, the next run calls it again.
+
+        Args:
+            name: A name that is unique within the job, up to 255 characters and not starting with ``$``.
+            function: The function to call.
+            *args: Positional arguments for the function.
+            cost: A ``Cost`` to charge to the job's budget, or a callable that computes it from the result.
+            atomic: Commit the function's ORM writes and the step's record in one transaction, so that the
+                writes happen exactly once. Requires the PostgreSQL backend.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            The result after conversion to JSON and back, even on the first run. A tuple becomes a list.
+            To keep Python types, use ``@step``.
+
+        Raises:
+            ValueError: The name is invalid.
+            StepReused: The name was already used in this run and ``STRICT_STEPS`` is enabled.
+            StepTooLarge: The encoded result exceeds ``MAX_STEP_BYTES``.
+            ValueError: The result is not JSON-serializable. The job fails without a retry.
+            ConfigurationError: ``atomic`` is unsupported, or was used inside an ``atomic()`` block.
+            Interrupt: The job was cancelled, exceeded its budget or lost its lease. Do not catch this.
+        """
+        attempt = self._attempt
+        frame = attempt.calls.named_frame(name)
+
+        def body() -> Any:
+            spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
+            if recorded := attempt.calls.look_up(frame):
+                attempt.steps.charge_late(spec, recorded.value)
+                return recorded.value
+            with attempt.in_step(frame):
+                attempt.admit(function)
+                return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
+
+        return attempt.run_step(frame.path, body)  # type: ignore[no-any-return]
+
+    def wait_signal(
+        self,
+        name: str,
+        timeout: float | timedelta | None = None,
+        scope: str | None = None,
+        newer: bool = False,
+    ) -> JSON:
+        """Wait for a signal and return its payload.
+
+        If the signal has not been sent yet, the job parks: it stops and frees its thread, slot and
+        connection. When the signal arrives, the job runs again from the start and this call returns. The
+        deadline and the outcome are recorded, so later runs get the same result.
+
+        A signal remains until it is cleared or replaced, so a second wait for the same name returns it again.
+        A second wait after a timeout has its own deadline.
+
+        Args:
+            name: The signal's name, which must not start with ``$``.
+            timeout: Seconds or a timedelta, measured from when the job first reaches this call. ``0`` checks
+                without waiting, and ``None`` waits indefinitely.
+            scope: An additional scope to read. It is checked first, then the job's, then the workflow's.
+            newer: Ignore the signal that an earlier wait for this name returned.
+
+        Raises:
+            SignalTimeout: The timeout expired, and there was still no signal when the job resumed.
+            ValueError: The name, scope or timeout is invalid.
+        """
+        return self._attempt.wait(
+            partial(signal_waits.SignalWait, self._attempt, name, timeout, scope, newer)
+        )
+
+    def receive(self, timeout: float | timedelta | None = None) -> messages.Message:
+        """Return the job's next message, and park the job until there is one. Later runs get the same message.
+
+        Raises:
+            SignalTimeout: No message arrived within ``timeout`` (seconds or a timedelta).
+        """
+        return self._attempt.wait(partial(messages.MessageWait, self._attempt, timeout))  # type: ignore[no-any-return]
+
+    def reply(self, message: messages.Message, value: JSON = None) -> None:
+        """Make ``value`` the result of ``reply()`` on the sender's receipt.
+
+        Raises:
+            InvalidInput: The value cannot be stored as JSON.
+            PayloadTooLarge: The value exceeds ``MAX_SIGNAL_BYTES``.
+        """
+        messages.reply(self._attempt, message, value)
+
+    def clear_signal(self, name: str, scope: str | None = None) -> bool:
+        """Delete a signal and return whether one was deleted.
+
+        The first call after a wait deletes only the signal that the wait returned, never a newer one. The
+        call is recorded, so later runs do not repeat it. To skip a workflow's signal without deleting it for
+        the other members, use ``wait_signal(newer=True)``.
+
+        Args:
+            name: The signal's name.
+            scope: The scope to delete the signal from. Defaults to the job's own scope.
+
+        Raises:
+            ValueError: The name or scope is invalid.
+        """
+        return signal_waits.clear_signal(self._attempt, name, scope)
+
+    def steering(self) -> JSON:
+        """Return the latest payload sent to the job with ``steer()``, or ``None`` if there is none.
+
+        Reading neither consumes nor records the payload. If later runs must get the same value, use a step:
+        ``ctx.step("guidance-3", ctx.steering)``.
+        """
+        return signal_waits.read_signal(self._attempt, STEER_SIGNAL)
+
+    def sleep(self, name: str, seconds: float | timedelta | datetime) -> None:
+        """Suspend the job without holding a thread or consuming an attempt.
+
+        The job records its wake-up time and stops. It then runs again from the start and this call returns.
+
+        Args:
+            name: A name for the step history. Calls with the same name are numbered, so each one sleeps.
+            seconds: The duration, in seconds or as a timedelta, or an aware datetime at which to wake up.
+
+        Raises:
+            ValueError: The name is not a valid step name, or the duration is invalid.
+        """
+        self._attempt.wait(partial(Sleep, self._attempt, name, seconds))
+
+    def first(self, /, **branches: Callable[[], Any]) -> tuple[str, Any]:
+        """Wait for the first of several things, and return the name and the result of its branch.
+
+        Each branch is a function that waits, such as ``paid=lambda: ctx.wait_signal("paid")``. The event that
+        happened first wins, even if the job resumes after several have, and later runs get the same winner.
+        If the winning branch raises an exception, so does this call. Child jobs that lose keep running.
+
+        A branch may be called more than once, so put its side effects in steps.
+
+        Raises:
+            TypeError: There is no branch, or one is not callable.
+        """
+        return Race(self._attempt, branches).run()
+
+    @overload
+    def call(
+        self, job: JobFunction[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    def call(self, job: JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def call(self, job: JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a job as a child job, and return its result as the function's annotated return type.
+
+        The job parks while it waits, as in ``wait_signal()``. Later runs get the same child job.
+
+        Args:
+            job: A ``@job`` function, optionally with ``.using()``.
+            *args: Positional arguments for the function.
+            **kwargs: Keyword arguments for the function.
+
+        Raises:
+            JobError: The child job did not succeed. Unless caught, this fails the job without a retry.
+            InvalidInput: An argument is invalid, or the result does not match the annotation.
+            StepMismatch: An earlier run passed different arguments.
+            ConfigurationError: ``job`` is a chunk job or has the ``unique`` option.
+        """
+        return ChildCall(self._attempt, job, args, kwargs).run()
+
+    def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
+        """Enqueue a child job and return its id.
+
+        ``input`` is a dictionary of the child's arguments. See ``spawn_many()`` for the other arguments and
+        the exceptions.
+        """
+        [job_id] = self.spawn_many(name, job, [{} if input is None else input])
+        return job_id
+
+    def spawn_many(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
+        """Enqueue a child job for each input, and return their ids in the same order.
+
+        Child jobs can start immediately. They use their own options, such as queue, priority and budget,
+        rather than the parent's, but count toward a budget that has ``include_children``. Later runs return
+        the recorded ids and ignore ``inputs``, so compute inputs that can change in a step.
+
+        Args:
+            name: A name that is unique among the job's spawns.
+            job: A ``@job`` function, optionally with ``.using()``, or a kind, which may be another SDK's.
+                To set the options of another SDK's job, pass ``workflows.call_kind(kind, queue=...)``.
+            inputs: A dictionary of arguments for each of up to 50,000 child jobs. May be empty.
+
+        Raises:
+            ValueError: The name is not a valid step name.
+            InvalidInput: An input is invalid. No child job is enqueued.
+            PayloadTooLarge: An input exceeds ``MAX_INPUT_BYTES``. No child job is enqueued.
+            ConfigurationError: ``job`` has the ``unique`` option.
+            SpawnChanged: An interrupted attempt started this spawn with more inputs.
+        """
+        return ChildJobs(self._attempt).spawn(name, job, inputs)
+
+    def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
+        """Wait for child jobs to finish, and return their results in the order they were spawned.
+
+        The job parks while it waits, as in ``wait_signal()``.
+
+        Args:
+            name: The spawn to wait for. Defaults to all spawns so far of the job or, inside a ``@step``
+                function, of that call.
+            return_exceptions: Instead of raising, return a ``JobFailed``, ``JobCancelled`` or
+                ``BudgetExceeded`` instance for each child job that did not succeed.
+
+        Raises:
+            ChildrenFailed: A child job did not succeed. The exception holds the failures and all results.
+            ChildrenGone: A child job was deleted.
+            ValueError: There is no spawn with this name.
+        """
+        return self._attempt.wait(
+            partial(ChildrenWait, self._attempt, name, return_exceptions=return_exceptions)
+        )
+
+    def map_children(
+        self,
+        name: str,
+        job: ChildJob,
+        inputs: Iterable[Mapping[str, Any]],
+        *,
+        return_exceptions: bool = False,
+    ) -> list[JSON]:
+        """Run a child job for each input, and return their results in the same order.
+
+        This calls ``spawn_many()`` and then ``wait_children()``, and shares their arguments and exceptions.
+        """
+        self.spawn_many(name, job, inputs)
+        return self.wait_children(name, return_exceptions=return_exceptions)
+
+    def emit(self, payload: JSON) -> int:
+        """Append an event to the job's stream and return its sequence number.
+
+        A call that an earlier run made with the same payload appends nothing and returns 0, unless the job has
+        snoozed. An event after the job's last durable call appears again if the job is retried, as may one
+        that was written during an outage.
+
+        Raises:
+            InvalidInput: The payload cannot be stored as JSON.
+            PayloadTooLarge: The payload exceeds ``MAX_SIGNAL_BYTES``.
+        """
+        return events.emit(self._attempt, payload)
+
+    def publish(self, value: JSON) -> None:
+        """Replace the job's current value, such as its progress, which ``handle.published()`` returns.
+
+        A call that a resumed job replays leaves the value unchanged, unless the job has snoozed.
+
+        Raises:
+            InvalidInput: The value cannot be stored as JSON.
+            PayloadTooLarge: The value exceeds ``MAX_SIGNAL_BYTES``.
+        """
+        events.publish(self._attempt, value)
+
+    def debit(self, amount: int, *, resource: str | None = None) -> bool:
+        """Count actual usage, such as tokens or API calls, against a rate limit.
+
+        Claiming a job debits the ``estimate`` of its queue's rate limit. The run's first debit against that
+        limit replaces the estimate, and later debits add to it. A strict limit keeps the unused part of the
+        estimate until the run ends.
+
+        Args:
+            amount: The units used since the last debit. ``0`` only refunds the estimate.
+            resource: The resource whose rate limit to debit. Defaults to the queue's own rate limit.
+
+        Returns:
+            Whether a matching rate limit exists.
+
+        Raises:
+            ValueError: ``amount`` is not a non-negative integer, or ``resource`` is empty.
+        """
+        attempt = self._attempt
+        attempt.debits = attempt.debits or Debits(attempt.run, attempt.services)
+        return attempt.debits.debit(amount, resource=resource)
+
+    def continue_as_new(self, /, **arguments: Any) -> NoReturn:
+        """Finish the job and enqueue it again with these arguments and an empty step history.
+
+        The new job has the same options, unique key and messages, and what is left of the budget.
+
+        Raises:
+            InvalidInput: The arguments do not match the job's signature.
+            ConfigurationError: The job has a parent or a workflow, keeps its unique key after finishing, is
+                inside ``atomic()``, or shares its budget with unfinished child jobs.
+        """
+        continuation.continue_as_new(self._attempt, arguments)
+
+    def cancel(self, reason: str) -> NoReturn:
+        """Stop the job and mark it as cancelled, recording ``reason``."""
+        raise Cancel(reason)
+
+    def fail(self, reason: str) -> NoReturn:
+        """Stop the job and mark it as failed without further retries, recording ``reason``."""
+        raise Fail(reason)
+
+    def snooze(self, delay: float | timedelta) -> NoReturn:
+        """Stop the job and rerun it after ``delay`` (seconds or a timedelta), consuming no attempt."""
+        wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
+        snooze = Snooze(self._attempt.services.clock.now() + max(wait, timedelta(0)))
+        calls = self._attempt.calls
+        if calls.stop is None:
+            calls.stop, calls.is_polling = snooze, True
+        raise snooze
+
+    def __repr__(self) -> str:
+        return f"<JobContext of {self.kind} {self.id}, attempt {self.attempt}>"
+
+
+def get_attempt(context: JobContext) -> Attempt:
+    """Return the engine's state behind a job's ``ctx``."""
+    return context._attempt
+
+
+def get_context(attempt: Attempt) -> JobContext:
+    """Return the ``ctx`` of an attempt, which is the same object until the attempt is closed."""
+    if JobContext not in attempt.contexts:
+        attempt.contexts.setdefault(JobContext, JobContext(attempt))
+    return attempt.contexts[JobContext]  # type: ignore[no-any-return]
+
+
+class JobLog(logging.LoggerAdapter[logging.Logger]):
+    """A logger adapter that prefixes messages with job ids and adds ``fields`` to the caller's ``extra``."""
+
+    MAX_IDS_SHOWN = 5
+
+    def __init__(self, logger: logging.Logger, job_ids: list[int], fields: dict[str, Any]) -> None:
+        super().__init__(logger, fields)
+        ids = ", ".join(map(str, job_ids[: self.MAX_IDS_SHOWN]))
+        self._prefix = f"job {ids}" if len(job_ids) == 1 else f"jobs {ids}"
+        if len(job_ids) > self.MAX_IDS_SHOWN:
+            self._prefix += f" and {len(job_ids) - self.MAX_IDS_SHOWN} more"
+
+    def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
+        kwargs["extra"] = {**(self.extra or {}), **(kwargs.get("extra") or {})}
+        return f"{self._prefix}: {msg}", kwargs

@@ -1,0 +1,193 @@
+"""A job's recorded steps, and how far one run has replayed them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator
+from functools import cached_property
+
+from django_belay.contract.job import Step
+from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, without_until
+from django_belay.engine.telemetry import worker_log
+from django_belay.records.step_history import (
+    EFFECTS,
+    FAILED,
+    NESTED,
+    RETRY,
+    STARTED,
+    WOKE,
+    Header,
+    described_steps,
+    read_header,
+    read_value,
+)
+
+#: A job is warned once, when its history reaches this many records.
+LONG_HISTORY = 10_000
+CHILDREN_WAIT = f"$await:{CHILDREN_SIGNAL}:"
+#: The prefixes of records that one run may have and another may lack at the same point of the job's code.
+RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS)
+# The reserved steps that stand for a call in the job's code.
+_CALLS = ("$await:", "$clear:", "$sleep:", "$spawn:", FAILED, RETRY, STARTED)
+
+
+class History:
+    """An in-memory index of a step history.
+
+    Attributes:
+        steps: The steps by name, in recorded order.
+        used: The names that this run has looked up, recorded or skipped.
+        linked: The names of the records that belong to ``ctx`` calls inside steps.
+        calls: The header of the ``@step`` call at each position.
+        unreached: The recorded calls and tasks at each position that this run has not started yet.
+        placed: The names of the records that say when the job observed them.
+        position: The number of records, in the order observed, that concurrent tasks have moved past.
+    """
+
+    def __init__(self, steps: Iterable[Step]) -> None:
+        self.steps: dict[str, Step] = {}
+        self.used: set[str] = set()
+        self.linked: set[str] = set()
+        self.calls: dict[str, Header] = {}
+        self.unreached: defaultdict[str, set[str]] = defaultdict(set)
+        self._nested: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        self._order: dict[str, int] = {}
+        self._sequence: list[str] = []
+        self.placed: dict[str, tuple[str, int]] = {}
+        self.position = self._observed = 0
+        for step in steps:
+            self._index(step, header := read_header(step))
+            if header and header.observed:
+                self.placed[step.name] = header.observed
+            if header and header.call:
+                self.unreached[header.position].add(header.call)
+                if header.arguments is not None:
+                    self.calls[header.position] = header
+        self._loaded = dict.fromkeys(self.steps)
+        if self.placed:
+            self._sequence.sort(key=self._get_sort_key)
+            self._order = {name: index for index, name in enumerate(self._sequence)}
+
+    def _get_sort_key(self, name: str) -> tuple[int, int]:
+        after, number = self.placed.get(name, (name, 0))
+        return (self._order.get(after, self._order[name]) if after else -1), number
+
+    def add(self, step: Step, header: Header | None) -> None:
+        """Add a record that this run has made."""
+        if len(self.steps) == LONG_HISTORY - 1 and step.name not in self.steps:
+            worker_log.warning(
+                "Job %s has %s records in its step history, and replays them all whenever it resumes. "
+                "Call ctx.continue_as_new() to start again with an empty history.",
+                step.job_id,
+                f"{LONG_HISTORY:,}",
+                extra={"belay_job_id": step.job_id},
+            )
+        self.used.add(step.name)
+        self._index(step, header)
+
+    def _index(self, step: Step, header: Header | None) -> None:
+        if step.name not in self._order:
+            self._order[step.name] = len(self._sequence)
+            self._sequence.append(step.name)
+        self.steps[step.name] = step
+        if header and (header.parents or step.name.startswith(NESTED)):
+            names = dict.fromkeys(described_steps(step))
+            if step.name.startswith(NESTED):
+                self.linked.update(names)
+            for parent in header.parents:
+                self._nested[parent].update(names)
+
+    def get_position(self, name: str | None) -> int:
+        """Return the number of records that the job observed before this one, or before a new outcome."""
+        return self._order.get(name or "", len(self._sequence))
+
+    @property
+    def is_replayed(self) -> bool:
+        """Whether the run's concurrent tasks have moved past all records of earlier runs."""
+        return self.position >= len(self._loaded)
+
+    def is_loaded(self, name: str) -> bool:
+        """Return whether an earlier run made a record."""
+        return name in self._loaded
+
+    def advance(self, claimed: Container[str]) -> None:
+        """Move past the records that no call is about to observe, up to one that the run has yet to reach."""
+        while self.position < len(self._sequence):
+            name = self._sequence[self.position]
+            if name in claimed or (name in self._loaded and self._is_awaited(name)):
+                return
+            self.position += 1
+
+    def _is_awaited(self, name: str) -> bool:
+        is_expected = self._is_unused_call(name) or (name.startswith(WOKE) and name not in self.used)
+        return is_expected and name not in self._inside_finished
+
+    @cached_property
+    def _inside_finished(self) -> set[str]:
+        """The records inside steps whose functions do not run again."""
+        finished = [
+            step for step in list(self._nested) if step in self._loaded or FAILED + step in self._loaded
+        ]
+        names = {name for step in finished for name in self._nested[step] if name != FAILED + step}
+        return names | {f"{name}:until" for name in names}
+
+    def list_upcoming(self, count: int | None = None) -> list[str]:
+        return self._sequence[self.position : count and self.position + count]
+
+    def get_next_step(self) -> Step | None:
+        """Return the next record to replay, if any."""
+        return None if self.is_replayed else self.steps.get(self._sequence[self.position])
+
+    def locate_outcome(self) -> tuple[str, int]:
+        """Return the value of ``Header.observed`` for an outcome that a concurrent task observes now."""
+        earlier = (self._sequence[index] for index in range(self.position - 1, -1, -1))
+        self._observed = max(self._observed, len(self._sequence)) + 1
+        return next((name for name in earlier if name not in self.placed), ""), self._observed
+
+    def nested_in(self, parent: str) -> list[str]:
+        """Return the names of the records that a step's function made, at any depth."""
+        return list(self._nested.get(parent, ()))
+
+    def unused(self, parent: str | None = None) -> Iterator[str]:
+        """Yield the recorded calls, of the job or of one step, that this run has not reached."""
+        names: Iterable[str] = self._loaded
+        if parent is not None:
+            names = [name for call in self.nested_in(parent) for name in (call, f"{call}:until")]
+        return (name for name in names if name in self._loaded and self._is_unused_call(name))
+
+    def _is_unused_call(self, name: str) -> bool:
+        is_call = not is_reserved(name) or (name.startswith(_CALLS) and not name.startswith(CHILDREN_WAIT))
+        return is_call and without_until(name) not in self.used
+
+    def has_later_calls(self) -> bool:
+        """Return whether this run has recorded nothing and has yet to reach the last recorded call."""
+        last = next((name for name in reversed(self.steps) if not name.startswith(RUN_DEPENDENT)), "")
+        return last in self._loaded and self._is_unused_call(last)
+
+    def is_replaying(self) -> bool:
+        """Like ``has_later_calls()``, but ignore the records that the job's code does not look up in order."""
+        for name in reversed(self._sequence):
+            if not is_reserved(name) or name.startswith(_CALLS):
+                return name in self._loaded and without_until(name) not in self.used
+        return False
+
+    def infer_nesting(self, parent: str) -> None:
+        """Assign to a step the unused waits directly before it.
+
+        The first release recorded no links. Without this, a later wait would return their payloads.
+        """
+        if self._nested.get(parent):
+            return
+        names = []
+        for index in range(min(self.get_position(parent), len(self._loaded)) - 1, -1, -1):
+            if without_until(name := self._sequence[index]) in self.used:
+                break
+            names.append(name)
+        # A step that directly follows the start of a wait ran when the job resumed, not around the wait.
+        if names and without_until(names[0]) == names[0] and any(map(self._is_old_outcome, names)):
+            self.linked.update(names)
+            self._nested[parent].update(dict.fromkeys(reversed(names)))
+
+    def _is_old_outcome(self, name: str) -> bool:
+        is_outcome = name.startswith("$await:") and without_until(name) == name
+        return is_outcome and "version" not in read_value(self.steps[name])

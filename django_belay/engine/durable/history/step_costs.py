@@ -1,0 +1,124 @@
+"""Charge for steps whose cost is not stored with their value."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, TypeAlias
+
+from django_belay.contract import envelope
+from django_belay.contract.job import RunStatus
+from django_belay.contract.money import Cost
+from django_belay.engine.durable.history.step_records import StepRecords
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.exceptions import (
+    Fail,
+)
+from django_belay.records.step_history import COST, TRANSACTION, Header
+from django_belay.storage.base import NewStep
+
+CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
+
+FREE = Cost()
+#: The value of a marker that holds the cost of a step whose result is recorded separately.
+CHARGED = True
+
+
+@dataclass(slots=True, kw_only=True)
+class StepSpec:
+    """How to record a step's result. ``convert`` returns the data to store, including any ``header``."""
+
+    name: str
+    cost: CostOption
+    atomic: bool = False
+    header: Header | None = None
+    convert: Callable[[Any], Any] = lambda value: value
+
+
+class StepCosts(StepRecords):
+    """A step history that also records costs separately, in markers."""
+
+    def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
+        super().__init__(run, services, started)
+        self._cost_errors: list[Fail] = []
+        self._to_restore: list[NewStep] = []
+
+    def is_uncharged(self, name: str) -> bool:
+        """Return whether a step was recorded without its cost, because its cost function failed."""
+        steps = self.history.steps
+        return (
+            f"{COST}{name}:pending" in steps and f"{COST}{name}:late" not in steps and not self.is_read_only
+        )
+
+    def charge_late(self, spec: StepSpec, value: Any) -> None:
+        """Charge for a recorded value if its cost function failed in an earlier run."""
+        if not self.is_uncharged(spec.name):
+            return
+        price = resolve_cost(spec.cost, value)
+        with self._run.engine():
+            if isinstance(price, Exception):
+                raise self._note_cost_error(spec.name, price)
+            self._raise_if_stopped(self._write_marker(f"{COST}{spec.name}:late", spec.name, price, CHARGED))
+
+    def has_run_before(self, name: str) -> bool:
+        """Return whether an unrecorded step has returned before, as in a transaction that rolled back."""
+        steps = self.history.steps
+        return f"{COST}{name}:1" in steps or f"{TRANSACTION}{name}:1" in steps
+
+    def restore(self) -> None:
+        """Write again what a rollback has removed, if the storage shares the job's connection, as in tests."""
+        for step in self._to_restore:
+            if self._services.storage.find_step(self._run.job.id, step.name) is None:
+                self._write(step)
+
+    def _keep_for_restore(self, step: NewStep) -> None:
+        """Note a record that must outlast any transaction that is open."""
+        if self._services.shares_connection:
+            self._to_restore.append(step)
+
+    def _note_cost_error(self, name: str, cause: Exception) -> Fail:
+        error = Fail(
+            f"The cost of step {name!r} could not be computed ({type(cause).__name__}: {cause}). Its value is "
+            "recorded. Fix the cost and retry the job, which charges the step without calling it again."
+        )
+        error.__cause__ = cause
+        self._cost_errors.append(error)
+        return error
+
+    def _record_cost(self, name: str, price: Cost | Exception) -> None:
+        """Charge for a step whose value cannot be stored. The step itself stays unrecorded."""
+        if isinstance(price, Cost) and (price.usd_micros or price.tokens):
+            self._raise_if_stopped(self._write_marker(self._name_marker(name, price), name, price))
+
+    def _name_marker(self, name: str, price: Cost | NewStep) -> str:
+        prefix = COST if price.usd_micros or price.tokens else TRANSACTION
+        return next(marker for n in count(1) if self.find(marker := f"{prefix}{name}:{n}") is None)
+
+    def _write_marker(self, marker: str, name: str, price: Cost | NewStep, value: Any = None) -> RunStatus:
+        """Record and charge a reserved step that belongs to the step ``name``."""
+        data = envelope.encode(Header(parents=(name,)).wrap(value))
+        step = NewStep(name=marker, value=data, usd_micros=price.usd_micros, tokens=price.tokens)
+        with self.write_lock:
+            written = self._write(step)
+            self._remember(step, written.value)
+        if written.inserted:
+            self._services.rollups.count_cost(self._run.job, step)
+        self._keep_for_restore(step)
+        return written.status
+
+
+def resolve_cost(cost: CostOption, value: Any) -> Cost | Exception:
+    """Return a step's cost, or the error in computing it. The step has been paid for and must be recorded."""
+    try:
+        price = cost(value) if callable(cost) else cost
+    except Exception as error:
+        return error
+    if price is None:
+        return FREE
+    if not isinstance(price, Cost):
+        return TypeError(
+            f"cost must be a Cost or a callable that returns a Cost, got {type(price).__name__}."
+        )
+    return price

@@ -1,0 +1,235 @@
+"""Read and write the step history of a run, and check whether the run may continue (§8.2)."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from typing import Any, TypeVar
+
+from django_belay.contract import envelope
+from django_belay.contract.backoff import foreign_step_delay
+from django_belay.contract.job import RunStatus, Step
+from django_belay.contract.names import is_reserved
+from django_belay.contract.outcome import CANCEL_REQUESTED
+from django_belay.engine.durable.history import budgets
+from django_belay.engine.durable.history.index import History
+from django_belay.engine.outage import retry_during_outage
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import (
+    BudgetStop,
+    Cancel,
+    JobNotFound,
+    LeaseLost,
+    Snooze,
+    StepReused,
+)
+from django_belay.records.shared_budget import get_ancestors
+from django_belay.records.step_history import Header, read_header
+from django_belay.storage.base import NewStep, StepWritten, Storage
+
+T = TypeVar("T")
+
+# Marks a step name whose reuse has already been logged.
+_WARNED = object()
+
+
+class StepRecords:
+    """The step history of one run. A resumed job loads it in one query, and a first run skips that query.
+
+    Attributes:
+        is_read_only: Whether this is a replay, whose lookups never block on storage.
+        defers_cancel: Whether a status check only sets ``is_cancel_requested``, because the job has cleanup code.
+        write_lock: Held while a step is written, so that ``history`` has the same order as the storage.
+    """
+
+    is_read_only = is_cancel_requested = defers_cancel = False
+
+    def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
+        self._run = run
+        self._services = services
+        self._history: History | None = None
+        self._load_lock = threading.Lock()
+        self.write_lock = threading.RLock()
+        self._used: dict[str, object] = {}
+        self._budget_stop: BudgetStop | None = None
+        # When the last unused status was requested, and the monotonic time at which the job then continued.
+        self._checked: tuple[datetime, float] | None = None if started is None else (run.claimed_at, started)
+
+    @property
+    def history(self) -> History:
+        if self._history is None:
+            with self._load_lock:  # The steps of an async job can run concurrently.
+                if self._history is None:
+                    self._history = History(() if self._run.is_first else self._read_history())
+        return self._history
+
+    def find(self, name: str) -> Step | None:
+        """Return the recorded step with this name, if any, and mark it as used."""
+        history = self.history
+        history.used.add(name)
+        return history.steps.get(name)
+
+    def names(self) -> list[str]:
+        """Return the names of all recorded steps."""
+        return list(self.history.steps)
+
+    def skip(self, name: str) -> None:
+        """Treat the calls inside a finished step as made, since its function does not run again."""
+        history = self.history
+        for nested in history.nested_in(name):
+            history.used.add(nested)
+            if nested in history.linked and nested in history.steps:
+                self.track_name(nested)
+
+    def record(self, name: str, value: Any) -> Any:
+        """Record a reserved step and return its stored value. Raise ``Interrupt`` if the run must stop."""
+        return self.retry(lambda: self.record_once(name, value))
+
+    def record_step(self, name: str, value: Any) -> Step:
+        """Like ``record()``, but return the step. If another run recorded it first, return that run's."""
+        self.record(name, value)
+        step = self.find(name)
+        assert step is not None
+        return step
+
+    def record_once(self, name: str, value: Any) -> Any:
+        """Like ``record()``, but raise ``Unavailable`` instead of retrying the write."""
+        step = NewStep(name=name, value=envelope.encode(value, limit=envelope.MAX_STEP_BYTES))
+        with self.write_lock, self._services.gate:
+            written = self._put(self._services.storage, step)
+            self._remember(step, written.value)
+        self._snooze_if_foreign([self.history.steps[name]])
+        self._raise_if_stopped(written.status)
+        return envelope.decode(written.value)
+
+    def remember(self, name: str, value: bytes) -> None:
+        """Cache a step that another storage operation has recorded."""
+        self._remember(NewStep(name=name, value=value), value)
+
+    def retry(self, operation: Callable[[], T]) -> T:
+        """Call a storage operation that is safe to repeat, and retry it during an outage."""
+        return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
+
+    def track_name(self, name: str) -> None:
+        """Track a step name. If the run has used it before, warn or, with ``STRICT_STEPS``, raise."""
+        marker = object()
+        # setdefault() is atomic, so reuse by concurrent steps is detected too.
+        earlier = self._used.setdefault(name, marker)
+        if earlier is marker or earlier is _WARNED:
+            return
+        if self._services.options.strict_steps:
+            raise StepReused(
+                f"Job {self._run.job.id} used the step name {name!r} twice in one run, so the second step "
+                "would return the first step's result. Give each step a unique name, or set "
+                'BELAY["STRICT_STEPS"] = False to log a warning instead.'
+            )
+        self._used[name] = _WARNED
+        worker_log.warning(
+            "Job %s used the step name %r twice in one run; reusing the first step's result.",
+            self._run.job.id,
+            name,
+            extra=job_log_fields(self._run.job),
+        )
+
+    def untrack_name(self, name: str) -> None:
+        """Allow a failed step to be retried under the same name in this run."""
+        self._used.pop(name, None)
+
+    def _read_history(self) -> Iterable[Step]:
+        job_id = self._run.job.id
+        steps = self._run.prefetched_steps
+        if steps is None:
+            steps = self.retry(lambda: self._services.storage.get_steps(job_id))
+        self._run.prefetched_steps = None
+        self._snooze_if_foreign(steps)
+        return steps
+
+    def _snooze_if_foreign(self, steps: Iterable[Step]) -> None:
+        """Raise ``Snooze`` to leave the job to the Elixir SDK, if that SDK recorded a reserved step."""
+        if (step := find_foreign_step(steps)) is None:
+            return
+        job, now = self._run.job, self._services.clock.now()
+        delay = foreign_step_delay(now - job.inserted_at)
+        worker_log.warning(
+            "Job %s (%s) has step %r, which only the Elixir SDK can resume; snoozing it for %.0f s. "
+            "Unless an Elixir node serves queue %r, move the job to an Elixir queue or cancel it.",
+            job.id,
+            job.kind,
+            step.name,
+            delay.total_seconds(),
+            job.queue,
+            extra=job_log_fields(job),
+        )
+        raise Snooze(now + delay)
+
+    def _read_status(self) -> RunStatus:
+        try:
+            return self._services.storage.get_run_status(self._run.job.id)
+        except JobNotFound:
+            raise LeaseLost from None
+
+    def _raise_if_stopped(self, status: RunStatus) -> None:
+        self._checked = None
+        if not status.is_held_by(self._run.lease):
+            raise LeaseLost
+        if stop := budgets.find_stop(self._run, self._services, status):
+            self._budget_stop = stop
+            raise stop
+        if status.cancel_requested:
+            self.is_cancel_requested = True
+            if not self.defers_cancel:
+                raise Cancel(CANCEL_REQUESTED)
+
+    def _write(self, step: NewStep) -> StepWritten:
+        tries = 0
+
+        def write() -> StepWritten:
+            nonlocal tries
+            tries += 1
+            with self._services.gate:
+                earlier = self._find_earlier_write(step) if tries > 1 else None
+                return earlier or self._put(self._services.storage, step)
+
+        return self.retry(write)
+
+    def _put(self, storage: Storage, step: NewStep) -> StepWritten:
+        """Record a step and charge its cost to every budget that includes the job."""
+        job = self._run.job
+        ancestors = get_ancestors(job) if step.has_cost else ()
+        try:
+            return storage.put_step(job.id, step, ancestor_ids=ancestors, now=self._services.clock.now())
+        except JobNotFound:
+            raise LeaseLost from None
+
+    def _find_earlier_write(self, step: NewStep) -> StepWritten | None:
+        """Find a write of this step whose response was lost, so that its cost is not charged twice."""
+        recorded = self._services.storage.find_step(self._run.job.id, step.name)
+        if recorded is None or (recorded.value, recorded.usd_micros, recorded.tokens) != (
+            step.value,
+            step.usd_micros,
+            step.tokens,
+        ):
+            return None
+        return StepWritten(value=recorded.value, inserted=True, status=self._read_status())
+
+    def _remember(self, step: NewStep, value: bytes | None, header: Header | None = None) -> None:
+        recorded = Step(
+            job_id=self._run.job.id,
+            seq=0,
+            name=step.name,
+            value=value,
+            usd_micros=step.usd_micros,
+            tokens=step.tokens,
+            inserted_at=None,
+        )
+        self.history.add(recorded, header or read_header(recorded))
+
+
+def find_foreign_step(steps: Iterable[Step]) -> Step | None:
+    """Return the first reserved step that the Elixir SDK recorded. Its value must not be interpreted (§2)."""
+    return next(
+        (step for step in steps if is_reserved(step.name) and envelope.is_etf(step.value or b"")), None
+    )

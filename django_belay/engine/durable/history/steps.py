@@ -1,0 +1,310 @@
+"""Durable steps, whose results are recorded so that later runs do not execute them again (§8.2)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from enum import Enum
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from django_belay.contract import envelope
+from django_belay.contract.job import Step
+from django_belay.contract.money import Cost
+from django_belay.contract.names import is_reserved
+from django_belay.engine.durable.history import budgets
+from django_belay.engine.durable.history.step_costs import (
+    CHARGED,
+    FREE,
+    CostOption,
+    StepCosts,
+    StepSpec,
+    resolve_cost,
+)
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import (
+    ForeignReservedStep,
+    Snooze,
+)
+from django_belay.records.step_history import COST, Header, unwrap
+from django_belay.storage.base import NewStep, StepWritten
+from django_belay.storage.base.job_transaction import WatchedTransaction
+
+__all__ = ["CostOption", "RecordedValue", "StepSpec", "Steps", "check_step_name", "foreign_step_error"]
+
+MAX_NAME_LENGTH = 255
+
+#: A step uses the status from the preceding write or claim only if the job's code has run for less than
+#: ``STATUS_GAP_S`` since, and that statement started less than ``STATUS_MAX_AGE`` ago.
+STATUS_GAP_S = 0.00025
+STATUS_MAX_AGE = timedelta(milliseconds=20)
+
+# The job kinds and value types for which this process has logged a change of type.
+_warned_of_type: set[tuple[str, type]] = set()
+
+
+@dataclass(slots=True)
+class RecordedValue:
+    """A step's recorded value, wrapped to distinguish a recorded ``None`` from a missing step."""
+
+    value: Any
+
+
+class Steps(StepCosts):
+    """Runs the steps of one run, and records each result with the transactions that it depends on.
+
+    Methods other than ``perform()``, ``record_result()``, ``charge_late()`` and ``restore()`` must be called
+    inside ``run.engine()``.
+    """
+
+    def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
+        super().__init__(run, services, started)
+        self._warned_of_transaction = False
+        # For each record that depends on transactions: those that have not committed, and functions that
+        # return whether each has rolled back.
+        self._uncommitted: dict[str, set[WatchedTransaction]] = {}
+        self._rollbacks: dict[str, list[Callable[[], bool]]] = {}
+
+    def perform(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
+        """Call ``body``, record its result and return the value as later runs will read it."""
+        if spec.atomic:
+            return self._perform_atomically(spec, body)
+        watch = self._services.hooks.watch_transactions
+        transactions = watch() if watch else ()
+        return self.record_result(spec, body(), transactions)
+
+    def look_up(self, name: str) -> RecordedValue | None:
+        """Return a step's recorded value. If there is none, check that the run may continue."""
+        self.forget_if_rolled_back(name)
+        self.track_name(name)
+        recorded = self.find(name)
+        if recorded is None:
+            self.check_boundary()
+            return None
+        self.skip(name)
+        return RecordedValue(envelope.decode(recorded.value))
+
+    def check_boundary(self) -> None:
+        """Like ``check_status()``, but skip the query if the status has only just been read."""
+        if not self._take_fresh_status():
+            self.check_status()
+
+    def _take_fresh_status(self) -> bool:
+        """Return whether this step boundary is already checked. A budget always requires a read (§8.2)."""
+        checked, self._checked = self._checked, None
+        if checked is None or not self._services.reuses_status:
+            return False
+        requested_at, continued = checked
+        return (
+            monotonic() - continued < STATUS_GAP_S
+            and abs(self._services.clock.now() - requested_at) < STATUS_MAX_AGE
+            and not budgets.has_budget(self._run.job)
+        )
+
+    def check_status(self) -> None:
+        """Raise ``Interrupt`` if the job has lost its lease, exceeded its budget or been cancelled."""
+        self._raise_if_stopped(self.retry(self._read_status))
+        self._check_costs()
+
+    def check_budget(self) -> None:
+        """Raise ``BudgetStop`` or a cost error again if the job's code caught it and continued (§8.2)."""
+        if self._budget_stop is not None:
+            raise self._budget_stop
+        if self._cost_errors:
+            raise self._cost_errors[0]
+
+    def _check_costs(self) -> None:
+        """Fail the job once a step has gone uncharged, because its budget could no longer stop it.
+
+        Failing would roll back the steps of an open transaction, so wait for its end unless further steps
+        escape a budget.
+        """
+        if not self._cost_errors:
+            return
+        is_open = any(
+            self._uncommitted[name] and not self._is_rolled_back(name) for name in list(self._rollbacks)
+        )
+        if not is_open or (len(self._cost_errors) > 1 and budgets.has_budget(self._run.job)):
+            raise self._cost_errors[0]
+
+    def record_result(self, spec: StepSpec, value: Any, transactions: Sequence[WatchedTransaction]) -> Any:
+        """Record a step's result and cost, and return the value as later runs will read it."""
+        price = resolve_cost(spec.cost, value)
+        with self._run.engine():
+            try:
+                step, decoded = self._encode(spec, value, price)
+            except Exception:
+                self._record_cost(spec.name, price)
+                raise
+            if changed := [one for one in transactions if self._has_changed(one, spec.name)]:
+                self._record_with(changed, step, spec.header)
+                return decoded
+            if transactions:
+                self._keep_for_restore(step)
+            requested_at = self._services.clock.now()
+            with self.write_lock:
+                stored = self._after_write(step, self._write(step), decoded, spec.header)
+            self._checked = (requested_at, monotonic())
+            return stored
+
+    def _record_with(
+        self, transactions: Sequence[WatchedTransaction], step: NewStep, header: Header | None
+    ) -> None:
+        """Charge a step now, but record it only if the transactions that it wrote in commit.
+
+        The record is written in the transaction if that is possible, and otherwise right after the commit.
+        The charge uses another connection, so that the job's row does not stay locked.
+        """
+        charged, uncommitted = step, set(transactions)
+        step = replace(step, usd_micros=0, tokens=0)
+
+        def commit(transaction: WatchedTransaction) -> None:
+            uncommitted.discard(transaction)
+            if not uncommitted and storage is None:
+                with self._run.uninterrupted(), self.write_lock:
+                    self._write(step)
+
+        with self.write_lock:
+            status = self._write_marker(self._name_marker(step.name, charged), step.name, charged, CHARGED)
+            if storage := transactions[0].storage if len(transactions) == 1 else None:
+                with self._services.gate:
+                    if not self._put(storage.pinned_to([self._run.job]), step).inserted:
+                        # Another run has committed this step. Roll back, and start again with its record.
+                        transactions[0].set_rollback()
+                        raise Snooze(self._services.clock.now())
+            self._remember(step, step.value, header)
+        self._uncommitted[step.name] = uncommitted
+        self._rollbacks[step.name] = [one.on_commit(partial(commit, one)) for one in transactions]
+        self._raise_if_stopped(status)
+
+    def forget_if_rolled_back(self, name: str) -> None:
+        """Let a step run again in this run if a rollback has undone it."""
+        if name in self._rollbacks and self._is_rolled_back(name):
+            del self._rollbacks[name], self._uncommitted[name], self.history.steps[name]
+            self.untrack_name(name)
+
+    def _is_rolled_back(self, name: str) -> bool:
+        return any(is_rolled_back() for is_rolled_back in self._rollbacks[name])
+
+    def _has_changed(self, transaction: WatchedTransaction, name: str) -> bool:
+        """Return whether a step wrote in a transaction. Warn once per run if that cannot be followed."""
+        has_changed = transaction.has_changed()
+        if has_changed is None and not self._warned_of_transaction:
+            self._warned_of_transaction = True
+            worker_log.warning(
+                "Job %s recorded step %r inside a transaction on database %r. If that rolls back, the step's "
+                "writes are lost and the step does not run again. Move the transaction into the step's function.",
+                self._run.job.id,
+                name,
+                transaction.alias,
+                extra=job_log_fields(self._run.job),
+            )
+        return bool(has_changed)
+
+    def _encode(self, spec: StepSpec, value: Any, price: Cost | Exception) -> tuple[NewStep, Any]:
+        """Return the step to write and its value as later runs will read it. Note a cost that is missing."""
+        value = spec.convert(value)
+        try:
+            data = envelope.encode(value, limit=self._services.options.max_step_bytes)
+        except envelope.EnvelopeError as error:
+            # A @step result is nested in its header, under "value".
+            problem = str(error).removeprefix("" if unwrap(value) is value else "value.")
+            raise envelope.EnvelopeError(
+                f"The result of step {spec.name!r} cannot be stored: {problem}"
+            ) from None
+        decoded = envelope.decode(data)
+        self._warn_of_type_change(spec.name, unwrap(value), unwrap(decoded))
+        if isinstance(price, Exception):
+            self._write_marker(f"{COST}{spec.name}:pending", spec.name, FREE)
+            self._note_cost_error(spec.name, price)
+            price = FREE
+        return NewStep(name=spec.name, value=data, usd_micros=price.usd_micros, tokens=price.tokens), decoded
+
+    def _warn_of_type_change(self, name: str, value: Any, decoded: Any) -> None:
+        job = self._run.job
+        key = (job.kind, type(value))
+        if key in _warned_of_type or (not isinstance(value, Enum) and decoded == value):
+            return
+        _warned_of_type.add(key)
+        worker_log.warning(
+            "Step %r of job %s returned a value (%s) that changes when stored as JSON. To keep its Python "
+            "types, use @step with a precise return annotation, such as a dataclass or a TypedDict.",
+            name,
+            job.id,
+            type(value).__name__,
+            extra=job_log_fields(job),
+        )
+
+    def _after_write(
+        self, step: NewStep, written: StepWritten, decoded: Any = None, header: Header | None = None
+    ) -> Any:
+        """Cache a written step, check that the run may continue, and return the stored value."""
+        if written.inserted:
+            self._services.rollups.count_cost(self._run.job, step)
+        self._remember(step, written.value, header if written.inserted else None)
+        self._raise_if_stopped(written.status)
+        self._check_costs()
+        return decoded if written.inserted else envelope.decode(written.value)
+
+    def _perform_atomically(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
+        """Commit the step function's database writes and the step's record in one transaction."""
+        run, services = self._run, self._services
+        unrecorded_cost: Cost | Exception = FREE
+        try:
+            with run.uninterrupted(), ExitStack() as after_commit, services.storage.atomic_step() as storage:
+                with run.user_code():
+                    value = body()
+                    unrecorded_cost = resolve_cost(spec.cost, value)
+                run.check()
+                # Hold the gate through the commit, so that nothing is committed after the gate closes.
+                after_commit.enter_context(services.gate)
+                step, decoded = self._encode(spec, value, unrecorded_cost)
+                unrecorded_cost = FREE
+                written = self._put(storage.pinned_to([run.job]), step)
+                if not written.inserted:
+                    raise _AlreadyRecorded
+        except _AlreadyRecorded:
+            pass
+        except Exception:
+            with run.engine():
+                self._record_cost(spec.name, unrecorded_cost)
+            raise
+        with run.engine():
+            return self._after_write(step, written, decoded, spec.header)
+
+
+class _AlreadyRecorded(Exception):
+    """Raised to roll back an atomic step that another run recorded first."""
+
+
+def check_step_name(name: object) -> None:
+    """Raise ``ValueError`` if ``name`` is not a valid step name."""
+    if not isinstance(name, str) or not name:
+        raise ValueError(f"A step name must be a non-empty string, got {name!r}.")
+    if is_reserved(name):
+        raise ValueError(f"Invalid step name {name!r}: names that start with '$' are reserved.")
+    if len(name) > MAX_NAME_LENGTH or "\x00" in name or not _is_encodable(name):
+        raise ValueError(
+            f"Invalid step name {name[:40]!r}: use at most {MAX_NAME_LENGTH} characters, "
+            "without NUL characters or lone surrogates."
+        )
+
+
+def _is_encodable(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def foreign_step_error(step: Step) -> ForeignReservedStep:
+    return ForeignReservedStep(
+        f"Step {step.name!r} of job {step.job_id} was recorded in another SDK's format. "
+        "Run the job with the SDK that started it."
+    )

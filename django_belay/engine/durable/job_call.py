@@ -1,0 +1,94 @@
+"""Call a job's function, and decide how it ends if it was cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.context.async_context import get_async_context
+from django_belay.engine.durable.context.sync_context import get_context
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import Cancel
+
+
+def call(attempt: Attempt, function: Callable[[], Any]) -> Any:
+    _begin(attempt)
+    try:
+        value = function()
+    except BaseException as error:
+        if not _is_affected(attempt, error) or _finish(attempt, error):
+            raise
+        return None
+    if _is_affected(attempt, None):
+        _finish(attempt, None)
+        return None
+    return value
+
+
+async def call_async(attempt: Attempt, function: Callable[[], Awaitable[Any]]) -> Any:
+    _begin(attempt)
+    try:
+        value = await function()
+    except BaseException as error:
+        if not _is_affected(attempt, error) or await _finish_async(attempt, error):
+            raise
+        return None
+    if _is_affected(attempt, None):
+        await _finish_async(attempt, None)
+        return None
+    return value
+
+
+def _begin(attempt: Attempt) -> None:
+    """Give a cleanup job's code the cancelled job's identity, which the arguments of its steps may include."""
+    if attempt.has_calls:
+        attempt.calls.check_stop()
+        if attempt.job is not attempt.run.job:
+            for context in (get_context(attempt), get_async_context(attempt)):
+                context.job, context.id, context.kind = attempt.job, attempt.job.id, attempt.job.kind
+
+
+def _is_affected(attempt: Attempt, error: BaseException | None) -> bool:
+    if not attempt.has_calls or attempt.run.is_interrupted or attempt.steps.is_read_only:
+        return False
+    cleanup = attempt.calls.cleanup
+    return cleanup.is_cleanup_job or cleanup.is_delivered or bool(cleanup.refused) or _is_cancel(error)
+
+
+def _is_cancel(error: BaseException | None) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_cancel, error.exceptions))
+    return isinstance(error, Cancel)
+
+
+async def _finish_async(attempt: Attempt, error: BaseException | None) -> bool:
+    """Let the other tasks unwind first, since ``gather()`` does not wait for them."""
+    calls, own = attempt.calls, asyncio.current_task()
+    while not calls.stop and (tasks := {task for task in calls.cleanup.tasks - {own} if not task.done()}):
+        await asyncio.wait(tasks)
+    return await attempt.coordinator.call(partial(_finish, attempt, error))
+
+
+def _finish(attempt: Attempt, error: BaseException | None) -> bool:
+    """Return true to raise ``error`` or false to succeed, or raise the exception that ends the run instead."""
+    cleanup, job = attempt.calls.cleanup, attempt.run.job
+    if attempt.calls.stop is not None:
+        cleanup.finish(is_done=False)
+        return True
+    is_done = error is None or _is_cancel(error) or isinstance(error, asyncio.CancelledError)
+    if cleanup.is_cleanup_job:
+        cleanup.check_abandoned()
+        if isinstance(error, BaseExceptionGroup) and (rest := error.split(Cancel)[1]):
+            raise rest  # With a Cancel in it, the group would cancel the cleanup job instead of retrying it.
+        return not is_done
+    cleanup.finish(is_done=is_done)
+    if is_done and not _is_cancel(error):
+        raise Cancel(cleanup.reason)
+    if cleanup.has_started and isinstance(error, Exception):
+        message = "The cleanup of job %s raised %s; a cleanup job will continue it."
+        worker_log.warning(message, job.id, type(error).__name__, extra=job_log_fields(job))
+        raise Cancel(cleanup.reason) from error
+    return True

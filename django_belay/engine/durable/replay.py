@@ -1,0 +1,410 @@
+"""Run a job's current code against its step history, without writing to the storage backend.
+
+A replay stops at the first operation with no recorded result, such as a new step or an unfinished wait.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeAlias, cast
+
+from django_belay.contract import envelope
+from django_belay.contract.envelope import Opaque
+from django_belay.contract.job import JSON, Job, Lease, Step
+from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, sleep_step
+from django_belay.contract.state import State, is_terminal
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.history.index import History
+from django_belay.engine.durable.history.step_records import find_foreign_step
+from django_belay.engine.durable.history.steps import RecordedValue, Steps
+from django_belay.engine.durable.waits.timers import Sleep
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.exceptions import (
+    BudgetStop,
+    Cancel,
+    Fail,
+    ForeignReservedStep,
+    Interrupt,
+    NotReplayable,
+    Park,
+    Snooze,
+)
+from django_belay.records.cleanup import CLEANUP
+from django_belay.records.step_history import HIDDEN, PATCH, read_header
+from django_belay.storage.base import NewStep, Storage
+from django_belay.utils.masking import mask_secrets
+
+if TYPE_CHECKING:
+    from django_belay.engine.execution.runner import Runner
+
+ReplayOutcome: TypeAlias = Literal["done", "blocked", "raised", "cancelled", "failed", "snoozed"]
+
+_HOLDER: Final = "replay"
+_MAX_FRAMES: Final = 20
+# The storage methods that a replay may call. Any other method is treated as a write.
+_READS: Final = frozenset(
+    {
+        "child_outcomes", "children", "find_signal", "find_spawned", "find_step", "get_job", "get_steps",
+        "has_incomplete_child", "list_events", "list_signals", "workflow_jobs", "workflow_states",
+    }
+)  # fmt: skip
+# The keys are part of the JSON output, so they are reworded only for display.
+_DISPLAY_TEXT: Final = {
+    "it is not in the journal": "not in the step history",
+    "the job has not seen its end": "the result of this wait is not recorded",
+    "the job waits": "the job is waiting",
+    "have not ended": "unfinished",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Blocked:
+    """The operation at which a replay stopped.
+
+    Attributes:
+        on: ``step``, ``signal``, ``children``, ``sleep``, ``spawn``, ``clear`` (clearing a signal), or
+            ``write`` for any other change.
+        name: The name of the step, signal, spawn or sleep. For ``children``, the ids of unfinished jobs.
+        detail: Why the replay could not continue.
+    """
+
+    on: str
+    name: str
+    detail: str = ""
+
+    def __str__(self) -> str:
+        detail = f": {display_text(self.detail)}" if self.detail else ""
+        return f"{self.on} {self.name!r}{detail}"
+
+
+@dataclass(slots=True, kw_only=True)
+class Replay:
+    """The result of running a job's current code against its step history.
+
+    Attributes:
+        job_id: The id of the replayed job.
+        kind: The job's registered name.
+        state: The job's stored state.
+        ending: ``done`` if the code returned, ``raised`` if it raised an exception, or ``blocked`` if it
+            reached an operation with no recorded result. Otherwise ``cancelled``, ``failed`` or ``snoozed``.
+        value: The return value as JSON data, if ``ending`` is ``done``.
+        matches: Whether ``value`` equals the stored result, or ``None`` if there is nothing to compare.
+        blocked: The operation at which the replay stopped, with attributes ``on``, ``name`` and ``detail``.
+        error: The exception's type and message, or the reason for cancelling, failing or snoozing.
+        trace: The last frames of the exception's traceback.
+        read: The names of the recorded steps that the code used, in order of use.
+        unread: The names of the recorded steps that the code did not use, in recorded order. Spawns, sleeps,
+            waits and cleared signals appear under reserved names such as ``$spawn:pages``.
+        out_of_order: The recorded and the replayed step name at the first position where the order differs.
+        repeated: The step names that the code used more than once.
+        misfit: A description of the job's stored state, if ``ending`` contradicts that state.
+        is_ordered: Whether the order of steps must match. False for async jobs, whose steps can overlap.
+    """
+
+    job_id: int
+    kind: str
+    state: State
+    ending: ReplayOutcome
+    value: JSON = None
+    matches: bool | None = None
+    blocked: Blocked | None = None
+    error: str | None = None
+    trace: str | None = None
+    read: list[str] = field(default_factory=list)
+    unread: list[str] = field(default_factory=list)
+    out_of_order: tuple[str, str] | None = None
+    repeated: list[str] = field(default_factory=list)
+    misfit: str | None = None
+    is_ordered: bool = True
+
+    @property
+    def agrees(self) -> bool:
+        """Whether the code used every recorded step once, in order, with an outcome that matches the job."""
+        if self.unread or self.repeated or self.misfit is not None or self.matches is False:
+            return False
+        return self.out_of_order is None or not self.is_ordered
+
+
+def replay(job: Job, services: Services, runner_class: type[Runner]) -> Replay:
+    """Replay a job in the calling thread.
+
+    Code outside steps runs normally, so the caller must contain its side effects.
+
+    Raises:
+        UnknownKind: The job's kind is not registered.
+        NotReplayable: The job is a chunk job, a cleanup job or a Celery task.
+        ForeignReservedStep: Another SDK started the job.
+    """
+    definition = services.registry.get(job.kind)
+    if definition.options.chunk is not None:
+        raise NotReplayable(
+            f"Cannot replay job {job.id} ({job.kind}) because chunk jobs have no step history."
+        )
+    if extension := definition.extension:
+        raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a {extension.name} task.")
+    if job.kind.startswith(CLEANUP):
+        raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a cleanup job.")
+    stopper = _Stopper()
+    storage = _ReadOnlyStorage(services.storage, stopper)
+    read_only = replace(services, storage=cast(Storage, storage))
+    claimed = replace(job, state="running", leased_by=_HOLDER, cancel_requested=False)
+    if job.state == "awaiting":  # On a claimed job, the await columns would mean that the wait timed out.
+        claimed = replace(claimed, await_scope=None, await_name=None)
+    run = Run(claimed, definition, claimed_at=job.inserted_at)
+    steps = ReplaySteps(run, read_only, stopper)
+    attempt = Attempt(run, read_only, steps=steps)
+    result = Replay(
+        job_id=job.id, kind=job.kind, state=job.state, ending="done", is_ordered=not definition.is_async
+    )
+    _perform(result, lambda: runner_class(read_only).perform(attempt), attempt, storage)
+    if stopper.blocked is not None:
+        _block(result, stopper.blocked)
+    # Mask secrets as in stored errors, because both texts are displayed.
+    result.error, result.trace = (text and mask_secrets(text) for text in (result.error, result.trace))
+    _compare(result, job, steps)
+    return result
+
+
+def _perform(result: Replay, code: Callable[[], Any], attempt: Attempt, storage: _ReadOnlyStorage) -> None:
+    try:
+        result.value = envelope.decode(envelope.encode(code()))
+    except Park as park:
+        _block(result, _describe_park(park, storage))
+    except Snooze as snooze:
+        if sleeps := [wait for wait in attempt.parked_on if isinstance(wait, Sleep)]:
+            name = sleeps[0].start.removeprefix(sleep_step(""))
+            _block(result, Blocked(on="sleep", name=name, detail=f"until {snooze.until.isoformat()}"))
+        else:
+            result.ending, result.error = "snoozed", f"until {snooze.until.isoformat()}"
+    except Cancel as cancel:
+        result.ending, result.error = "cancelled", cancel.reason
+    except Fail as fail:
+        result.ending, result.error = "failed", fail.reason
+    except BudgetStop as stop:
+        result.ending, result.error = "failed", f"budget_exceeded: {stop.detail}"
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:
+        result.ending, result.error = "raised", f"{type(error).__name__}: {error}"
+        result.trace = "".join(traceback.format_exception(error, limit=-_MAX_FRAMES))
+
+
+def _block(result: Replay, blocked: Blocked) -> None:
+    """Mark the replay as blocked, even if the job's code caught the interrupt."""
+    result.ending, result.blocked = "blocked", blocked
+    result.value = result.error = result.trace = None
+
+
+def _describe_park(park: Park, storage: _ReadOnlyStorage) -> Blocked:
+    if park.name != CHILDREN_SIGNAL:
+        until = "" if park.deadline is None else f"until {park.deadline.isoformat()}"
+        return Blocked(on="signal", name=park.name, detail=until)
+    child_ids = storage.unfinished_children(park.scope)
+    return Blocked(
+        on="children", name=", ".join(map(str, child_ids[:20])), detail=f"{len(child_ids)} have not ended"
+    )
+
+
+def _compare(result: Replay, job: Job, steps: ReplaySteps) -> None:
+    result.read, result.repeated = list(steps.read), sorted(steps.repeated)
+    result.unread = list(steps.history.unused())
+    # @step calls check their own order, and can overlap even in a synchronous job.
+    named = dict.fromkeys(name for name in steps.read if read_header(steps.history.steps[name]) is None)
+    expected = [name for name in steps.recorded if name in named]
+    differing = (pair for pair in zip(expected, named, strict=False) if pair[0] != pair[1])
+    result.out_of_order = next(differing, None)
+    if result.ending == "done" and job.state == "succeeded":
+        result.matches = envelope.decode_or_opaque(job.result) == result.value
+    result.misfit = _find_mismatch(result.ending, job)
+
+
+def _find_mismatch(ending: ReplayOutcome, job: Job) -> str | None:
+    """Describe the job's state if it contradicts the replay's outcome.
+
+    Failed, cancelled and unfinished jobs may legitimately get further in a replay than they have so far.
+    """
+    if job.state == "succeeded" and ending != "done":
+        return "the job has succeeded"
+    if job.state == "awaiting" and ending != "blocked":
+        return "the job waits"
+    if ending == "raised" and not job.errors:
+        return "the job has recorded no error"
+    return None
+
+
+class ReplaySteps(Steps):
+    """A read-only step history that tracks which steps the code uses.
+
+    Attributes:
+        recorded: The names of the job's own steps, in recorded order.
+        read: The recorded steps that the code has used, in order of use.
+    """
+
+    is_read_only = True
+
+    def __init__(self, run: Run, services: Services, stopper: _Stopper) -> None:
+        super().__init__(run, services)
+        steps = services.storage.get_steps(run.job.id)
+        if (foreign := find_foreign_step(steps)) is not None:
+            raise ForeignReservedStep(
+                f"Step {foreign.name!r} of job {foreign.job_id} was recorded in the Elixir SDK's format. "
+                "Run the job with the SDK that started it."
+            )
+        self._history = History(steps)
+        self._stopper = stopper
+        self.recorded = [step.name for step in steps if not is_reserved(step.name)]
+        self.read: dict[str, None] = {}
+        self.repeated: set[str] = set()
+
+    def look_up(self, name: str) -> RecordedValue | None:
+        """Return a step's recorded value, or stop the replay if there is none."""
+        step = self.find(name)
+        self.skip(name)  # A replay never calls the function, even that of an unfinished step.
+        if step is None:
+            self._stopper.stop(Blocked(on="step", name=name, detail="it is not in the journal"))
+        if name in self.read:
+            self.repeated.add(name)
+        self.read[name] = None
+        value = envelope.decode(step.value)
+        if isinstance(value, Opaque):
+            # Omit the bytes, because the reader may lack permission to view payloads.
+            self._stopper.stop(Blocked(on="step", name=name, detail=f"opaque: {value.reason}"))
+        return RecordedValue(value)
+
+    def find(self, name: str) -> Step | None:
+        """Return a reserved step. Stop the replay at an unrecorded ``spawn()`` or ``clear_signal()``."""
+        step = super().find(name)
+        if step is None and name.startswith(("$spawn:", "$clear:")):
+            self._stopper.stop(_describe_unrecorded(name))
+        return step
+
+    def record_once(self, name: str, value: Any) -> Any:
+        """Stop the replay instead of recording a step, unless the step is only a marker."""
+        if not name.startswith((*HIDDEN, PATCH)):
+            self._stopper.stop(_describe_unrecorded(name))
+        self.remember(name, envelope.encode(value))
+        return value
+
+    def track_name(self, name: str) -> None:
+        """Do nothing, because a replay does not log reused names."""
+
+    def check_status(self) -> None:
+        """Do nothing, because a replay has no lease and spends no budget."""
+
+
+def _describe_unrecorded(name: str) -> Blocked:
+    kind, _, rest = name.removeprefix("$").partition(":")
+    if kind == "await":
+        signal, _, _ = rest.removesuffix(":until").rpartition(":")
+        detail = (
+            "the job has not begun this wait" if name.endswith(":until") else "the job has not seen its end"
+        )
+        return Blocked(on="signal", name=signal or rest, detail=detail)
+    if kind == "clear":
+        rest, _, _ = rest.rpartition(":")
+    return Blocked(on=kind, name=rest, detail="it is not in the journal")
+
+
+class _Stop(Interrupt):
+    """Raised inside the job's code to stop a replay."""
+
+
+class _Stopper:
+    """Stops a replay and remembers the first stopping point, in case the job's code catches the interrupt."""
+
+    def __init__(self) -> None:
+        self.blocked: Blocked | None = None
+
+    def stop(self, blocked: Blocked) -> NoReturn:
+        if self.blocked is None:
+            self.blocked = blocked
+        raise _Stop(str(blocked))
+
+
+class _ReadOnlyStorage:
+    """A storage wrapper that allows reads, ignores repeatable writes and stops the replay at other writes."""
+
+    def __init__(self, storage: Storage, stopper: _Stopper) -> None:
+        self._storage = storage
+        self._stopper = stopper
+
+    @property
+    def capabilities(self) -> Any:
+        return self._storage.capabilities
+
+    def pinned_to(self, jobs: Iterable[Job]) -> _ReadOnlyStorage:
+        return _ReadOnlyStorage(self._storage.pinned_to(jobs), self._stopper)
+
+    def append_event(self, job_id: int, payload: JSON, *, now: object) -> int:
+        """Discard the event."""
+        return 0
+
+    def put_state(self, lease: Lease, payload: JSON, *, now: object) -> bool:
+        """Discard the published value."""
+        return True
+
+    def put_step(self, job_id: int, step: NewStep, **_: object) -> None:
+        """Discard the step in which a Django task records its worker. Stop the replay at any other step."""
+        if not step.name.startswith(ATTEMPT_STEP):
+            self._stopper.stop(Blocked(on="step", name=step.name, detail="it is not in the journal"))
+
+    def find_message(self, inbox: object) -> None:
+        """Hide unread messages, which only the job itself may take."""
+
+    def debit_rate(self, _counter: object, **_: object) -> None:
+        """Discard the debit, which the original run has already made."""
+
+    debit_counters = debit_rate
+
+    def clear_signal_in_run(self, lease: Lease, scope: str, name: str, **_: object) -> bool | None:
+        """Stop the replay, unless ``wait_children()`` is only clearing its own wake-up signal."""
+        if name != CHILDREN_SIGNAL:
+            self._stopper.stop(Blocked(on="clear", name=name, detail="it is not in the journal"))
+        return False
+
+    def unfinished_children(self, scope: str) -> Sequence[int]:
+        """Return the ids of the unfinished children of the job that owns ``scope``."""
+        parent_id = int(scope.partition(":")[2])
+        return [child.id for child in self._storage.children(parent_id) if not is_terminal(child.state)]
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _READS:
+            return getattr(self._storage, name)
+
+        def stop_replay(*_: object, **__: object) -> Any:
+            self._stopper.stop(
+                Blocked(on="write", name=name, detail="the code would change the storage here")
+            )
+
+        return stop_replay
+
+
+def replay_to_json(result: Replay) -> Mapping[str, JSON]:
+    """Convert a replay to JSON data."""
+    return {
+        "job_id": result.job_id,
+        "kind": result.kind,
+        "state": result.state,
+        "ending": result.ending,
+        "agrees": result.agrees,
+        "value": result.value,
+        "matches": result.matches,
+        "blocked": None if result.blocked is None else asdict(result.blocked),
+        "error": result.error,
+        "trace": result.trace,
+        "read": result.read,
+        "unread": result.unread,
+        "out_of_order": result.out_of_order,
+        "repeated": result.repeated,
+        "misfit": result.misfit,
+    }
+
+
+def display_text(text: str) -> str:
+    """Return ``Blocked.detail`` or ``Replay.misfit`` as the admin and the text output show it."""
+    for value, label in _DISPLAY_TEXT.items():
+        text = text.replace(value, label)
+    return text

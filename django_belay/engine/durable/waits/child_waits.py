@@ -1,0 +1,292 @@
+"""Wait for child jobs without holding a thread (§8.4).
+
+A child job that has succeeded stays so, and later runs read its result again. A failed one can be retried, so its
+failure is recorded once the parent moves past it.
+"""
+
+from __future__ import annotations
+
+import base64
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict
+from datetime import datetime, timedelta
+
+from django_belay.contract import envelope, names
+from django_belay.contract.error_entry import job_error
+from django_belay.contract.job import JSON, Step
+from django_belay.contract.outcome import Awaiting
+from django_belay.contract.state import is_terminal
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.child_jobs import SPAWN, ChildJobs, read_ids
+from django_belay.engine.durable.history.index import CHILDREN_WAIT
+from django_belay.engine.durable.waits.base import Wait
+from django_belay.exceptions import ChildrenFailed, JobError
+from django_belay.records.erasure import check_result_not_erased
+from django_belay.records.shared_budget import get_child_meta
+from django_belay.records.step_history import (
+    CALLED,
+    CHILD,
+    CHILD_FAILURES,
+    WOKE,
+    Header,
+    join_path,
+    read_header,
+    read_value,
+)
+from django_belay.records.wait_record import wait_record
+from django_belay.storage.base import ChildOutcome
+
+#: For up to this many child jobs, reading their outcomes replaces the query for an unfinished one.
+FEW_CHILDREN = 10
+#: How long an insert shows that its child jobs are unfinished. A failover, which could lose them, takes longer.
+FRESH_SPAWN = timedelta(milliseconds=50)
+
+
+class ChildrenWait(Wait[list[JSON]]):
+    """One ``ctx.wait_children()`` call."""
+
+    is_implied = True
+
+    def __init__(self, attempt: Attempt, name: str | None, *, return_exceptions: bool) -> None:
+        self._attempt, self._steps, self._calls = attempt, attempt.steps, attempt.calls
+        self._return_exceptions = return_exceptions
+        self._spawns = self._select_spawns(name)
+        call, steps = self._calls.local_name("children"), self._steps.history.steps
+        self.name, self._failures = WOKE + call, CHILD_FAILURES + call
+        self.signal = _get_signal(attempt)
+        self._header = Header(parents=self._calls.frame.parents)
+        self._ids = _list_ids(attempt, self._spawns)
+        # Whether the run has recorded nothing since it spawned the children, which are then rarely finished.
+        latest = [step for step in self._steps.names()[-1:] if not self._steps.history.is_loaded(step)]
+        self._is_new = bool(self._ids) and latest == list(map(names.spawn_step, self._spawns))
+        self._outcomes = {n: _read_outcome(step) for n in self._ids if (step := steps.get(f"{CHILD}{n}"))}
+        recorded = [fields for step in self._list_failure_records() for fields in read_value(step)]
+        self._outcomes |= {fields["job_id"]: ChildOutcome(**fields) for fields in recorded}
+        self._has_recorded_failures = bool(recorded)
+        if (last := _find_last_wait(attempt)) and set(_read_spawns(last)) <= set(self._spawns):
+            self._steps.history.used.add(names.without_until(last.name))
+
+    def _list_failure_records(self) -> Iterator[Step]:
+        for number in itertools.count(1):
+            if (step := self._steps.find(f"{self._failures}:{number}")) is None:
+                return
+            yield step
+
+    def _select_spawns(self, name: str | None) -> list[str]:
+        """Return the spawn with this name, or all spawns so far of the job or the enclosing ``@step`` call."""
+        frame, history = self._calls.frame, self._steps.history
+        if name is not None:
+            for outer in frame.chain():
+                spawn = join_path(outer.step.name if outer.step else "", name)
+                if self._has_spawned(names.spawn_step(spawn)):
+                    return [spawn]
+        steps = history.nested_in(frame.step.name) if frame.step else self._steps.names()
+        spawns = [step.removeprefix(SPAWN) for step in steps if self._has_spawned(step)]
+        spawns = [spawn for spawn in spawns if CALLED + spawn not in history.steps]
+        if name is not None:
+            known = ", ".join(map(repr, spawns)) or "none"
+            raise ValueError(f"Unknown spawn {name!r} in wait_children(). Spawns so far: {known}.")
+        return spawns
+
+    def _has_spawned(self, step: str) -> bool:
+        history = self._steps.history
+        return step.startswith(SPAWN) and step in history.used and step in history.steps
+
+    def has_ended(self) -> bool:
+        # The children may have been retried together with a parent that did not handle their failure.
+        return self._steps.find(self.name) is not None and self.poll()
+
+    def poll(self) -> bool:
+        attempt, job = self._attempt, self._attempt.job
+        if ids := [job_id for job_id in self._ids if job_id not in self._outcomes]:
+            if self._is_new and not self.is_contested:
+                return False  # prepare_to_park() decides whether to check them.
+            is_large = len(ids) > FEW_CHILDREN and not self._has_recorded_failures
+            if is_large and _has_unfinished(attempt, self._spawns):
+                return False
+            outcomes = _read_outcomes(attempt, ids)
+            if not all(is_terminal(outcome.state) for outcome in outcomes.values()):
+                return False
+            if missing := [job_id for job_id in ids if job_id not in outcomes]:
+                ChildJobs(attempt).raise_gone(missing)
+            self._outcomes |= outcomes
+            for job_id in ids:
+                (attempt.succeeded or {}).pop(job_id, None)
+        has_failure = any(outcome.state != "succeeded" for outcome in self._outcomes.values())
+        if get_child_meta(job) and (has_failure or not self._steps.history.is_replaying()):
+            # Stop before the job can act on failures that a higher budget would undo.
+            self._steps.check_status()
+        return True
+
+    def prepare_to_park(self, *, is_alone: bool) -> bool:
+        last = _find_last_wait(self._attempt)
+        if is_alone and not (last and _read_spawns(last) == self._spawns):
+            # This lets a woken parent check its children before its code starts.
+            steps = (names.await_until_step(names.CHILDREN_SIGNAL, number) for number in itertools.count(1))
+            step = next(step for step in steps if step not in self._steps.history.steps)
+            self._steps.record(step, {**wait_record(until=None), "spawns": self._spawns})
+        is_new, self._is_new = self._is_new, False
+        if is_new and is_alone and self._is_first_spawn_fresh():
+            return False  # The park finds the signal of any child that has finished since the insert (§7).
+        _clear_wake_up(self._attempt)
+        return True
+
+    def _is_first_spawn_fresh(self) -> bool:
+        """Return whether the job has only just got its first children, so that no earlier one left a signal."""
+        attempt = self._attempt
+        if attempt.spawned_at is None or len(ChildJobs(attempt).list_spawns()) > 1:
+            return False
+        return abs(attempt.services.clock.now() - attempt.spawned_at) < FRESH_SPAWN
+
+    def get_end_time(self) -> datetime:
+        storage, job = self._attempt.services.storage, self._attempt.job
+        ids = {n for n in self._ids if f"{CHILD}{n}" not in self._steps.history.steps}
+        children = self._steps.retry(
+            lambda: storage.children(job.id) if len(ids) > 1 else [storage.get_job(n) for n in ids]
+        )
+        times = (child.finished_at for child in children if child.id in ids and child.finished_at)
+        return max(times, default=job.inserted_at)
+
+    def record(self) -> None:
+        if self.is_contested:
+            self._steps.record(self.name, self._header.wrap(None))
+
+    def result(self) -> list[JSON]:
+        results = [_decode_result(self._outcomes[job_id]) for job_id in self._ids]
+        failures = [result for result in results if isinstance(result, JobError)]
+        error = ChildrenFailed(failures, results) if failures and not self._return_exceptions else None
+        if not self._has_recorded_failures:
+            outcomes = [self._outcomes[job_id] for job_id in self._ids]
+            for number, part in enumerate(_split_failures(outcomes), 1):
+                self._calls.defer_record(f"{self._failures}:{number}", self._header, part, error)
+        elif error is not None:
+            self._calls.recorded_errors.append(error)
+        if error is None:
+            return results
+        try:
+            raise error
+        finally:
+            del error  # Its traceback refers to this frame.
+
+
+def park_again(attempt: Attempt) -> Awaiting | None:
+    """Return the wait of a job that was woken although the children that it alone waits for are unfinished."""
+    last = None if attempt.run.is_first else _find_last_wait(attempt)
+    if not (spawns := _read_spawns(last)):
+        return None
+    ids = _list_ids(attempt, spawns)
+
+    def must_wait() -> bool:
+        if len(ids) > FEW_CHILDREN:
+            return _has_unfinished(attempt, spawns)
+        return not all(is_terminal(outcome.state) for outcome in _read_outcomes(attempt, ids).values())
+
+    if not must_wait():
+        return None
+    _clear_wake_up(attempt)
+    return _get_signal(attempt) if must_wait() else None
+
+
+def _list_ids(attempt: Attempt, spawns: Iterable[str]) -> list[int]:
+    steps = (attempt.steps.history.steps.get(names.spawn_step(spawn)) for spawn in spawns)
+    return [job_id for step in steps if step for job_id in read_ids(step)]
+
+
+def _read_outcomes(attempt: Attempt, ids: Sequence[int]) -> dict[int, ChildOutcome]:
+    """Return the outcomes of those child jobs that exist. A run's first query includes the calls it replays."""
+    storage, parent_id, steps = attempt.services.storage, attempt.job.id, attempt.steps.history.steps
+    succeeded, replayed = attempt.succeeded, []
+    if succeeded is None:
+        succeeded = attempt.succeeded = {}
+        calls = {name: read_header(steps[name]) for name in list(steps) if name.startswith(CALLED)}
+        # The calls inside a finished step are not made again.
+        replayed = [
+            name.removeprefix(CALLED)
+            for name, header in calls.items()
+            if header and steps.keys().isdisjoint(header.parents)
+        ]
+    outcomes = {job_id: outcome for job_id in ids if (outcome := succeeded.get(job_id))}
+    if unread := [job_id for job_id in ids if job_id not in outcomes]:
+        unread += _list_ids(attempt, replayed)
+        found = attempt.steps.retry(lambda: storage.child_outcomes(parent_id, unread))
+        succeeded |= {outcome.job_id: outcome for outcome in found if outcome.state == "succeeded"}
+        outcomes |= {outcome.job_id: outcome for outcome in found}
+    return {job_id: outcomes[job_id] for job_id in ids if job_id in outcomes}
+
+
+def _find_last_wait(attempt: Attempt) -> Step | None:
+    """Return the record of a wait for child jobs, if the job has recorded no call since."""
+    steps = attempt.steps.history.steps
+    last = next((name for name in reversed(list(steps)) if not name.startswith(names.ATTEMPT_STEP)), "")
+    return steps[last] if last.startswith(CHILDREN_WAIT) else None
+
+
+def _get_signal(attempt: Attempt) -> Awaiting:
+    scope = names.job_scope(attempt.job.id)
+    return Awaiting(scope=scope, name=names.CHILDREN_SIGNAL, read_scopes=(scope,))
+
+
+def _clear_wake_up(attempt: Attempt) -> None:
+    services, scope = attempt.services, names.job_scope(attempt.job.id)
+
+    def clear() -> None:
+        with services.gate:
+            now = services.clock.now()
+            services.storage.clear_signal_in_run(attempt.run.lease, scope, names.CHILDREN_SIGNAL, now=now)
+
+    attempt.steps.retry(clear)
+
+
+def _has_unfinished(attempt: Attempt, spawns: Sequence[str]) -> bool:
+    storage, parent_id = attempt.services.storage, attempt.job.id
+    # When every spawn is awaited, the query can use the parent index without comparing unique keys.
+    only = None if ChildJobs(attempt).list_spawns() <= set(spawns) else list(spawns)
+    return attempt.steps.retry(lambda: storage.has_incomplete_child(parent_id, spawns=only))
+
+
+def _split_failures(outcomes: Sequence[ChildOutcome]) -> list[list[JSON]]:
+    """Return the failures, each with its last error, in lists that fit in a step."""
+    parts: list[list[JSON]] = []
+    size = envelope.MAX_STEP_BYTES
+    for outcome in outcomes:
+        if outcome.state != "succeeded":
+            errors = outcome.errors[-1:] if isinstance(outcome.errors, list) else outcome.errors
+            fields = {**asdict(outcome), "result": None, "errors": errors}
+            size += (length := len(envelope.encode(fields)))
+            if size > envelope.MAX_STEP_BYTES // 2:
+                parts.append([])
+                size = length
+            parts[-1].append(fields)
+    return parts
+
+
+def encode_outcome(outcome: ChildOutcome) -> bytes:
+    """Encode a child's outcome for a fork's history. The result may be in another SDK's format."""
+    return envelope.encode({**asdict(outcome), "result": base64.b64encode(outcome.result or b"").decode()})
+
+
+def _read_outcome(step: Step) -> ChildOutcome:
+    fields = envelope.decode(step.value)
+    return ChildOutcome(result=base64.b64decode(fields.pop("result")) or None, **fields)
+
+
+def _decode_result(outcome: ChildOutcome) -> JSON:
+    if outcome.state == "succeeded":
+        value = envelope.decode(outcome.result)
+        check_result_not_erased(outcome.job_id, value)
+        return value
+    return job_error(
+        outcome.job_id,
+        outcome.kind,
+        outcome.state,
+        outcome.errors,
+        attempt=outcome.attempt,
+        max_attempts=outcome.max_attempts,
+    )
+
+
+def _read_spawns(step: Step | None) -> list[str]:
+    value = None if step is None else envelope.decode_or_opaque(step.value)
+    spawns = value.get("spawns") if isinstance(value, dict) else None
+    return [name for name in spawns if isinstance(name, str)] if isinstance(spawns, list) else []

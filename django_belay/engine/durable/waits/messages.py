@@ -1,0 +1,172 @@
+"""Receive and reply to messages in a running job, and keep its replays from sending them again."""
+
+from __future__ import annotations
+
+from asyncio import CancelledError
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from threading import Event
+from typing import TypeVar
+
+from django_belay.contract import envelope
+from django_belay.contract.job import JSON, Signal
+from django_belay.contract.outcome import iso
+from django_belay.contract.payloads import check_payload
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
+from django_belay.exceptions import NoRecipient, SignalTimeout, Snooze
+from django_belay.records.messages import MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox
+from django_belay.records.step_history import RETURNED
+from django_belay.storage.base import NewStep
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """A message that ``ctx.receive()`` returned.
+
+    Attributes:
+        id: Identifies the message to ``ctx.reply()``.
+        payload: The JSON value that was sent.
+    """
+
+    id: str
+    payload: JSON
+
+
+class MessageWait(SignalWait):
+    """One ``ctx.receive()`` call. It is recorded as a signal wait whose payload is the message."""
+
+    is_exclusive = is_internal = True
+
+    def __init__(
+        self, attempt: Attempt, timeout: float | timedelta | None, cancelled: Event | None = None
+    ) -> None:
+        self._inbox, self._cancelled = Inbox.of(attempt.run.job), cancelled
+        self._message: Signal | None = None
+        self._taken: Signal | None = None
+        super().__init__(attempt, MESSAGE_SIGNAL, timeout, self._inbox.scope)
+        while self._steps.find(RETURNED + self.name):  # An earlier run gave this record's message back.
+            self._steps.find(self.name)
+            self.name += ":1"
+
+    def find(self) -> WaitOutcome | None:
+        services = self._attempt.services
+        message = self._message = self._steps.retry(lambda: services.storage.find_message(self._inbox))
+        return None if message is None else WaitOutcome(inserted_at=message.inserted_at)
+
+    def _describe(self) -> dict[str, JSON]:
+        return self._add_replies(super()._describe())
+
+    def _add_replies(self, value: dict[str, JSON]) -> dict[str, JSON]:
+        """Add the replies that have no record yet, so that later runs skip them."""
+        effects = self._attempt.effects
+        effects.read_records()
+        replies = [call for call, is_recorded in list(effects.replies.items()) if not is_recorded]
+        return {**value, "replies": replies} if replies else value
+
+    def record(self) -> None:
+        if (message := self._message) is None:
+            return super().record()
+        services, lease = self._attempt.services, self._attempt.run.lease
+        payload = {"id": message.payload["id"], "payload": message.payload["payload"]}
+        value = {"payload": payload, "inserted_at": iso(self.get_end_time()), "version": 2}
+        step = NewStep(name=self.name, value=envelope.encode(self._add_replies(value)))
+
+        def take() -> bytes | None:
+            with services.gate:
+                if services.storage.take_message(lease, message.name, step, now=services.clock.now()):
+                    return step.value
+            recorded = services.storage.find_step(lease.job_id, step.name)  # The response may have been lost.
+            return None if recorded is None else recorded.value
+
+        with self._steps.write_lock:
+            if self._cancelled and (self._cancelled.is_set() or self._attempt.has_returned):
+                return None
+            if (stored := self._steps.retry(take)) is None:
+                self._steps.check_status()
+                raise Snooze(services.clock.now())  # Another thread of the job took the message.
+            self._taken = message
+            return self._steps.remember(step.name, stored)
+
+    def give_back(self) -> None:
+        """Put the message that this run took, if any, back at the front of the queue."""
+        attempt, step = self._attempt, NewStep(name=RETURNED + self.name, value=b"null")
+        with attempt.run.engine(), self._steps.write_lock:
+            if self._taken is not None:
+                record = self._taken.payload
+                name = f"{self._inbox.prefix}{0:019}:{record['id']}"
+                attempt.write(attempt.services.storage.return_message, attempt.run.lease, name, record, step)
+                self._steps.remember(step.name, b"null")
+
+    def result(self) -> Message:
+        try:
+            return Message(**super().result())
+        except SignalTimeout:
+            raise SignalTimeout(f"Job {self._attempt.run.job.id} timed out waiting for a message.") from None
+
+
+async def receive(attempt: Attempt, timeout: float | timedelta | None) -> Message:
+    """Wait for a message. A timer can cancel the task while one is being taken, and that must not lose it."""
+    waits: list[MessageWait] = []
+    cancelled = Event()
+
+    def create() -> MessageWait:
+        waits.append(MessageWait(attempt, timeout, cancelled))
+        attempt.calls.receiving.update(waits)
+        return waits[0]
+
+    try:
+        message: Message = await attempt.wait_async(create)
+        if attempt.has_returned:
+            raise CancelledError
+        return message
+    except CancelledError:
+        cancelled.set()
+        if waits and not attempt.has_returned and attempt.calls.stop is None:
+            async with attempt.coordinator.in_order():
+                await attempt.coordinator.call(waits[0].give_back)
+        raise
+    finally:
+        attempt.calls.receiving.difference_update(waits)
+
+
+def reply(attempt: Attempt, message: Message, value: JSON) -> None:
+    """Store the reply to a message, unless an earlier run has."""
+    if not isinstance(message, Message):
+        raise TypeError(f"ctx.reply() expects a message from ctx.receive(), got {type(message).__name__}.")
+    job, services, effects = attempt.job, attempt.services, attempt.effects
+    receipt = {"job": job.id, "reply": check_payload(value, services.options, "the reply")}
+    attempt.calls.check_stop()
+    with attempt.run.engine():
+        call, _ = effects.find(f"reply-{message.id}")
+        if not (effects.replies.get(call) or attempt.steps.is_read_only):
+            attempt.write(
+                services.storage.write_signal, RECEIPT_SCOPE, Inbox.of(job).prefix + message.id, receipt
+            )
+            effects.replies[call] = False
+
+
+def send_once(attempt: Attempt, content: str, send: Callable[[str], T], skip: Callable[[str], T]) -> T:
+    """Call ``send``, or ``skip`` if an earlier run has recorded this call. Both receive an idempotency key."""
+    attempt.calls.check_stop()
+    effects, watch = attempt.effects, attempt.services.hooks.watch_transactions
+    call, found = effects.find(content)
+    key, remember, effects.has_keys = effects.last_snooze + call, effects.begin(call), True
+    if found and found[0]:
+        raise NoRecipient(found[0])
+    if found or attempt.steps.is_read_only:
+        return skip(key)
+    try:
+        value = send(key)
+    except NoRecipient as error:
+        remember([str(error)], error)
+        raise
+    if not (transactions := watch() if watch else ()):
+        remember([None])
+    elif len(transactions) == 1:  # Otherwise, only the key keeps the message from being repeated.
+        transactions[0].on_commit(partial(remember, [None]))
+    return value

@@ -1,0 +1,135 @@
+"""Wait for the first of several things, for ``ctx.first()``."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.waits.base import Blocked, Wait, branch_error, in_branch
+from django_belay.exceptions import Cancel, Interrupt, StepMismatch
+from django_belay.records.step_history import Header, join_path, read_value
+
+#: The name and the result of the branch that finished first.
+Winner: TypeAlias = tuple[str, Any]
+
+
+async def race_tasks(branches: Mapping[str, Awaitable[Any]]) -> Winner:
+    """Run each branch as a task. The coordinator makes the same task finish first in every run."""
+    _check(branches, inspect.isawaitable, 'an awaitable, such as ctx.sleep("deadline", 60)')
+    tasks = {name: asyncio.ensure_future(branch) for name, branch in branches.items()}
+    try:
+        done, _ = await asyncio.wait(tasks.values(), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks.values():
+            task.cancel()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)
+    name = next(name for name, task in tasks.items() if task in done)
+    return name, tasks[name].result()
+
+
+class _Lost(Interrupt):
+    """Unwinds a branch that has lost."""
+
+
+class Race:
+    """A race in synchronous code.
+
+    Each branch runs until it reaches a wait. The wait whose event came first then ends, and its branch runs again
+    from the start. The other branches run once more, to unwind from their waits. The winner is then recorded like a step's result, and later runs call only its branch.
+    """
+
+    def __init__(self, attempt: Attempt, branches: Mapping[str, Callable[[], Any]]) -> None:
+        _check(branches, callable, 'a function, such as lambda: ctx.sleep("deadline", 60)')
+        self._attempt, self._calls, self._branches = attempt, attempt.calls, branches
+        self._outer, self._name = self._calls.frame, self._calls.local_name("ctx.first")
+        self._blocked: dict[Wait[object], str] = {}
+
+    def run(self) -> Winner:
+        with self._calls.durable():
+            with self._attempt.run.engine():
+                recorded = self._attempt.steps.find(self._name)
+            if recorded is not None:
+                return self._replay(read_value(recorded))
+            names = list(self._branches)
+            while True:
+                for name in names:
+                    if winner := self._try_branch(name):
+                        return winner
+                names = [self._blocked[self._end_first()]]
+                self._blocked = {wait: name for wait, name in self._blocked.items() if name not in names}
+
+    def _end_first(self) -> Wait[object]:
+        try:
+            return self._attempt.end_first(list(self._blocked))
+        except (Cancel, _Lost) as interrupt:
+            error = interrupt
+        # Outside the handler, so that the branches' ordinary steps do not count as cleanup.
+        self._unwind(self._branches, error)
+        raise error
+
+    def _unwind(self, names: Iterable[str], error: Interrupt) -> None:
+        """Raise ``error`` where each branch that has started is waiting, so that its ``finally`` blocks run."""
+        for name in names:
+            if name in self._blocked.values() or self._calls.history.nested_in(join_path(self._name, name)):
+                with suppress(type(error)):
+                    self._run_until_blocked(name, error)
+
+    def _replay(self, name: str) -> Winner:
+        if name not in self._branches:
+            self._calls.stop = StepMismatch(
+                f"Job {self._attempt.run.job.id} called ctx.first() without the branch {name!r}, which finished "
+                "first in an earlier run. If the code has changed, guard the change with patched()."
+            )
+            raise self._calls.stop
+        try:
+            return name, self._call_branch(name)
+        finally:
+            self._calls.history.used.update(self._calls.history.nested_in(self._name))
+
+    def _try_branch(self, name: str) -> Winner | None:
+        """Return the result of a branch that finishes. An exception also wins the race."""
+        try:
+            value = self._run_until_blocked(name)
+        except Blocked as blocked:
+            self._calls.stop = None
+            for wait in blocked.waits:
+                wait.is_contested, self._blocked[wait] = True, name
+            return None
+        except Exception:
+            self._finish(name)
+            raise
+        self._finish(name)
+        return name, value
+
+    def _run_until_blocked(self, name: str, error: Interrupt | None = None) -> Any:
+        in_branch_token, error_token = in_branch.set(True), branch_error.set(error)
+        try:
+            return self._call_branch(name)
+        finally:
+            in_branch.reset(in_branch_token)
+            branch_error.reset(error_token)
+
+    def _call_branch(self, name: str) -> Any:
+        outer, path = self._outer, join_path(self._name, name)
+        self._calls.restart(path)
+        frame = Frame(outer=outer, path=path, parents=(*outer.parents, self._name, path), step=outer.step)
+        return frame.call(self._branches[name])
+
+    def _finish(self, name: str) -> None:
+        self._calls.check_stop()
+        self._unwind((other for other in self._branches if other != name), _Lost())
+        with self._attempt.run.engine():
+            self._attempt.steps.record(self._name, Header(parents=self._outer.parents).wrap(name))
+
+
+def _check(branches: Mapping[str, Any], is_valid: Callable[[Any], bool], expected: str) -> None:
+    if not branches:
+        raise TypeError("ctx.first() requires at least one branch.")
+    for name, branch in branches.items():
+        if not is_valid(branch):
+            raise TypeError(f"Branch {name!r} of ctx.first() must be {expected}, got {branch!r:.60}.")

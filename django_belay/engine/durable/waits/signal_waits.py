@@ -1,0 +1,264 @@
+"""Wait for, read and clear the signals of a running job (§8.1)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import cached_property, partial
+from itertools import takewhile
+from typing import Any
+
+from django_belay.contract import envelope, names
+from django_belay.contract.job import JSON, Job, Signal, Step
+from django_belay.contract.names import check_signal_key
+from django_belay.contract.outcome import Awaiting, iso
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.history.steps import Steps, foreign_step_error
+from django_belay.engine.durable.waits.base import Wait, as_timeout
+from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
+from django_belay.records.step_history import WOKE
+from django_belay.records.wait_record import FORCED_TIMEOUT, parse_utc_timestamp, wait_record
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class WaitOutcome:
+    """The payload and timestamp of the signal that ended a wait. Both are ``None`` after a timeout."""
+
+    payload: JSON = None
+    inserted_at: datetime | None = None
+
+    @property
+    def is_timeout(self) -> bool:
+        return self.inserted_at is None
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class RecordedWait:
+    """The parameters that a wait recorded before it first parked."""
+
+    until: datetime | None
+    newer_than: datetime | None
+
+
+class SignalWait(Wait[JSON]):
+    """One ``ctx.wait_signal()`` call."""
+
+    signal: Awaiting
+    #: Whether a subclass waits for a reserved name.
+    is_internal = False
+
+    def __init__(
+        self,
+        attempt: Attempt,
+        name: str,
+        timeout: float | timedelta | None = None,
+        scope: str | None = None,
+        newer: bool = False,
+    ) -> None:
+        if not self.is_internal:
+            _check_signal(name, scope)
+        duration, job = as_timeout(timeout), self._get_recipient(attempt)
+        self._attempt, self._steps = attempt, attempt.steps
+        self._occurrence = attempt.calls.number(partial(names.await_step, name))
+        self.name = names.await_step(name, self._occurrence)
+        self._start = names.await_until_step(name, self._occurrence)
+        self._found, self._forced_timeout = WaitOutcome(), ForcedTimeout(attempt)
+        # The start that an earlier run recorded.
+        self._resumed = (step := self._steps.find(self._start)) and _read_record(step)
+        if self._resumed:
+            self.deadline, newer_than = self._resumed.until, self._resumed.newer_than
+        else:
+            self.deadline = None if duration is None else attempt.services.clock.now() + duration
+            newer_than = self._last_seen(name) if newer else None
+        self.signal = Awaiting(
+            scope=names.job_scope(job.id) if scope is None else scope,
+            name=name,
+            read_scopes=names.read_scopes(job.id, job.workflow_id, scope),
+            newer_than=newer_than,
+        )
+
+    @staticmethod
+    def _get_recipient(attempt: Attempt) -> Job:
+        return attempt.job
+
+    def has_ended(self) -> bool:
+        return self._steps.find(self.name) is not None
+
+    def poll(self) -> bool:
+        if found := self.find():
+            self._found = found
+            return True
+        self._found = WaitOutcome()
+        if (self.deadline and self.deadline <= self._attempt.services.clock.now()) or self._is_forced():
+            return True
+        if not self._steps.find(self._start):
+            self.deadline = _read_record(self._steps.record_step(self._start, self._describe())).until
+        return False
+
+    def _describe(self) -> dict[str, JSON]:
+        """Return the record that the wait makes before it first parks."""
+        attempt = self._attempt.run.job.attempt
+        return wait_record(until=self.deadline, newer_than=self.signal.newer_than, attempt=attempt)
+
+    def find(self) -> WaitOutcome | None:
+        """Return the signal that ends the wait, if it has arrived."""
+        signal = _find(self._attempt, self.signal.read_scopes, self.signal.name, self.signal.newer_than)
+        return WaitOutcome(payload=signal.payload, inserted_at=signal.inserted_at) if signal else None
+
+    def get_end_time(self) -> datetime:
+        # A forced timeout thus comes after any real event, and ends the wait with the earliest deadline.
+        return self._found.inserted_at or self.deadline or datetime.max.replace(tzinfo=UTC)
+
+    def record(self) -> None:
+        found = self._found
+        value: dict[str, JSON] = {"timeout": True}
+        if found.inserted_at is not None:
+            value = {"payload": found.payload, "inserted_at": iso(found.inserted_at)}
+        # The version shows that a wait without a link is not nested. See History.infer_nesting().
+        self._steps.record(self.name, {**value, "version": 2})
+
+    def result(self) -> JSON:
+        outcome = _read_outcome(self._steps.history.steps[self.name])
+        if outcome.is_timeout:
+            raise SignalTimeout(
+                f"Job {self._attempt.run.job.id} timed out waiting for signal {self.signal.name!r} "
+                f"in {', '.join(self.signal.read_scopes)}."
+            )
+        return outcome.payload
+
+    def _last_seen(self, name: str) -> datetime | None:
+        """Return the timestamp of the last signal received under this name."""
+        for occurrence in range(self._occurrence - 1, 0, -1):
+            step = self._steps.history.steps.get(names.await_step(name, occurrence))
+            if step is not None and not (outcome := _read_outcome(step)).is_timeout:
+                return outcome.inserted_at
+        return None
+
+    def _is_forced(self) -> bool:
+        if not (self._resumed and self._forced_timeout.applies()):
+            return False
+        self.is_exclusive = True  # It ends only one of several waits, so the others must be polled again.
+        return True
+
+
+class ForcedTimeout:
+    """The timeout that an operator forces by rescheduling an awaiting job."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+
+    @cached_property
+    def _record(self) -> JSON:
+        job = self._attempt.run.job
+        if job.await_name is None:  # A signal woke the job, or it was retried.
+            return None
+        signal = _find(self._attempt, (names.job_scope(job.id),), FORCED_TIMEOUT, None)
+        return signal and signal.payload
+
+    def applies(self) -> bool:
+        """Return whether its time has come, and no wait has started or ended since the job was rescheduled."""
+        if not (record := self._record):
+            return False
+        ready_at = parse_utc_timestamp(record["ready_at"])
+        if ready_at is None or ready_at > self._attempt.services.clock.now():
+            return False
+        steps = reversed(list(self._attempt.steps.history.steps.values()))
+        # The steps that this run has recorded have no number yet.
+        later = takewhile(lambda step: not 0 < step.seq < record["next_seq"], steps)
+        return not any(step.name.startswith(("$await:", WOKE)) for step in later)
+
+
+def read_signal(attempt: Attempt, name: str) -> JSON:
+    """Return a signal's current payload, or ``None``, without recording a step."""
+    job = attempt.job
+    with attempt.run.engine():
+        signal = _find(attempt, names.read_scopes(job.id, job.workflow_id), name, None)
+        return None if signal is None else signal.payload
+
+
+def clear_signal(attempt: Attempt, name: str, scope: str | None) -> bool:
+    """Delete a signal unless an earlier run already did, and return whether it was deleted."""
+    _check_signal(name, scope)
+    with attempt.calls.durable(), attempt.run.engine():
+        step = names.clear_step(name, attempt.calls.number(partial(names.clear_step, name)))
+        recorded = attempt.steps.find(step) or _clear_once(attempt, step, scope, name)
+        return envelope.decode(recorded.value) is True
+
+
+def _clear_once(attempt: Attempt, step: str, scope: str | None, name: str) -> Step:
+    services, lease, sent_at = attempt.services, attempt.run.lease, _last_read(attempt.steps, name)
+    target = names.job_scope(attempt.job.id) if scope is None else scope
+
+    def clear() -> Step | None:
+        now = services.clock.now()
+        with services.gate:
+            services.storage.clear_signal_in_run(lease, target, name, sent_at=sent_at, step=step, now=now)
+        return services.storage.find_step(lease.job_id, step)
+
+    recorded = attempt.steps.retry(clear)
+    if recorded is None:
+        raise LeaseLost
+    attempt.steps.remember(step, recorded.value or b"")
+    return recorded
+
+
+def _last_read(steps: Steps, name: str) -> datetime | None:
+    """Return the timestamp of the signal that the last wait returned, unless it was cleared since."""
+    for step in reversed(steps.names()):
+        stem, _, number = step.rpartition(":")
+        if stem == f"$clear:{name}":
+            break
+        if stem == f"$await:{name}" and number != "until":
+            return _read_outcome(steps.history.steps[step]).inserted_at
+    return None
+
+
+def _find(attempt: Attempt, scopes: tuple[str, ...], name: str, newer_than: datetime | None) -> Signal | None:
+    storage = attempt.services.storage
+    return attempt.steps.retry(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
+
+
+def _check_signal(name: object, scope: object) -> None:
+    """Raise ``ValueError`` if a signal's name or scope is invalid."""
+    _check_text("Signal name", name)
+    if names.is_reserved(str(name)):
+        raise ValueError(f"Invalid signal name {name!r}: names that start with '$' are reserved.")
+    if scope is not None:
+        _check_text("Signal scope", scope)
+
+
+def _check_text(label: str, value: object) -> None:
+    try:
+        check_signal_key(label, value)
+    except InvalidInput as error:
+        raise ValueError(str(error)) from None
+    if not value:
+        raise ValueError(f"{label} must not be empty.")
+
+
+def _read_outcome(step: Step) -> WaitOutcome:
+    match _decode(step):
+        case {"timeout": True}:
+            return WaitOutcome()
+        case {"payload": payload, "inserted_at": text} if (
+            timestamp := parse_utc_timestamp(text)
+        ) is not None:
+            return WaitOutcome(payload=payload, inserted_at=timestamp)
+    raise foreign_step_error(step)
+
+
+def _read_record(step: Step) -> RecordedWait:
+    value = _decode(step)
+    if not isinstance(value, dict) or "until" not in value:
+        raise foreign_step_error(step)
+    until, newer_than = (parse_utc_timestamp(value.get(key)) for key in ("until", "newer_than"))
+    if until is None and value["until"] is not None:
+        raise foreign_step_error(step)
+    return RecordedWait(until=until, newer_than=newer_than)
+
+
+def _decode(step: Step) -> Any:
+    try:
+        return envelope.decode(step.value)
+    except envelope.EnvelopeError:
+        raise foreign_step_error(step) from None

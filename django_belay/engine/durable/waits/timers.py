@@ -1,0 +1,81 @@
+"""Waits that end at a given time: durable sleeps, and the backoff between the attempts of a step."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+from django_belay.contract import envelope, names
+from django_belay.contract.outcome import iso
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
+from django_belay.engine.durable.waits.base import Wait, as_timeout
+from django_belay.records.step_history import WOKE, Header
+from django_belay.records.wait_record import parse_utc_timestamp
+
+
+class Timer(Wait[None]):
+    """A wait for a time that its caller has recorded."""
+
+    is_implied = True
+
+    def __init__(self, attempt: Attempt, until: datetime) -> None:
+        self._clock = attempt.services.clock
+        self.deadline = self._until = until
+
+    def has_ended(self) -> bool:
+        return False
+
+    def poll(self) -> bool:
+        return self._until <= self._clock.now()
+
+    def get_end_time(self) -> datetime:
+        return self._until
+
+    def record(self) -> None:
+        """Do nothing, because the caller records what follows."""
+
+    def result(self) -> None:
+        return None
+
+
+class Sleep(Timer):
+    """One ``ctx.sleep()`` call."""
+
+    def __init__(self, attempt: Attempt, name: str, seconds: float | timedelta | datetime) -> None:
+        check_step_name(name)
+        until = attempt.services.clock.now()
+        wake_time = _get_wake_time(seconds, until)
+        steps = self._steps = attempt.steps
+        occurrence = attempt.calls.number(partial(names.sleep_step, name))
+        self.start = names.sleep_step(name, occurrence)
+        self.name = WOKE + self.start
+        self._header = Header(parents=attempt.calls.frame.parents)
+        step = steps.find(self.start)
+        # The job may have got past this call under a version that did not repeat sleeps.
+        may_be_old = occurrence > 1 and not attempt.run.definition.is_async
+        if step is None and not (may_be_old and steps.history.has_later_calls()):
+            step = steps.record_step(self.start, iso(wake_time))
+        if step is not None:
+            if (recorded := parse_utc_timestamp(envelope.decode_or_opaque(step.value))) is None:
+                raise foreign_step_error(step)
+            until = recorded
+        super().__init__(attempt, until)
+
+    def has_ended(self) -> bool:
+        return self._steps.find(self.name) is not None
+
+    def record(self) -> None:
+        if self.is_contested:
+            self._steps.record(self.name, self._header.wrap(None))
+
+
+def _get_wake_time(value: float | timedelta | datetime, now: datetime) -> datetime:
+    if isinstance(value, datetime):
+        if value.utcoffset() is None:
+            raise ValueError(f"ctx.sleep() requires a datetime with a time zone, got {value}.")
+        as_timeout(value - now)
+        return value.astimezone(UTC)
+    if (duration := as_timeout(value)) is None:
+        raise ValueError("ctx.sleep() requires a number of seconds, a timedelta or a datetime, got None.")
+    return now + duration

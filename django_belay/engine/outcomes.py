@@ -1,0 +1,215 @@
+"""Map the exception that ended an attempt to an outcome (§7)."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+
+from django_belay.contract.backoff import retry_delay
+from django_belay.contract.envelope import EnvelopeError
+from django_belay.contract.error_entry import error_entry, named_entry, step_field
+from django_belay.contract.job import JSON, Job
+from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed
+from django_belay.engine.options import Backoff
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import (
+    BudgetStop,
+    Cancel,
+    ChildrenFailed,
+    ChildrenGone,
+    ConfigurationError,
+    Fail,
+    ForeignReservedStep,
+    Interrupt,
+    JobError,
+    LeaseLost,
+    Park,
+    PayloadErased,
+    RetryAfter,
+    Shutdown,
+    Snooze,
+    SpawnChanged,
+    StepReused,
+    StepTooLarge,
+)
+from django_belay.registry import JobOptions
+
+# These errors are not retried, because another attempt would repeat its work and fail the same way.
+# An operator who retries failed child jobs must also retry their parent.
+PERMANENT_ERRORS = (
+    StepTooLarge,
+    EnvelopeError,
+    ForeignReservedStep,
+    ConfigurationError,
+    ChildrenFailed,
+    ChildrenGone,
+    SpawnChanged,
+    StepReused,
+    PayloadErased,
+)
+
+MAX_DELAY = timedelta(days=366)
+#: The note on a recorded failure that ends a job. Such a job is not retried.
+RECORDED_FAILURE = (
+    "The job made further durable calls after this step failed, so every retry would replay the failure. "
+    "Fork the job from this step, or from the first step whose work those calls undid."
+)
+_RETRY_AT = "_belay_retry_at"
+_EXPECTED = "_belay_expected"
+
+
+def set_retry_time(error: BaseException, retry_at: datetime | None) -> BaseException:
+    """Override the job's retry options for this error, and return it. ``None`` fails the job."""
+    vars(error)[_RETRY_AT] = retry_at
+    return error
+
+
+def set_expected(error: BaseException, is_expected: bool) -> None:
+    """Set whether to keep an error out of the error log and Sentry, and to store it as ``"expected"``."""
+    vars(error)[_EXPECTED] = is_expected
+
+
+def is_expected(error: BaseException | None) -> bool:
+    return getattr(error, _EXPECTED, False)
+
+
+def classify_exception(
+    error: BaseException,
+    job: Job,
+    options: JobOptions,
+    *,
+    now: datetime,
+    default_backoff: Backoff | None = None,
+) -> Outcome | None:
+    """Return the outcome of an attempt that raised ``error``, or ``None`` if it lost its lease."""
+    error = _primary_exception(error)
+    match error:
+        case LeaseLost():
+            return None
+        case Shutdown():
+            return Snoozed(until=now)
+        case Park():
+            return _park_to_outcome(error)
+        case Snooze(until=until):
+            return Snoozed(until=until)
+        case Cancel(reason=reason):
+            return Cancelled(reason=reason)
+        case Fail(reason=reason):
+            return Failed(error=named_entry(str(reason), attempt=job.attempt, at=now) | step_field(error))
+        case BudgetStop(detail=detail):
+            return Failed(error=named_entry("budget_exceeded", attempt=job.attempt, at=now, detail=detail))
+    entry = build_error_entry(error, job, now=now) | ({"expected": True} if is_expected(error) else {})
+    if _RETRY_AT in vars(error):
+        retry_at = vars(error).pop(_RETRY_AT)
+        return Failed(error=entry) if retry_at is None else Retried(ready_at=retry_at, error=entry)
+    if is_final(error, job, options):
+        return Failed(error=entry)
+    delay = delay_after(error, options.backoff or default_backoff, job, now=now)
+    return Retried(ready_at=now + delay, error=entry)
+
+
+def _primary_exception(error: BaseException) -> BaseException:
+    """Return the exception that determines the outcome, looking inside exception groups.
+
+    Interrupts such as ``Cancel`` take precedence over errors, and errors over ``Park`` and ``Snooze``.
+    """
+    errors = _flatten(error)
+    stops = [exc for exc in errors if isinstance(exc, Interrupt) and not isinstance(exc, Park | Snooze)]
+    if stops:
+        return stops[0]
+    return errors[0] if all(isinstance(exc, Park | Snooze) for exc in errors) else error
+
+
+def _flatten(error: BaseException) -> list[BaseException]:
+    """Flatten nested exception groups into a list of exceptions."""
+    if not isinstance(error, BaseExceptionGroup):
+        return [error]
+    return [leaf for exc in error.exceptions for leaf in _flatten(exc)]
+
+
+def _park_to_outcome(park: Park) -> Awaiting:
+    return Awaiting(
+        scope=park.scope,
+        name=park.name,
+        read_scopes=park.read_scopes,
+        deadline=park.deadline,
+        newer_than=park.newer_than,
+        others=park.others,
+    )
+
+
+def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON]:
+    """Return an entry for the job's ``errors``, with only the type name if formatting ``error`` fails."""
+    try:
+        return error_entry(error, attempt=job.attempt, at=now)
+    except Exception:
+        return named_entry(type(error).__name__, attempt=job.attempt, at=now)
+
+
+def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
+    """Return whether this error fails the job without another retry."""
+    if job.attempt >= job.max_attempts or RECORDED_FAILURE in getattr(error, "__notes__", ()):
+        return True
+    errors = _flatten(error)
+    if any(isinstance(exc, (*PERMANENT_ERRORS, *options.give_up_on)) for exc in (error, *errors)):
+        return True
+    if any(isinstance(exc, JobError) and isinstance(exc.__cause__, ChildrenFailed) for exc in errors):
+        return True  # From ctx.call().
+    if options.retry_on is None or isinstance(error, options.retry_on):
+        return False
+    return not all(isinstance(exc, (RetryAfter, *options.retry_on)) for exc in errors)
+
+
+def delay_after(error: BaseException, backoff: Backoff | None, job: Job, *, now: datetime) -> timedelta:
+    """Return the longest delay that ``error`` requests with ``RetryAfter``, or else the backoff."""
+    delays = []
+    for exc in _flatten(error):
+        if isinstance(exc, RetryAfter) and exc.delay is not None:
+            with suppress(TypeError, ValueError, OverflowError):
+                delays.append(_read_delay(exc.delay, now))
+    return max(delays) if delays else backoff_delay(backoff, job)
+
+
+def _read_delay(value: float | timedelta | datetime | str, now: datetime) -> timedelta:
+    if isinstance(value, str):
+        with suppress(ValueError):
+            return _as_delay(float(value))
+        value = parsedate_to_datetime(value)
+        value = value.replace(tzinfo=value.tzinfo or UTC)  # An HTTP date without a zone is in UTC.
+    return _as_delay(value.astimezone(UTC) - now if isinstance(value, datetime) else value)
+
+
+def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:
+    """Return the delay before the next attempt, using the default if ``backoff`` is unset or raises."""
+    if backoff is not None:
+        try:
+            if isinstance(backoff, Sequence):
+                return _as_delay(backoff[min(max(job.attempt, 1), len(backoff)) - 1])
+            return _as_delay(backoff(job.attempt))
+        except BaseException as error:  # A callable backoff is user code and can raise anything.
+            worker_log.warning(
+                "Could not compute the backoff for job %s (%s: %s); using the default.",
+                job.id,
+                type(error).__name__,
+                build_error_entry(error, job, now=job.inserted_at)["error"],
+                extra=job_log_fields(job),
+            )
+    return default_delay(job.attempt)
+
+
+def default_delay(attempt: int) -> timedelta:
+    """Return the default backoff delay for an attempt, including jitter."""
+    return retry_delay(attempt, jitter=random.random())  # noqa: S311 - not used for security
+
+
+def _as_delay(value: float | timedelta) -> timedelta:
+    if isinstance(value, timedelta):
+        return min(max(value, timedelta(0)), MAX_DELAY)
+    seconds = float(value)
+    if math.isnan(seconds):
+        raise ValueError("The backoff delay must not be NaN.")
+    return timedelta(seconds=min(max(seconds, 0.0), MAX_DELAY.total_seconds()))

@@ -1,0 +1,459 @@
+"""Parse the text that people type into commands, admin forms and settings.
+
+Each function ignores surrounding whitespace and letter case. It raises ``ParseError`` for text that is
+invalid or has more than one plausible meaning. Given a ``warn`` callback, a function reports some
+ambiguities to it and continues.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, time, timedelta, tzinfo
+from decimal import Decimal
+from functools import cache
+from typing import Any, TypeVar
+from zoneinfo import ZoneInfo, available_timezones
+
+from django_belay.contract import json_encoding
+from django_belay.contract.json_value import JsonError, loads
+from django_belay.contract.money import MAX_BIGINT, to_micros
+from django_belay.exceptions import BelayError
+from django_belay.utils.masking import mask_secrets
+
+ChoiceT = TypeVar("ChoiceT", bound=str)
+Warn = Callable[[str], None]
+
+# ASCII whitespace, no-break spaces, the zero-width space and the byte order mark.
+_BLANK = " \t\r\n\f\v\u00a0\u202f\u200b\ufeff"
+_SPELLINGS = {"canceled": "cancelled"}
+_BOOLEANS = {
+    **dict.fromkeys(("true", "yes", "y", "on", "1"), True),
+    **dict.fromkeys(("false", "no", "n", "off", "0"), False),
+}
+
+_NUMBER = re.compile(r"[+-]?(\d{1,30}(_\d{1,30}){0,9}(\.\d{0,30})?|\.\d{1,30})(e[+-]?\d{1,2})?", re.I)
+_GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}([, \u00a0\u202f]\d{3})+(\.\d+)?")
+_SEPARATORS = re.compile(r"[, \u00a0\u202f]")
+_ONE_GROUP = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}")
+_CURRENCY = re.compile(r"^(us)?\$|^usd|(usd|\$)$", re.I)
+_SIZE = re.compile(r"(.*?)(?:([kmgt])(?:i?b|i)?|(b))?", re.I | re.S)
+
+SECOND = timedelta(seconds=1)
+
+_UNITS = {
+    name: size
+    for size, names in (
+        (timedelta(milliseconds=1), "ms msec millisecond milliseconds"),
+        (SECOND, "s sec secs second seconds"),
+        (timedelta(minutes=1), "m min mins minute minutes"),
+        (timedelta(hours=1), "h hr hrs hour hours"),
+        (timedelta(days=1), "d day days"),
+        (timedelta(weeks=1), "w wk week weeks"),
+    )
+    for name in names.split()
+}
+_MAX_LENGTH = 100
+_PART = re.compile(r"([\d.][\d.,_]*)\s*([a-z]+)[\s,]*", re.I)
+_PER = re.compile(r"/|\bper\b", re.I)
+_DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
+_RELATIVE = re.compile(
+    r"(?:(?P<later>(?:now\s*)?\+|in\s)|(?P<earlier>(?:now\s*)?-))?(.*?)(\sago)?", re.I | re.S
+)
+_ISO_DATE = re.compile(
+    r"\d{4}(?:[-/.]\d\d?[-/.]\d\d?|\d{4}|-?W\d\d(?:-?\d)?)(?=$|[T\s]|\D\d\d[\d:.,Z+-]*$)", re.I
+)
+_YEAR_LAST = re.compile(r"\d\d?([-/.])\d\d?\1\d\d")
+_COMPACT_DATE = re.compile(r"(19[7-9]|20\d)\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")
+# YYYYDDMM, DDMMYYYY, MMDDYYYY, a date with a time, or a Unix timestamp.
+_DATE_LIKE = re.compile(r"20[2-9]\d[0-3]\d[0-3]\d|[0-3]\d[0-3]\d20[2-9]\d|\d{10,}")
+
+
+class ParseError(BelayError, ValueError):
+    """Typed text is invalid or ambiguous. The message consists of complete sentences."""
+
+
+def _invalid(text: str, problem: str) -> ParseError:
+    """Return an error whose message starts with the quoted text."""
+    return ParseError(f"{_quote(text)} {problem}")
+
+
+def _ambiguous(warn: Warn | None, problem: str, *, reading: str, advice: str = "") -> None:
+    """Report the reading that is used for ambiguous text. Without ``warn``, raise an error instead."""
+    if warn is None:
+        raise ParseError(f"{problem} {advice}".rstrip())
+    warn(f"{problem} {reading} {advice}".rstrip())
+
+
+def _quote(text: str) -> str:
+    """Quote text for an error message, shortened and without passwords."""
+    return f"{mask_secrets(repr(text[:1000])):.80}"
+
+
+def clean(text: str) -> str:
+    """Remove the invisible characters that copying, files and environment variables add around a value."""
+    return text.strip(_BLANK)
+
+
+def parse_name(text: str) -> str:
+    """Parse a case-sensitive name. Reject an empty one, which usually comes from an unset shell variable."""
+    if not (name := clean(text)):
+        raise ParseError("The value is empty.")
+    return name
+
+
+def parse_list(text: str) -> list[str]:
+    """Parse one or more names that are separated by commas or line breaks, omitting duplicates."""
+    items = [name for item in text.replace("\n", ",").split(",") if (name := clean(item))]
+    if not items:
+        raise ParseError("The value is empty.")
+    return list(dict.fromkeys(items))
+
+
+def parse_choice(text: str, choices: Collection[ChoiceT]) -> ChoiceT:
+    """Return the choice that the text spells."""
+    word = clean(text).casefold()
+    for choice in choices:
+        if choice.casefold() in (word, _SPELLINGS.get(word)):
+            return choice
+    raise _invalid(text, f"is an invalid choice. {hint_for(word, choices)}")
+
+
+def parse_boolean(text: str) -> bool:
+    """Parse ``true``, ``yes``, ``on``, ``1`` or their opposites."""
+    if (value := _BOOLEANS.get(clean(text).lower())) is None:
+        raise _invalid(text, "is neither true nor false.")
+    return value
+
+
+def suggest(name: str, known: Collection[str]) -> str | None:
+    """Return the known name that is most similar to ``name``, or ``None`` if none is similar."""
+    by_folded = {candidate.casefold(): candidate for candidate in known}
+    matches = difflib.get_close_matches(name[:255].casefold(), by_folded, n=1)
+    return by_folded[matches[0]] if matches else None
+
+
+def hint_for(name: object, known: Collection[str], default: str | None = None) -> str:
+    """Return a sentence that suggests the most similar known name, or else ``default`` or all the names."""
+    if (match := suggest(str(name), known)) is not None:
+        return f"Did you mean {match!r}?"
+    return default or f"Choose from {', '.join(sorted(known))}."
+
+
+def parse_number(text: str) -> Decimal:
+    """Parse a finite decimal number exactly."""
+    number = clean(text)
+    if (match := _ONE_GROUP.fullmatch(number)) and match[1] == ",":
+        raise _invalid(text, f"is ambiguous. Write {number.replace(',', '')} or {number.replace(',', '.')}.")
+    if _GROUPED.fullmatch(number):
+        number = _SEPARATORS.sub("", number)
+    if not _NUMBER.fullmatch(number):
+        hint = " Use a point as the decimal separator." if re.search(r"\d,\d", number) else ""
+        raise _invalid(text, f"is not a number.{hint}")
+    return Decimal(number)
+
+
+def parse_integer(text: str, *, minimum: int = -MAX_BIGINT - 1, maximum: int = MAX_BIGINT) -> int:
+    """Parse an integer, which can have thousands separators."""
+    digits = clean(text)
+    if (match := _ONE_GROUP.fullmatch(digits)) and match[1] == ".":
+        raise _invalid(text, "is ambiguous. Write a whole number without a point.")
+    if _GROUPED.fullmatch(digits):
+        digits = _SEPARATORS.sub("", digits)
+    if not _NUMBER.fullmatch(digits) or (number := Decimal(digits)) != int(number):
+        raise _invalid(text, "is not an integer.")
+    if number < minimum:
+        raise _invalid(text, f"must be at least {minimum:,}.")
+    if number > maximum:
+        raise _invalid(text, f"must be at most {maximum:,}.")
+    return int(number)
+
+
+def parse_id(text: str) -> int:
+    """Parse a job ID such as ``42`` or ``#42``."""
+    first, *others = parse_ids(text)
+    if others:
+        raise _invalid(text, "must be a single job ID.")
+    return first
+
+
+def parse_ids(text: str) -> list[int]:
+    """Parse job IDs that are separated by commas or whitespace."""
+    if re.fullmatch(r"[1-9]\d?,\d{3}", clean(text)):
+        raise _invalid(text, "could be one job ID or several. Omit the commas, or replace them with spaces.")
+    return [parse_integer(item.removeprefix("#")) for item in parse_list(",".join(text.split()))]
+
+
+def parse_money(text: str) -> Decimal:
+    """Parse an amount of US dollars, such as ``1.50`` or ``$1.50``."""
+    amount = parse_number(_CURRENCY.sub("", clean(text)))
+    try:
+        to_micros(amount)
+    except ValueError:
+        raise _invalid(
+            text, "must be from 0 to 9 trillion dollars, with at most six decimal places."
+        ) from None
+    return amount
+
+
+def parse_size(text: str, *, unit: int = 1) -> int:
+    """Parse a size such as ``512MB`` or ``1.5 GiB`` as bytes. All prefixes are powers of 1,024.
+
+    ``unit`` is the number of bytes that a number without a unit counts.
+    """
+    match = _SIZE.fullmatch(clean(text))
+    if match is None or not match[1][:1].isdigit():
+        raise _invalid(text, "is not a size such as 512MB or 2GB.")
+    number, prefix, in_bytes = match.groups()
+    if prefix:
+        return int(parse_number(number) * 1024 ** ("kmgt".index(prefix.lower()) + 1))
+    return parse_integer(number) * (1 if in_bytes else unit)
+
+
+def parse_duration(text: str, *, unit: timedelta | None = SECOND) -> timedelta:
+    """Parse a duration such as ``90s``, ``1h 30m``, ``1.5 days`` or ``PT5M``.
+
+    ``unit`` applies to a number without a unit. If it is ``None``, such a number is rejected.
+    """
+    value = clean(text)
+    if len(value) <= _MAX_LENGTH:
+        if value[:1] in ("P", "p"):
+            with suppress(ValueError):
+                return json_encoding.parse_duration(value.upper())
+        try:
+            if re.fullmatch(r"\+?[\d.][\d.,_]*(e[+-]?\d+)?", value, re.I):
+                if unit is None:
+                    raise _invalid(text, f"needs a unit, as in {value}s, {value}m, {value}h or {value}d.")
+                return unit * float(parse_number(value))
+            if value and not _PART.sub("", value):
+                return _add_parts(text, _PART.findall(value))
+        except OverflowError:
+            raise _invalid(text, "is too long a duration.") from None
+    raise _invalid(text, "is not a duration such as 90s, 5m, 1h30m or 7d.")
+
+
+def _add_parts(text: str, parts: list[tuple[str, str]]) -> timedelta:
+    if [name for _, name in parts] == ["M"]:
+        raise _invalid(text, "could mean minutes or months. Use m for minutes, or a number of days.")
+    amounts: dict[timedelta, float] = {}
+    for number, name in parts:
+        if (size := _UNITS.get(name.lower())) is None:
+            raise _invalid(text, "has an unknown unit. Use ms, s, m, h, d or w.")
+        if size in amounts:
+            raise _invalid(text, "repeats a unit.")
+        amounts[size] = float(parse_number(number))
+    return sum((size * amount for size, amount in amounts.items()), timedelta())
+
+
+def is_rate(text: str) -> bool:
+    """Return whether the text has a period, rather than being a plain number."""
+    return _PER.search(text) is not None
+
+
+def parse_rate(text: str) -> tuple[int, int]:
+    """Parse a rate such as ``100/m``, ``100 per 5 min`` or ``100/60``. Return its units and seconds."""
+    parts = _PER.split(text)
+    if len(parts) != 2 or not all(map(clean, parts)):
+        raise _invalid(text, "is not a rate such as 100/m, 10/s or 100/30s.")
+    return parse_integer(parts[0], minimum=0), parse_period(parts[1])
+
+
+def parse_period(text: str) -> int:
+    """Parse a rate's period, such as ``60``, ``5m`` or ``hour``, as seconds."""
+    period = clean(text)
+    seconds, rest = divmod(parse_duration(f"1{period}" if period.lower() in _UNITS else period), SECOND)
+    if rest or not seconds:
+        raise _invalid(text, "is not a period of one or more whole seconds.")
+    return seconds
+
+
+def parse_timestamp(
+    text: str,
+    *,
+    now: datetime,
+    zone: tzinfo,
+    past: bool = False,
+    unit: timedelta | None = None,
+    warn: Warn | None = None,
+) -> datetime:
+    """Parse an ISO 8601 date or timestamp, or a relative time such as ``now``, ``+5m`` or ``2h ago``.
+
+    Args:
+        now: The time from which relative times count.
+        zone: The time zone of a date or time that does not specify one.
+        past: Whether a duration without a sign counts back from ``now``.
+        unit: The unit of a number that cannot be a date. By default, such a number is rejected.
+        warn: Receives a warning about an ambiguous time, which is otherwise rejected.
+    """
+    value = clean(text)
+    try:
+        if value.lower() == "now":
+            return now
+        if (days := _DAYS.get(value.lower())) is not None:
+            day = now.astimezone(zone).date() + timedelta(days=days)
+            return datetime.combine(day, time(), zone).astimezone(UTC)
+        if _YEAR_LAST.match(value):
+            raise _invalid(text, "is ambiguous. Write the date as YYYY-MM-DD.")
+        is_date = len(value) == 8 and (unit is None or _COMPACT_DATE.fullmatch(value))
+        if value.isdigit() and not is_date:
+            if _DATE_LIKE.fullmatch(value):
+                _ambiguous(
+                    warn if len(value) == 8 else None,
+                    f"{_quote(text)} could be a date or a duration.",
+                    reading="Using it as a duration.",
+                    advice=f"Write YYYY-MM-DD or {value:.20}s.",
+                )
+        elif match := _ISO_DATE.match(value):
+            clock = value[match.end() + 1 :]
+            if value[match.end() :].startswith(("+", "-")):
+                problem = f"{_quote(text)} could end with a time or a UTC offset."
+                _ambiguous(warn, problem, reading="Using it as a time.", advice="Put T before a time.")
+            return _parse_absolute(text, match[0], clock, zone, warn)
+        return now + _parse_offset(text, past=past, unit=unit)
+    except OverflowError:
+        raise _invalid(text, "is out of range.") from None
+
+
+def _parse_offset(text: str, *, past: bool, unit: timedelta | None) -> timedelta:
+    match = _RELATIVE.fullmatch(clean(text))
+    if (
+        match is None
+        or (match["later"] and match[4])
+        or not re.match(r"\s*(\.?\d[^:-]*$|[Pp][Tt\d])", match[3])
+    ):
+        raise _invalid(text, "is not a time. Use now, a duration (90m, 2h, 7d), a date or 2026-05-01T12:00Z.")
+    duration = parse_duration(match[3], unit=unit)
+    return -duration if match["earlier"] or match[4] or (past and not match["later"]) else duration
+
+
+def _parse_absolute(text: str, day: str, clock: str, zone: tzinfo, warn: Warn | None) -> datetime:
+    if match := re.search(r"(?:^|\s|(?<=\d)(?=UTC$))([a-z][a-z]\S*)$", clock[:_MAX_LENGTH], re.I):
+        if match[1].lower() in ("am", "pm"):
+            raise _invalid(text, "must use the 24-hour clock.")
+        clock, zone = clock[: match.start()], parse_zone(match[1])
+    if "W" not in day.upper():
+        day = "-".join(part.zfill(2) for part in re.split(r"[-/.]", day))
+    clock = re.sub(r"(?<![\d.,])\d(?!\d)", r"0\g<0>", re.sub(r"\s+(?=[Zz+-])", "", clock.strip()))
+    try:
+        timestamp = datetime.fromisoformat(f"{day}T{clock or '00:00'}".upper())
+    except ValueError:
+        raise _invalid(
+            text, "is not a valid date or time, such as 2026-05-01 or 2026-05-01T12:00Z."
+        ) from None
+    if timestamp.tzinfo is None:
+        timestamp = timestamp.replace(tzinfo=zone)
+        if clock and timestamp.utcoffset() != timestamp.replace(fold=1).utcoffset():
+            _ambiguous(
+                warn,
+                f"{_quote(text)} is skipped or repeated by a clock change in {zone}.",
+                reading=f"Using {timestamp.isoformat()}.",
+                advice="Add a UTC offset.",
+            )
+    return timestamp.astimezone(UTC)
+
+
+def parse_zone(text: str) -> ZoneInfo:
+    """Return an IANA time zone. Its ``key`` is the name in the standard spelling."""
+    name = clean(text).replace(" ", "_")
+    # Some systems accept "localtime", but it can mean a different zone on each machine.
+    if name.lower() != "localtime":
+        with suppress(LookupError, ValueError, OSError):
+            return ZoneInfo(name)
+    names = _zone_names()
+    if name.lower() in names:
+        return ZoneInfo(names[name.lower()])
+    cities = {key.rpartition("/")[2]: zone for key, zone in sorted(names.items()) if "/" in key}
+    match = cities.get(name.lower()) or ("/" in name and suggest(name, names.values()))
+    hint = f"Did you mean {match!r}?" if match else "Use an IANA name such as 'Europe/Berlin'."
+    if not names:
+        hint = "This system has no time zone database. Install the tzdata package."
+    raise ParseError(f"Unknown time zone {_quote(text)}. {hint}")
+
+
+@cache
+def _zone_names() -> dict[str, str]:
+    return {name.lower(): name for name in available_timezones() - {"localtime"}}
+
+
+def decode_text(data: bytes) -> str:
+    """Decode UTF-8, or the UTF-16 that Windows programs write, and remove any byte order mark."""
+    try:
+        return data.decode(json.detect_encoding(data))
+    except UnicodeDecodeError as error:
+        raise ParseError(f"The text is not valid UTF-8 at byte {error.start:,}. Save it as UTF-8.") from None
+
+
+def parse_json(data: str | bytes, *, warn: Warn | None = None) -> Any:
+    """Parse one JSON value. Error messages omit values, which may be secret.
+
+    A repeated key is ambiguous, because only its last value is kept.
+    """
+    text = data if isinstance(data, str) else decode_text(data)
+    if not clean(text):
+        raise ParseError("Expected JSON, but the input is empty.")
+    # Keep leading line breaks, so that an error has the right line number.
+    text = text[: text.index(clean(text))].count("\n") * "\n" + clean(text)
+    try:
+        value = loads(text.encode("utf-8", "surrogatepass"))
+    except JsonError as error:
+        problem = error.message.removeprefix("not valid JSON: ")
+        raise ParseError(f"The input is not valid JSON: {problem}.{_json_hint(text)}") from None
+    json.loads(text, object_pairs_hook=lambda pairs: _check_keys(pairs, warn))
+    return value
+
+
+def _check_keys(pairs: list[tuple[str, Any]], warn: Warn | None) -> None:
+    seen = set()
+    for key, _ in pairs:
+        if key in seen:
+            problem = f"The JSON key {_quote(key)} appears more than once in an object."
+            _ambiguous(warn, problem, reading="Using the last value.")
+        seen.add(key)
+
+
+def _json_hint(text: str) -> str:
+    if any(word in text for word in ("True", "False", "None")):
+        return " Write true, false and null in lowercase, and put strings in double quotes."
+    if ('"' not in text and any(map(str.isalpha, text))) or "\u201c" in text or "\u201d" in text:
+        return ' Put keys and strings in straight double quotes ("). In a shell, check that it keeps them.'
+    return ""
+
+
+def parse_queue_option(key: str, value: Any) -> Any:
+    """Parse the strings in an option's value for ``queue_opts``. Other values and options are unchanged."""
+    if isinstance(value, Mapping) and key in ("limit", "rate"):
+        return {name: parse_queue_option(f"{key}.{name}", item) for name, item in value.items()}
+    return (
+        _QUEUE_OPTION_PARSERS[key](value)
+        if isinstance(value, str) and key in _QUEUE_OPTION_PARSERS
+        else value
+    )
+
+
+def _parse_limit(text: str) -> int | dict[str, int]:
+    minimum, dash, maximum = clean(text).replace("\u2013", "-").partition("-")
+    if not dash or not minimum:
+        return parse_integer(text)
+    return {"min": parse_integer(minimum), "max": parse_integer(maximum)}
+
+
+def _parse_partition(text: str) -> list[str]:
+    column, colon, key = text.partition(":")
+    if not colon:
+        raise _invalid(text, "must be input:KEY or meta:KEY.")
+    return [parse_choice(column, ("input", "meta")), parse_name(key)]
+
+
+_QUEUE_OPTION_PARSERS: dict[str, Callable[[str], Any]] = {
+    **dict.fromkeys(
+        ("limit.min", "limit.max", "global_limit", "rate.allowed", "rate.estimate"), parse_integer
+    ),
+    "limit": _parse_limit,
+    "rate": lambda text: dict(zip(("allowed", "period"), parse_rate(text), strict=True)),
+    "rate.period": parse_period,
+    **dict.fromkeys(("rate.strict", "rate.per_key"), parse_boolean),
+    "partition": _parse_partition,
+}

@@ -1,0 +1,38 @@
+"""The step records of an approval. Only this SDK writes and reads them.
+
+An approval is a ``@step`` call that waits for a signal named after the call. The answer is a step, because a
+step keeps its first value, whereas a signal keeps its last.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from django_belay.contract.job import JSON, Step
+from django_belay.records.step_history import FAILED, read_header
+
+#: A request's ``prompt``, its deadline (``until``), the name of its ``form`` and any ``initial`` values.
+REQUEST: Final = "$approval:"
+#: The fields of the decision. The sender records it, or the job does after a timeout or a raw signal.
+ANSWER: Final = "$answer:"
+
+
+def is_raw_answer(name: str, payload: JSON) -> bool:
+    """Return whether a signal would answer a request, possibly a later one, in the name given as ``by``."""
+    return (
+        bool(re.search(r"#\d+$", name)) and isinstance(payload, dict) and payload.keys() >= {"approved", "by"}
+    )
+
+
+def open_requests(steps: Sequence[Step]) -> dict[str, Step]:
+    """Return, by call name, the unanswered requests that the job has not moved past."""
+    closed = {step.name.removeprefix(FAILED).removeprefix(ANSWER) for step in steps}
+    return {
+        step.name.removeprefix(REQUEST): step
+        for step in steps
+        if step.name.startswith(REQUEST)
+        and (header := read_header(step))
+        and closed.isdisjoint(header.parents)
+    }

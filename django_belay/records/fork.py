@@ -1,0 +1,141 @@
+"""Choose the records that a fork keeps from a job's step history."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from django_belay.contract.job import Job, Step
+from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, without_until
+from django_belay.exceptions import InvalidInput
+from django_belay.records import cleanup
+from django_belay.records.approval_record import ANSWER, REQUEST
+from django_belay.records.step_history import (
+    CHILD,
+    COST,
+    FAILED,
+    RETRY,
+    STARTED,
+    described_steps,
+    read_header,
+)
+
+#: The ``meta`` key with the ``job`` and the ``step`` that a job was forked from.
+ORIGIN_KEY: Final = "$forked_from"
+
+_MAX_CHOICES: Final = 30
+
+
+def list_points(job: Job, steps: Sequence[Step]) -> dict[str, int]:
+    """Map each call that a fork can start from to the number of records that precede its first one."""
+    points: dict[str, int] = {}
+    for index, step in enumerate(steps):
+        header = read_header(step)
+        for name in (*(header.parents if header else ()), *described_steps(step)):
+            if _is_call(name):
+                points.setdefault(_call_name(name), index)
+    for name in failed_steps(job):
+        points.setdefault(name, len(steps))
+    internal = {f"$await:{signal}" for signal in (CHILDREN_SIGNAL, *_approvals(steps))}
+    return {name: index for name, index in points.items() if name.rpartition(":")[0] not in internal}
+
+
+def get_point(record: str) -> str | None:
+    """Return the call to fork from so that a record is made again, or ``None`` if a fork cannot start there."""
+    name = _call_name(record)
+    return name if _is_call(name) and not name.startswith(f"$await:{CHILDREN_SIGNAL}:") else None
+
+
+def _is_call(name: str) -> bool:
+    return not is_reserved(name) or name.startswith(("$await:", "$sleep:", "$spawn:"))
+
+
+def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str | None, list[Step]]:
+    """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
+    if name is None:
+        recorded = {step.name for step in steps}
+        if cleanup.STARTED in recorded:
+            raise InvalidInput(
+                f"Job {job.id} ran its cleanup after it was cancelled, so it may have undone earlier steps. "
+                "Fork from the first step that was undone."
+            )
+        if failed := next((call for call in failed_steps(job) if FAILED + call in recorded), None):
+            raise InvalidInput(
+                f"Job {job.id} continued after step {failed!r} failed, so it may have undone earlier steps. "
+                f"Fork from {failed!r} or from the first step that was undone."
+            )
+    else:
+        points = list_points(job, steps)
+        name = _resolve(job, points, name)
+        # An enclosing step is recorded after its contents, so this drops it too.
+        steps = steps[: points[name]]
+    recorded = {step.name for step in steps}
+    # An unfinished approval starts again, because its deadline and its wake-up signal were the original's.
+    unfinished = {call for call in _approvals(steps) if recorded.isdisjoint((call, FAILED + call))}
+    for step in steps if unfinished else ():
+        if (header := read_header(step)) and unfinished.intersection(header.parents):
+            recorded.difference_update(described_steps(step))
+    return name, [step for step in steps if step.name in recorded and _is_kept(step, recorded)]
+
+
+def _is_kept(step: Step, recorded: Collection[str]) -> bool:
+    if step.name.startswith(STARTED):
+        # A task's marker makes other tasks wait until it starts, but a fork can schedule them differently.
+        header = read_header(step)
+        return header is not None and header.arguments is not None
+    if step.name.startswith("$await:"):  # A wait without an outcome starts again, with a new deadline.
+        return _call_name(step.name) in recorded
+    return not step.name.startswith((ATTEMPT_STEP, CHILD, cleanup.CLEANUP, COST, RETRY))
+
+
+def _approvals(steps: Sequence[Step]) -> list[str]:
+    return [_call_name(step.name) for step in steps if step.name.startswith(REQUEST)]
+
+
+def failed_steps(job: Job) -> list[str]:
+    """Return the steps that the job's last error was raised in. They may have no records."""
+    match job.errors:
+        case [*_, {"steps": [*names]}] if job.state != "succeeded":
+            return [name for name in names if isinstance(name, str)]
+    return []
+
+
+def _call_name(record: str) -> str:
+    """Return the name of the call that a record belongs to."""
+    if record.startswith((ANSWER, FAILED, REQUEST, STARTED)):
+        return record.partition(":")[2]
+    if record.startswith((RETRY, COST)):
+        return record.partition(":")[2].rpartition(":")[0]
+    return without_until(record)
+
+
+def _resolve(job: Job, points: Collection[str], name: str) -> str:
+    if (call := _call_name(name)) in points:
+        return call
+    matches = [point for point in points if _is_short_for(name, point)]
+    if len(matches) == 1:
+        return matches[0]
+    choices = [repr(point) for point in matches or points]
+    if len(choices) > _MAX_CHOICES:
+        choices[:-_MAX_CHOICES] = [f"{len(choices) - _MAX_CHOICES:,} earlier ones"]
+    listed = ", ".join(choices) or "none"
+    if matches:
+        raise InvalidInput(f"Step {name!r} of job {job.id} is ambiguous. Choices: {listed}.")
+    raise InvalidInput(
+        f"Job {job.id} has no step {name!r}. Choices: {listed}. "
+        "To continue after the last recorded step, omit the name."
+    )
+
+
+def _is_short_for(name: str, point: str) -> bool:
+    """Return whether ``name`` is ``point`` without its prefix, its enclosing steps or any of its numbers."""
+    if point.startswith("$await:"):
+        point = "#".join(point.rsplit(":", 1))
+    elif point.startswith("$sleep:") and not re.search(r"#\d+$", point):
+        point += "#1"
+    wanted = name.split("/")
+    parts = re.sub(r"^(\$\w+:)+", "", point).split("/")[-len(wanted) :]
+    return len(parts) == len(wanted) and all(
+        short in (part, re.sub(r"#\d+$", "", part)) for short, part in zip(wanted, parts, strict=True)
+    )

@@ -1,0 +1,51 @@
+"""Budgets that a job shares with its descendants. Only this SDK reads the ``meta`` keys that mark them.
+
+A descendant's costs are also added to the ``spent_*`` columns of each ancestor that shares its budget, so
+the check in §8.2 applies to the total. Keep this module in sync with ``find_prunable.sql`` and
+``find_budget_stopped.sql``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from django_belay.contract.job import JSON, Job, RunStatus
+from django_belay.records.cleanup import CLEANUP
+
+#: Set to true on a job whose budget includes its descendants.
+SHARED_KEY: Final = "$budget_shared"
+#: Set on each descendant to the IDs of those jobs.
+ANCESTORS_KEY: Final = "$budget_ancestors"
+
+
+def shares_budget(job: Job) -> bool:
+    """Return whether the job's budget includes its descendants."""
+    has_budget = job.budget_usd_micros is not None or job.budget_tokens is not None
+    return has_budget and isinstance(job.meta, dict) and job.meta.get(SHARED_KEY) is True
+
+
+def get_ancestors(job: Job) -> list[int]:
+    """Return the IDs of the ancestors whose budgets include the job."""
+    is_descendant = job.parent_id is not None or job.kind.startswith(CLEANUP)
+    ids = job.meta.get(ANCESTORS_KEY) if is_descendant and isinstance(job.meta, dict) else None
+    return [job_id for job_id in ids if type(job_id) is int] if isinstance(ids, list) else []
+
+
+def get_child_meta(job: Job) -> dict[str, JSON]:
+    """Return the ``meta`` that the job's children inherit. It is empty if no shared budget applies."""
+    ids = get_ancestors(job) + ([job.id] if shares_budget(job) else [])
+    return {ANCESTORS_KEY: ids} if ids else {}
+
+
+def without_budget_keys(meta: Mapping[str, JSON]) -> dict[str, JSON]:
+    """Return ``meta`` for copying to a job that has a separate budget."""
+    return {key: value for key, value in meta.items() if key not in (SHARED_KEY, ANCESTORS_KEY)}
+
+
+def is_stopped_by_ancestor(status: RunStatus, errors: JSON) -> bool:
+    """Return whether a job failed because of a budget other than its own."""
+    match errors:
+        case [*_, {"error": "budget_exceeded"}]:
+            return status.state == "failed" and not status.over_budget
+    return False

@@ -1,0 +1,128 @@
+"""Read and write the details of a signal wait, stored in the job's row and in a reserved step.
+
+The row has room for one signal. A job that waits for the first of several parks on ``ANY_SIGNAL``, which nobody
+sends, and the same transaction stores reserved signals that describe the wait:
+
+- ``WAIT_LIST``, in the job's scope, lists the awaited signals. It is meaningful only while the job is parked.
+- A *subscription* for each signal outside the scopes of the job and its workflow lets a sender find the job.
+  Delivery deletes it, unless the job is frozen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Final
+
+from django_belay.contract import envelope
+from django_belay.contract.job import JSON
+from django_belay.contract.names import await_until_step, job_scope, read_scopes
+from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, iso
+from django_belay.records.messages import MESSAGE_SIGNAL
+
+WAIT_LIST: Final = "$waits"
+#: The prefix of the scopes that contain subscriptions.
+SUBSCRIPTIONS: Final = "$waiters:"
+#: The signal, in the job's scope, that records that an operator rescheduled an awaiting job. Its payload has the
+#: new ``ready_at``, and the ``next_seq`` of the job's steps, which tells the current waits from later ones.
+FORCED_TIMEOUT: Final = "$timeout"
+#: The signals that are not listed to users.
+HIDDEN_SIGNALS: Final = (ANY_SIGNAL, WAIT_LIST, FORCED_TIMEOUT, MESSAGE_SIGNAL)
+
+
+def recorded_wait(
+    job_id: int, workflow_id: str | None, *, scope: str | None, name: str, newer_than: datetime | None
+) -> Awaiting:
+    """Rebuild a waiting job's ``Awaiting`` outcome from its await columns.
+
+    Args:
+        scope: The stored scope. Other SDKs may store ``None``, which means the job's own scope.
+        newer_than: The result of ``latest_newer_than()``.
+    """
+    return Awaiting(
+        scope=job_scope(job_id) if scope is None else scope,
+        name=name,
+        read_scopes=read_scopes(job_id, workflow_id, scope),
+        newer_than=newer_than,
+    )
+
+
+def subscription_scope(scope: str, name: str) -> str:
+    """Return the scope of the subscriptions to a signal. Each is named after the ID of its job."""
+    return f"{SUBSCRIPTIONS}{scope}:{name}"
+
+
+def describe_wait(job_id: int, workflow_id: str | None, wait: Awaiting) -> Iterator[tuple[str, str, JSON]]:
+    """Yield the scope, name and payload of each reserved signal that stores a wait for several signals."""
+    yield job_scope(job_id), WAIT_LIST, encode_wait_list(wait)
+    own = read_scopes(job_id, workflow_id)
+    scopes = {subscription_scope(scope, name) for scope, name, _ in wait.list_signals() if scope not in own}
+    yield from ((scope, str(job_id), {}) for scope in sorted(scopes))
+
+
+def encode_wait_list(wait: Awaiting) -> dict[str, JSON]:
+    """Return the payload of ``WAIT_LIST``, which maps each name to a list of ``[scope, newer_than]``."""
+    payload: dict[str, JSON] = {}
+    for scope, name, newer_than in wait.list_signals():
+        payload.setdefault(name, []).append([scope, newer_than and iso(newer_than)])
+    return payload
+
+
+def decode_wait_list(payload: JSON) -> Awaiting | None:
+    """Rebuild a wait from the payload of ``WAIT_LIST``, or return ``None`` if there is none.
+
+    Another SDK may prune the list. Such a job must be woken, so that it stores the list again.
+    """
+    waits = tuple(
+        Awaiting(scope=scope, name=name, read_scopes=(), newer_than=parse_utc_timestamp(newer_than))
+        for name, entries in (payload or {}).items()
+        for scope, newer_than in entries
+    )
+    return replace(waits[0], others=waits) if waits else None
+
+
+def wait_record(
+    *, until: datetime | None, newer_than: datetime | None = None, attempt: int | None = None
+) -> dict[str, JSON]:
+    """Return the step value to record before a wait suspends the job for the first time.
+
+    ``attempt`` is the current attempt number. Only released versions read it.
+    """
+    record = {
+        "until": None if until is None else iso(until),
+        "newer_than": None if newer_than is None else iso(newer_than),
+    }
+    return record if attempt is None else {**record, "attempt": attempt}
+
+
+def latest_newer_than(name: str, steps: Iterable[tuple[str, bytes | None]]) -> datetime | None:
+    """Return the time after which a signal must be sent to end the job's current wait for ``name``.
+
+    ``steps`` yields the names and values of the job's recorded steps. Only the latest wait for ``name``
+    counts. Return ``None`` if that wait has no such time or was recorded in another SDK's format.
+    """
+    numbered = [(n, value) for step, value in steps if (n := _parse_wait_number(name, step)) is not None]
+    if not numbered:
+        return None
+    _, value = max(numbered, key=lambda pair: pair[0])
+    if value is None or value[:1] != b"{":
+        return None
+    record = envelope.decode_or_opaque(value)
+    return parse_utc_timestamp(record.get("newer_than")) if isinstance(record, dict) else None
+
+
+def _parse_wait_number(name: str, step: str) -> int | None:
+    number = step.removeprefix(f"$await:{name}:").removesuffix(":until")
+    if not number.isascii() or not number.isdigit() or len(number) > 9:
+        return None
+    return int(number) if step == await_until_step(name, int(number)) else None
+
+
+def parse_utc_timestamp(text: JSON) -> datetime | None:
+    """Parse an ISO 8601 timestamp with an offset and convert it to UTC. Return ``None`` if it is invalid."""
+    try:
+        timestamp = datetime.fromisoformat(text)
+        return timestamp.astimezone(UTC) if timestamp.tzinfo is not None else None
+    except (TypeError, ValueError, OverflowError):  # Conversion to UTC can overflow in years 1 and 9999.
+        return None
