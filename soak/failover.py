@@ -21,13 +21,13 @@ import psycopg
 from django_belay.records.step_history import EFFECTS
 from django_belay.testing.embedded import Cluster, start_cluster
 from soak.backends import migrate
+from soak.bouncer import Bouncer, find_program
 from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
 from soak.driver.rows import NewJob, Snapshot, read_effects
 from soak.driver.values import read_value
 from soak.plan import Events, Plan
 from soak.workers import WorkerPool
-from tests.platforms.bouncer import Bouncer, find_program
 
 POOL_SIZE: Final = 4
 #: The number of jobs that each failover loses. They could hold more connections than the pool has.

@@ -24,8 +24,8 @@ from typing import Any, Final, TypeVar
 
 from soak.driver.rows import Job, LedgerEntry, NewJob, Snapshot, Step, read_effects
 from soak.driver.waves import CRON_KIND, CRON_NAME
+from soak.reference_codec import Reader, parse_body, read_store
 from soak.workers import ROOT
-from tests.unit.journal.reference_codec import Reader, parse_body, read_store
 
 T = TypeVar("T")
 

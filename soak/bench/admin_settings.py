@@ -25,6 +25,6 @@ TEMPLATES = [
         },
     }
 ]
-ROOT_URLCONF = "tests.urls"
+ROOT_URLCONF = "soak.bench.admin_urls"
 STATIC_URL = "/static/"
 ALLOWED_HOSTS = ["*"]

@@ -16,7 +16,7 @@ from django_belay.storage.journal.format.extension import Frame, Operation, Row,
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.state.store_state import StoreState
-from tests.unit.journal import reference_codec
+from soak import reference_codec
 from tests.unit.journal.history import History
 
 pytestmark = pytest.mark.slow

@@ -19,7 +19,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.store.store import JournalStore
-from tests.unit.journal import reference_codec
+from soak import reference_codec
 
 from .owners import Client, Owners, managed_owners
 from .waiting import wait_until

@@ -12,7 +12,7 @@ from django_belay.testing.embedded import Cluster, start_cluster
 
 pytest.register_assert_rewrite("tests.platforms.scenario")
 
-from tests.platforms.bouncer import Bouncer, find_program  # noqa: E402
+from soak.bouncer import Bouncer, find_program  # noqa: E402
 from tests.platforms.scenario import Scenario, create_scenario  # noqa: E402
 from tests.prerequisites import missing_tool  # noqa: E402
 

@@ -12,8 +12,8 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from django_belay.testing.embedded import Cluster, start_cluster
+from soak.bouncer import Bouncer
 from tests.integration.workers import eventually
-from tests.platforms.bouncer import Bouncer
 from tests.platforms.scenario import Scenario, create_scenario
 
 

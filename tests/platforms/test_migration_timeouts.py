@@ -11,8 +11,8 @@ import psycopg
 import pytest
 
 from django_belay.storage.postgres import schema, timeouts
+from soak.bouncer import SERVER_CONNECTIONS
 from tests.integration.workers import eventually
-from tests.platforms.bouncer import SERVER_CONNECTIONS
 from tests.platforms.scenario import Scenario
 
 Connection = psycopg.Connection[Any]

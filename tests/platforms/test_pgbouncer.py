@@ -9,8 +9,8 @@ import pytest
 
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.storage.postgres import pipeline, pool
+from soak.bouncer import Bouncer, supports_prepared_statements
 from tests.integration.workers import eventually
-from tests.platforms.bouncer import Bouncer, supports_prepared_statements
 from tests.platforms.scenario import Scenario
 
 NOT_PREPARED = "Prepared statements are disabled because a connection pooler was detected."

@@ -15,8 +15,8 @@ import pytest
 from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
 from django_belay.storage.postgres import schema
 from django_belay.testing.embedded import Cluster
+from soak.bouncer import Bouncer
 from tests.integration.workers import Site, eventually
-from tests.platforms.bouncer import Bouncer
 from tests.platforms.scenario import Scenario
 
 QUEUES = {

@@ -20,8 +20,8 @@ from django_belay.storage.journal.store.memory import Profile
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
 from django_belay.testing.clock import SimClock
+from soak import reference_codec as codec
 from tests.behaviour.operations import ack_job, add, add_running, claim
-from tests.unit.journal import reference_codec as codec
 from tests.unit.journal.fixtures import FIXTURE_DIR
 from tests.unit.journal.test_command import run, run_json
 from tests.unit.journal.test_newer_formats import DEFINITION

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from soak import reference_codec
 from tests.behaviour import golden
-from tests.unit.journal import reference_codec
 
 
 def test_fixtures_match_their_checksums() -> None:

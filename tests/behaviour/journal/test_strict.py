@@ -20,6 +20,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.memory import Profile
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
+from soak import reference_codec
 from tests.behaviour.operations import (
     LEASE_TTL,
     ack_job,
@@ -31,7 +32,6 @@ from tests.behaviour.operations import (
     make_ack,
     make_awaiting,
 )
-from tests.unit.journal import reference_codec
 
 #: The (type, schema) pairs of event and result records, the only ones that jobs write in this profile.
 CORE = {(8, 1), (10, 2)}

@@ -1,4 +1,4 @@
-"""Run the same random operations on every backend. ``python -m soak.compare`` runs many more."""
+"""Run the same random operations on every backend. ``python -m tests.behaviour.compare`` runs many more."""
 
 from __future__ import annotations
 

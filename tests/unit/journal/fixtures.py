@@ -10,9 +10,8 @@ import hashlib
 import struct
 from typing import Any
 
+from soak.reference_codec import Opaque, current, footer, header, manifest, marker, record, value
 from tests.prerequisites import ROOT
-
-from .reference_codec import Opaque, current, footer, header, manifest, marker, record, value
 
 FIXTURE_DIR = ROOT / "tests" / "fixtures" / "store_v2"
 STORE = bytes.fromhex("be1a000000000000000000000000d001")

@@ -24,10 +24,10 @@ from django_belay.storage.journal.files.recovery import recover
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention, decode_manifest
+from soak.reference_codec import crc
 
 from .helpers import catch_code, verify
 from .history import History, dump_state
-from .reference_codec import crc
 from .test_rare_errors import repoint
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)

@@ -130,7 +130,7 @@ MAP_PAYLOADS = {
 
 @pytest.mark.parametrize("name", sorted(MAP_PAYLOADS))
 def test_extra_missing_and_mistyped_keys_are_rejected(name: str) -> None:
-    from .reference_codec import read_value, value
+    from soak.reference_codec import read_value, value
 
     kind, schema, payload = PAYLOADS[name]
     content = read_value(payload)

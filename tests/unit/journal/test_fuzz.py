@@ -16,7 +16,7 @@ from .fixtures import PAYLOADS, build_fixtures
 
 pytestmark = pytest.mark.slow
 
-# An input's first byte selects its decoder, so this order must match soak.bench.journal_fuzz.DECODERS.
+# An input's first byte selects its decoder, so this order must match tests.unit.journal.fuzz.DECODERS.
 DECODERS = ("record", "segment", "value", "events", "current", "manifest", "marker", "catalog")
 SECONDS = int(os.environ.get("BELAY_FUZZ_SECONDS", "1")) * len(DECODERS)
 
@@ -51,7 +51,7 @@ def test_fuzzed_input_is_rejected_or_round_trips(tmp_path: Path) -> None:
         [
             sys.executable,
             "-m",
-            "soak.bench.journal_fuzz",
+            "tests.unit.journal.fuzz",
             f"-max_total_time={SECONDS}",
             "-timeout=30",
             str(corpus),

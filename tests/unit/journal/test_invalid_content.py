@@ -17,8 +17,8 @@ from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.extension import decode_body, decode_extension, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.state.rows import SCALAR_COLUMNS, read_row
+from soak import reference_codec
 
-from . import reference_codec
 from .helpers import catch_code
 
 OPTIONS = JournalOptions(durability="write", writer="inline", reserve_bytes=0)

@@ -15,8 +15,8 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.format.event_v1 import Cancelled
 from django_belay.storage.journal.format.extension import MAX_BODY_BYTES, encode_body
+from soak import reference_codec as codec
 
-from . import reference_codec as codec
 from .helpers import catch_error
 from .test_command import init, run
 from .test_newer_formats import DEFINITION, JOB, RUNNING, append, inserted, mutation

@@ -19,8 +19,8 @@ from django_belay.storage.journal.files.journal import Journal, JournalOptions, 
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.state.store_state import StoreState
+from soak import reference_codec
 
-from . import reference_codec
 from .helpers import verify
 from .history import History, dump_state
 

@@ -13,8 +13,8 @@ from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.snapshot import decode_snapshot
+from soak import reference_codec as codec
 
-from . import reference_codec as codec
 from .helpers import catch_error
 
 JOB = bytes(range(1, 17))

@@ -48,9 +48,9 @@ from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import SegmentHeader, encode_header
 from django_belay.storage.journal.format.snapshot import decode_snapshot
 from django_belay.storage.journal.state.store_state import StoreState
+from soak import reference_codec
 from tests.crash.power_cut import Recorder
 
-from . import reference_codec
 from .fixtures import JOB, STORE, T, _metadata, snapshot
 from .helpers import catch_code, catch_error
 from .history import History, dump_state

@@ -28,8 +28,8 @@ from django_belay.storage.journal.format.segment import (
     parse_segment_name,
     segment_name,
 )
+from soak import reference_codec
 
-from . import reference_codec
 from .helpers import catch_code, catch_error, encode_record
 
 STORE = b"s" * 16

@@ -14,10 +14,10 @@ from django_belay.storage.journal.format.event_v2 import decode_event_v2
 from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.format.payloads import decode_payload
 from django_belay.storage.journal.state.store_state import StoreState
+from soak.reference_codec import read_segment, read_value, record, value
 
 from .fixtures import FIXTURE_DIR, JOB, OTHER, PAYLOADS, SCHEDULE, mutation
 from .helpers import catch_code, verify
-from .reference_codec import read_segment, read_value, record, value
 
 OPTIONS = JournalOptions(durability="write")
 INSERT = PAYLOADS["mutation-8-1-inserted"]

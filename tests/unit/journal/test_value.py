@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.value import decode_value, encode_value
+from soak import reference_codec
 
-from . import reference_codec
 from .helpers import catch_code, catch_error
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)

@@ -1,6 +1,6 @@
 """Fuzz the journal's decoders. Each must reject its input or decode it without loss.
 
-    python -m soak.bench.journal_fuzz [DECODER] [CORPUS ...] [-max_total_time=60] [libFuzzer options]
+    python -m tests.unit.journal.fuzz [DECODER] [CORPUS ...] [-max_total_time=60] [libFuzzer options]
 
 DECODER is record, segment, value, events, current, manifest, marker or catalog. If it is omitted, the first
 byte of each input selects the decoder. This requires the atheris package. libFuzzer saves failing inputs in

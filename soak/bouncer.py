@@ -5,13 +5,13 @@ from __future__ import annotations
 import shutil
 import socket
 import subprocess
+import time
 from typing import Final
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from django_belay.testing.embedded import Account, Cluster
-from tests.integration.workers import eventually
 
 #: Fewer than the number of client connections, so that clients must share server connections.
 SERVER_CONNECTIONS: Final = 4
@@ -45,7 +45,11 @@ class Bouncer:
             stderr=subprocess.DEVNULL,
             **_user_arguments(cluster.account),
         )
-        eventually(self._is_listening, what=self._log)
+        deadline = time.monotonic() + 60
+        while not self._is_listening():
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"PgBouncer did not start. See {self._log}.")
+            time.sleep(0.02)
 
     def point_at(self, cluster: Cluster) -> None:
         """Write a configuration that forwards to ``cluster``. A running PgBouncer then needs a RELOAD."""
