@@ -112,6 +112,7 @@ nav:
       - reference/checks.md
       - reference/problems.md
       - reference/platforms.md
+      - reference/records.md
       - reference/store-v2.md
       - reference/conformance.md
       - reference/performance.md

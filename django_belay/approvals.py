@@ -32,8 +32,9 @@ from django_belay.exceptions import (
     InvalidInput,
     SignalTimeout,
 )
-from django_belay.records.approval_record import ANSWER, REQUEST, open_requests
+from django_belay.records.approval_record import open_requests
 from django_belay.records.erasure import ERASED
+from django_belay.records.reserved import ANSWER, REQUEST
 from django_belay.records.step_history import Header, read_value, unwrap
 from django_belay.records.wait_record import parse_utc_timestamp
 from django_belay.steps import current_step, require_attempt, step

@@ -25,7 +25,8 @@ from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import Deferred
 from django_belay.engine.durable.replay import Replay
 from django_belay.exceptions import StillDeferred
-from django_belay.records.step_history import HIDDEN, plain_value
+from django_belay.records.reserved import HIDDEN_STEPS
+from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled, Inserted
 
 T = TypeVar("T")
@@ -252,7 +253,9 @@ class JobHandle(Generic[R_co]):
     def steps(self) -> list[StepRecord]:
         """Return the job's recorded steps in order, with decoded values and without nesting markers."""
         return [
-            StepRecord.of(step) for step in control.get_steps(self.id) if not step.name.startswith(HIDDEN)
+            StepRecord.of(step)
+            for step in control.get_steps(self.id)
+            if not step.name.startswith(HIDDEN_STEPS)
         ]
 
     def events(self, *, after: int = 0, limit: int = 1000) -> list[Event]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, UnknownKind
-from django_belay.records.cleanup import CLEANUP
+from django_belay.records.reserved import CLEANUP
 
 if TYPE_CHECKING:
     from django_belay.extensions import Extension

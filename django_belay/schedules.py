@@ -33,7 +33,6 @@ from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads
-from django_belay.contract.names import CRON_SCOPE
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
@@ -42,6 +41,7 @@ from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.parsing.cron import CATCH_UP, CatchUp, find_zone, parse_schedule, to_expression
+from django_belay.records.reserved import CRON_SCOPE
 from django_belay.registry import registry
 from django_belay.storage.base import CronRow, Storage
 

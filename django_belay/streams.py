@@ -19,13 +19,14 @@ from django_belay._api import control
 from django_belay._api.listener import ResultWaiter
 from django_belay._api.results import check_seconds
 from django_belay.contract.job import Event, Job, Signal
-from django_belay.contract.names import STATE_SIGNAL, job_scope
+from django_belay.contract.names import job_scope
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.exceptions import InvalidInput, JobNotFound, ResultTimeout
 from django_belay.handles import JobHandle
 from django_belay.records.messages import has_continued, read_inherited_value, read_link
+from django_belay.records.reserved import STATE_SIGNAL
 from django_belay.storage.base import Storage
 
 __all__ = ["Page", "apages", "astream_events", "pages", "stream_events"]

@@ -1,4 +1,4 @@
-"""Generate the pages on commands, exceptions and failure modes: ``python -m docs.generate``."""
+"""Generate the pages on commands, exceptions, stored records and failure modes: ``python -m docs.generate``."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 from pkgutil import iter_modules
+
+from django_belay.records.reserved import RECORDS, Place, Trait
 
 DOCS = Path(__file__).resolve().parent
 
@@ -45,6 +47,35 @@ This page lists situations that commonly cause trouble in job queues, and how dj
 `tests/failure_modes.toml` names the tests that reproduce each one. Entries about database servers, tables
 and locks apply only to the PostgreSQL backend. For the remaining risks, see [Guarantees](guarantees.md).
 """
+
+RECORDS_HEAD = f"""# Stored records
+
+{NOTICE}
+
+django_belay keeps its own records in the `belay_*` tables under reserved names. Use this page to identify one
+that you see in a query or an export, and don't write them yourself. An export copies them with their tables.
+"""
+#: The heading and the introduction for each place that holds records.
+PLACES = {
+    Place.STEP: ("Steps", "Names in `belay_steps`. Erasing a job replaces their values."),
+    Place.SIGNAL: (
+        "Signals",
+        "Names in `belay_signals`. No signal is pruned until `SIGNAL_TTL` after it was last written. "
+        "Erasing a job\ndeletes the signals in its scope, and a fork copies none.",
+    ),
+    Place.SCOPE: ("Signal scopes", "Scopes in `belay_signals` that hold other data."),
+    Place.META: ("Meta keys", "Keys in a job's `meta`. Erasing a job removes them."),
+    Place.KEY: ("Unique keys", "Values of a job's `unique_key`."),
+    Place.RATE: ("Rate limits", "Buckets in `belay_rate`, and flags in `belay_x_queues`."),
+    Place.VALUE: ("Marked values", "Keys that give a stored JSON object a special meaning."),
+}
+NOTES = {
+    Trait.HIDDEN: "Not listed in the admin.",
+    Trait.FORK_POINT: "A fork can start here.",
+    Trait.NOT_FORKED: "Not copied to a fork.",
+    Trait.ERASE_ROW: "Deleted when its job is erased.",
+    Trait.ERASE_PAYLOAD: "Emptied when its job is erased.",
+}
 
 
 def commands_page() -> str:
@@ -141,10 +172,24 @@ def failure_modes_page() -> str:
     return "\n".join(lines)
 
 
+def records_page() -> str:
+    lines = [RECORDS_HEAD]
+    for place in Place:
+        title, introduction = PLACES[place]
+        lines += [f"## {title}\n", f"{introduction}\n", "| Name | Purpose | Kept while |", "|---|---|---|"]
+        for record in RECORDS:
+            if record.place is place:
+                purpose = " ".join([record.purpose, *(NOTES[one] for one in record.traits if one in NOTES)])
+                lines.append(f"| `{record.pattern}` | {purpose} | {record.lifetime.value} |")
+        lines.append("")
+    return "\n".join(lines)
+
+
 PAGES = {
     "explanation/failure-modes.md": failure_modes_page,
     "reference/commands.md": commands_page,
     "reference/errors.md": errors_page,
+    "reference/records.md": records_page,
 }
 
 

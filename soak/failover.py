@@ -18,7 +18,7 @@ from uuid import uuid4
 
 import psycopg
 
-from django_belay.records.step_history import EFFECTS
+from django_belay.records.reserved import EFFECTS
 from django_belay.testing.embedded import Cluster, start_cluster
 from soak.backends import migrate
 from soak.bouncer import Bouncer, find_program

@@ -14,14 +14,7 @@ from django_belay.contract import payloads
 from django_belay.contract.actions import Action, Cancel, Erase, Retry
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
-from django_belay.contract.names import (
-    CANCEL_SIGNAL,
-    STATE_SIGNAL,
-    STEER_SIGNAL,
-    check_signal_key,
-    is_reserved,
-    job_scope,
-)
+from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.validation import check_number
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
@@ -31,15 +24,15 @@ from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.messages import send_once
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound
-from django_belay.records.messages import (
+from django_belay.records.messages import Inbox, has_continued, read_inherited_value
+from django_belay.records.reserved import (
+    CANCEL_SIGNAL,
+    HIDDEN_SIGNALS,
     INBOX_SCOPE,
     RECEIPT_SCOPE,
-    Inbox,
-    has_continued,
-    read_inherited_value,
+    STATE_SIGNAL,
 )
 from django_belay.records.shared_budget import shares_budget
-from django_belay.records.wait_record import HIDDEN_SIGNALS
 from django_belay.storage.base import Controlled, Storage
 from django_belay.utils.log import get_logger
 

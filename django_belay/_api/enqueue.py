@@ -30,7 +30,7 @@ from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput
 from django_belay.inputs.signatures import omit_defaults, read_signature
 from django_belay.records.debounce import is_next
-from django_belay.records.step_history import ENQUEUED
+from django_belay.records.reserved import ENQUEUED
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted, NewStep

@@ -16,12 +16,18 @@ from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.durable.waits.child_waits import encode_outcome
 from django_belay.exceptions import InvalidInput
-from django_belay.records.cleanup import CLEANUP
 from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
-from django_belay.records.fork import ORIGIN_KEY, cut_history
-from django_belay.records.messages import CONTINUATION_KEYS
-from django_belay.records.shared_budget import SHARED_KEY, get_ancestors, shares_budget, without_budget_keys
-from django_belay.records.step_history import CHILD
+from django_belay.records.fork import cut_history
+from django_belay.records.reserved import (
+    CHILD,
+    CLEANUP,
+    ORIGIN_KEY,
+    SHARED_KEY,
+    Place,
+    Trait,
+    select,
+)
+from django_belay.records.shared_budget import get_ancestors, shares_budget
 from django_belay.storage.base import NewStep
 
 
@@ -60,8 +66,8 @@ def _build_row(job: Job, point: str | None, budget: Budget) -> NewJob:
         raise InvalidInput(
             f"Job {job.id} shares an ancestor's budget, but a fork has no ancestors. Give the fork a budget."
         )
-    meta = without_budget_keys(job.meta) if isinstance(job.meta, dict) else {}
-    meta = {key: value for key, value in meta.items() if key not in CONTINUATION_KEYS}
+    meta = job.meta if isinstance(job.meta, dict) else {}
+    meta = {key: value for key, value in meta.items() if key not in select(Place.META, Trait.NOT_FORKED)}
     meta[ORIGIN_KEY] = {"job": job.id, "step": point}
     if budget.include_children or shares_budget(job) or is_descendant:
         meta[SHARED_KEY] = True

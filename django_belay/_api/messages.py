@@ -24,7 +24,8 @@ from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.messages import send_once
 from django_belay.exceptions import ConfigurationError, NoRecipient
-from django_belay.records.messages import MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox, digest
+from django_belay.records.messages import Inbox, digest
+from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
 Recipient: TypeAlias = NewJob | Callable[[], int | str]

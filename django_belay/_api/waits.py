@@ -6,7 +6,7 @@ from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.db import storage_for_client
-from django_belay.records.wait_record import WAIT_LIST
+from django_belay.records.reserved import WAIT_LIST
 
 
 def list_awaited_names(job: Job) -> list[str]:

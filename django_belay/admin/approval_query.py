@@ -10,8 +10,7 @@ from django.http import HttpRequest
 
 from django_belay import conf
 from django_belay.models import Step
-from django_belay.records.approval_record import ANSWER, REQUEST
-from django_belay.records.step_history import FAILED
+from django_belay.records.reserved import ANSWER, FAILED, REQUEST
 
 from .base import has_perm
 from .job_query import IdRange, JobListQuerySet, ScanResult

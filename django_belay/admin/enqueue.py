@@ -24,7 +24,7 @@ from django_belay.exceptions import BelayError, InvalidInput
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.parsing import clean
-from django_belay.records.step_history import ENQUEUED
+from django_belay.records.reserved import ENQUEUED
 from django_belay.registry import JobDefinition, Unique, registry
 
 from .actions.forms import JSONTextField

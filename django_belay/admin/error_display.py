@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 
 from django_belay.contract.error_entry import MAX_ENTRIES, OMITTED
 from django_belay.models import Job
+from django_belay.records.reserved import ERASED_MARKER
 
 from .payload import Payload, sanitize
 
@@ -53,7 +54,7 @@ def describe_error(entry: dict[str, Any]) -> str:
         return _("Job cancelled")
     number = entry.get("attempt")
     if type(number) is not int:  # Other SDKs may store arbitrary text here.
-        return _("Erased.") if entry.get("error") == "$erased" else _("Failed")
+        return _("Erased.") if entry.get("error") == ERASED_MARKER else _("Failed")
     return format_html(_("Attempt {number} failed"), number=number)
 
 
@@ -66,7 +67,7 @@ def describe_exception(exception: str) -> str:
 def get_error_message(entry: dict[str, Any]) -> Payload | None:
     """Return the error's message as an expandable payload, or ``None`` if it has no message."""
     parts = [entry.get("type"), entry.get("error"), entry.get("detail"), entry.get("reason")]
-    texts = [str(part) for part in parts if part and str(part) not in (*_ENGINE_ERRORS, "$erased")]
+    texts = [str(part) for part in parts if part and str(part) not in (*_ENGINE_ERRORS, ERASED_MARKER)]
     text = sanitize(": ".join(dict.fromkeys(texts)))
     if not text or type(entry.get(OMITTED)) is int:
         return None

@@ -10,16 +10,6 @@ from django_belay.exceptions import InvalidInput
 
 CHILDREN_SIGNAL: Final = "$children"
 STEER_SIGNAL: Final = "$steer"
-#: The value of ``ctx.publish()``, in the job's own scope. Only this SDK writes it.
-STATE_SIGNAL: Final = "$state"
-#: The reason given for cancelling a running job, which its ``errors`` cannot hold. Only this SDK writes it.
-CANCEL_SIGNAL: Final = "$cancel"
-#: Signal scopes in which this package keeps its own records. No job waits on them.
-ALERTS_SCOPE: Final = "$alerts"
-CRON_SCOPE: Final = "$cron"
-ON_FAILURE_SCOPE: Final = "$on_failure"
-#: The prefix of the steps that record the worker for each attempt of a Django task. The job's row does not.
-ATTEMPT_STEP: Final = "$attempt:"
 #: The limit for a signal's name and for its scope. Both share one index entry of at most 2,704 bytes.
 MAX_SIGNAL_KEY_BYTES: Final = 1_000
 
@@ -114,26 +104,6 @@ def spawn_key(parent_id: int, name: str, index: int) -> str:
 def spawn_key_prefix(parent_id: int, name: str) -> str:
     """Return the unique key prefix shared by the child jobs of one spawn call."""
     return f"$spawn:{parent_id}:{name}"
-
-
-def clear_step(name: str, occurrence: int) -> str:
-    """Return the name of the reserved step that records a cleared signal. Only this SDK writes it."""
-    return f"$clear:{name}:{occurrence}"
-
-
-def await_step(name: str, occurrence: int) -> str:
-    """Return the name of the reserved step that records the result of a job's nth wait for a signal."""
-    return f"$await:{name}:{occurrence}"
-
-
-def await_until_step(name: str, occurrence: int) -> str:
-    """Return the name of the reserved step that records the deadline of a job's nth wait for a signal."""
-    return f"$await:{name}:{occurrence}:until"
-
-
-def without_until(step: str) -> str:
-    """Return the name that both records of a wait share. Other names are unchanged."""
-    return step.removesuffix(":until") if step.startswith("$await:") else step
 
 
 def is_reserved(name: str) -> bool:

@@ -16,7 +16,8 @@ from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 from django_belay.parsing.settings import as_seconds
 from django_belay.records.debounce import make_call
-from django_belay.records.shared_budget import SHARED_KEY, without_budget_keys
+from django_belay.records.reserved import SHARED_KEY
+from django_belay.records.shared_budget import without_budget_keys
 from django_belay.registry import JobDefinition, JobOptions, Registry
 from django_belay.storage.base import Inserted
 

@@ -22,7 +22,7 @@ from django_belay._compat.cpython import discard_sent_exception, raise_in_thread
 from django_belay.contract.job import Job, Lease, Step
 from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import LeaseLost, Shutdown, Timeout
-from django_belay.records.cleanup import CLEANUP
+from django_belay.records.reserved import CLEANUP
 from django_belay.registry import JobDefinition
 
 # The exceptions that another thread can send to a run. They must not require arguments.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from django_belay.contract.job import NewJob
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.exceptions import BelayError
-from django_belay.records.debounce import NEXT
+from django_belay.records.reserved import DEBOUNCE_NEXT
 from django_belay.registry import registry
 from django_belay.storage.base import Inserted, JobFilter, Storage
 from django_belay.utils.log import get_logger
@@ -26,7 +26,7 @@ def warn_about_shared_keys(storage: Storage, jobs: Sequence[NewJob], inserted: S
         for job, result in zip(jobs, inserted, strict=True)
         if result.duplicate
         and job.unique_key
-        and not job.unique_key.startswith((DERIVED_PREFIX, NEXT))
+        and not job.unique_key.startswith((DERIVED_PREFIX, DEBOUNCE_NEXT))
         and job.kind not in _warned_kinds
     }
     if not skipped:

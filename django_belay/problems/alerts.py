@@ -23,7 +23,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay import conf
-from django_belay.contract.names import ALERTS_SCOPE
 from django_belay.engine.loop import Loop
 from django_belay.engine.supervisor.role import Role
 from django_belay.engine.supervisor.scheduler import TIMINGS_REFRESH
@@ -31,6 +30,7 @@ from django_belay.exceptions import BelayError
 from django_belay.problems.base import Link, Problem
 from django_belay.problems.rules import describe_outage, examine
 from django_belay.problems.tracker import Tracker
+from django_belay.records.reserved import ALERTS_SCOPE
 from django_belay.storage.base import Storage
 from django_belay.utils.log import get_logger
 

@@ -8,15 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Final
 
 from django_belay.contract.job import JSON, Step
-from django_belay.records.step_history import FAILED, read_header
-
-#: A request's ``prompt``, its deadline (``until``), the name of its ``form`` and any ``initial`` values.
-REQUEST: Final = "$approval:"
-#: The fields of the decision. The sender records it, or the job does after a timeout or a raw signal.
-ANSWER: Final = "$answer:"
+from django_belay.records.reserved import ANSWER, FAILED, REQUEST
+from django_belay.records.step_history import read_header
 
 
 def is_raw_answer(name: str, payload: JSON) -> bool:

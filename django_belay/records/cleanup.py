@@ -11,9 +11,8 @@ import re
 from typing import Final, NamedTuple
 
 from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.records.reserved import CLEANUP
 
-#: The prefix of a cleanup job's kind and unique key, and of the steps below.
-CLEANUP: Final = "$cleanup:"
 #: The step that marks a job as having cleanup code. A suffix names a step that the code is in.
 NEEDED: Final = CLEANUP + "needed"
 #: The step that precedes the first durable call of the cleanup. Its value is the cancellation's number.
@@ -37,7 +36,7 @@ class Cancellation(NamedTuple):
     @classmethod
     def handled_by(cls, kind: str, unique_key: str | None) -> Cancellation | None:
         """Return the cancellation that a job cleans up after, or ``None`` if it is not a cleanup job."""
-        match = re.fullmatch(r"\$cleanup:([0-9]+):([0-9]+)", unique_key or "")
+        match = re.fullmatch(re.escape(CLEANUP) + "([0-9]+):([0-9]+)", unique_key or "")
         return cls(int(match[1]), int(match[2])) if match and kind.startswith(CLEANUP) else None
 
     def continues(self, started: JSON, errors: JSON) -> bool:

@@ -1,11 +1,11 @@
 """How debounced jobs are stored. Only this SDK enqueues them, but any SDK can run them.
 
-A *call* is a ``held`` row with a ``NEXT`` key and no unique mode, so that inserting it locks nothing. Once it is
+A *call* is a ``held`` row with a ``DEBOUNCE_NEXT`` key and no unique mode, so that inserting it locks nothing. Once it is
 committed, it is merged into its key's waiting job or becomes that job. A key has at most two unfinished jobs:
 
-- The *current* job holds the ``CURRENT`` unique key, and is the only one that workers can claim. It takes calls
+- The *current* job holds the ``DEBOUNCE_CURRENT`` unique key, and is the only one that workers can claim. It takes calls
   until it starts.
-- The *next* job takes the calls after that. It holds the ``NEXT`` unique key, and stays ``held`` until the
+- The *next* job takes the calls after that. It holds the ``DEBOUNCE_NEXT`` unique key, and stays ``held`` until the
   current job has finished.
 
 PostgreSQL applies the same rules in ``merge_calls.sql``.
@@ -16,40 +16,36 @@ from __future__ import annotations
 import hashlib
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Final, TypeGuard
+from typing import TypeGuard
 
 from django_belay.contract.job import JSON, NewJob
-
-CURRENT: Final = "$debounce:"
-NEXT: Final = "$debounce-next:"
-#: The ``meta`` key of a call that holds its ``delay`` and ``max_delay`` in seconds. Merging removes it.
-DELAYS_KEY: Final = "$debounce"
+from django_belay.records.reserved import DEBOUNCE_CURRENT, DEBOUNCE_NEXT, DELAYS_KEY
 
 
 def make_call(job: NewJob, key: str, *, delay: float, max_delay: float | None) -> NewJob:
     """Return the row of a call. Each kind has its own keys."""
     digest = hashlib.sha256(f"{job.kind}\0{key}".encode()).hexdigest()[:32]
     meta = {**job.meta, DELAYS_KEY: {"delay": delay, "max_delay": max_delay}}
-    return replace(job, state="held", unique_key=NEXT + digest, meta=meta)
+    return replace(job, state="held", unique_key=DEBOUNCE_NEXT + digest, meta=meta)
 
 
 def is_next(unique_key: str | None) -> TypeGuard[str]:
     """Return whether a key belongs to a call or to a next job."""
-    return unique_key is not None and unique_key.startswith(NEXT)
+    return unique_key is not None and unique_key.startswith(DEBOUNCE_NEXT)
 
 
 def is_debounced(unique_key: str | None) -> TypeGuard[str]:
-    return unique_key is not None and unique_key.startswith((CURRENT, NEXT))
+    return unique_key is not None and unique_key.startswith((DEBOUNCE_CURRENT, DEBOUNCE_NEXT))
 
 
 def current_key(unique_key: str) -> str:
     """Return the key of the current job, given either of the two keys."""
-    return CURRENT + unique_key.partition(":")[2]
+    return DEBOUNCE_CURRENT + unique_key.partition(":")[2]
 
 
 def next_key(unique_key: str) -> str:
     """Return the key of the next job, given either of the two keys."""
-    return NEXT + unique_key.partition(":")[2]
+    return DEBOUNCE_NEXT + unique_key.partition(":")[2]
 
 
 def get_due_time(delays: JSON, *, first_call_at: datetime, now: datetime) -> datetime:

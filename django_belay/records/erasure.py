@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from django_belay.contract.json_value import json_text
 from django_belay.exceptions import PayloadErased
+from django_belay.records.reserved import ERASED_MARKER
 
-ERASED: Final = {"$erased": True}
+ERASED: Final = {ERASED_MARKER: True}
 #: The placeholder encoded for step values and job results.
-ERASED_TEXT: Final = '{"$erased":true}'
+ERASED_TEXT: Final = json_text(ERASED)
 
 
 def check_input_not_erased(job_id: int, input: Any) -> None:

@@ -7,22 +7,23 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from django_belay.contract.job import Job, Step
-from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, without_until
+from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
 from django_belay.exceptions import InvalidInput
 from django_belay.records import cleanup
-from django_belay.records.approval_record import ANSWER, REQUEST
-from django_belay.records.step_history import (
-    CHILD,
+from django_belay.records.reserved import (
+    ANSWER,
+    AWAIT,
     COST,
     FAILED,
+    REQUEST,
     RETRY,
+    SLEEP,
     STARTED,
-    described_steps,
-    read_header,
+    Place,
+    Trait,
+    select,
 )
-
-#: The ``meta`` key with the ``job`` and the ``step`` that a job was forked from.
-ORIGIN_KEY: Final = "$forked_from"
+from django_belay.records.step_history import described_steps, read_header, without_until
 
 _MAX_CHOICES: Final = 30
 
@@ -37,18 +38,18 @@ def list_points(job: Job, steps: Sequence[Step]) -> dict[str, int]:
                 points.setdefault(_call_name(name), index)
     for name in failed_steps(job):
         points.setdefault(name, len(steps))
-    internal = {f"$await:{signal}" for signal in (CHILDREN_SIGNAL, *_approvals(steps))}
+    internal = {f"{AWAIT}{signal}" for signal in (CHILDREN_SIGNAL, *_approvals(steps))}
     return {name: index for name, index in points.items() if name.rpartition(":")[0] not in internal}
 
 
 def get_point(record: str) -> str | None:
     """Return the call to fork from so that a record is made again, or ``None`` if a fork cannot start there."""
     name = _call_name(record)
-    return name if _is_call(name) and not name.startswith(f"$await:{CHILDREN_SIGNAL}:") else None
+    return name if _is_call(name) and not name.startswith(f"{AWAIT}{CHILDREN_SIGNAL}:") else None
 
 
 def _is_call(name: str) -> bool:
-    return not is_reserved(name) or name.startswith(("$await:", "$sleep:", "$spawn:"))
+    return not is_reserved(name) or name.startswith(select(Place.STEP, Trait.FORK_POINT))
 
 
 def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str | None, list[Step]]:
@@ -84,9 +85,9 @@ def _is_kept(step: Step, recorded: Collection[str]) -> bool:
         # A task's marker makes other tasks wait until it starts, but a fork can schedule them differently.
         header = read_header(step)
         return header is not None and header.arguments is not None
-    if step.name.startswith("$await:"):  # A wait without an outcome starts again, with a new deadline.
+    if step.name.startswith(AWAIT):  # A wait without an outcome starts again, with a new deadline.
         return _call_name(step.name) in recorded
-    return not step.name.startswith((ATTEMPT_STEP, CHILD, cleanup.CLEANUP, COST, RETRY))
+    return not step.name.startswith(select(Place.STEP, Trait.NOT_FORKED))
 
 
 def _approvals(steps: Sequence[Step]) -> list[str]:
@@ -130,9 +131,9 @@ def _resolve(job: Job, points: Collection[str], name: str) -> str:
 
 def _is_short_for(name: str, point: str) -> bool:
     """Return whether ``name`` is ``point`` without its prefix, its enclosing steps or any of its numbers."""
-    if point.startswith("$await:"):
+    if point.startswith(AWAIT):
         point = "#".join(point.rsplit(":", 1))
-    elif point.startswith("$sleep:") and not re.search(r"#\d+$", point):
+    elif point.startswith(SLEEP) and not re.search(r"#\d+$", point):
         point += "#1"
     wanted = name.split("/")
     parts = re.sub(r"^(\$\w+:)+", "", point).split("/")[-len(wanted) :]

@@ -2,8 +2,8 @@
 
 A job's *address* is its unique key, if finishing releases the key. Any other job's address is derived from its
 ID, and becomes the unique key of its continuations. An unread message is a row in ``INBOX_SCOPE`` that is named
-``<prefix><number>:<message ID>``, so the messages of an address are adjacent and in order. Keep this module in
-sync with ``_last_job.sql``, ``_may_receive.sql`` and ``erase_payload.sql``.
+``<prefix><number>:<message ID>``, so the messages of an address are adjacent and in order. A receipt is named
+``<prefix><message ID>``. Keep this module in sync with ``_last_job.sql``, ``_may_receive.sql`` and ``erase_payload.sql``.
 """
 
 from __future__ import annotations
@@ -14,25 +14,21 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from django_belay.contract.job import JSON, Job, NewJob, Signal
-from django_belay.contract.names import STATE_SIGNAL, job_scope
+from django_belay.contract.names import job_scope
 from django_belay.exceptions import Interrupt
 from django_belay.records.debounce import current_key, is_next
+from django_belay.records.reserved import (
+    CONTINUED_MARKER,
+    FIRST_KEY,
+    INBOX_SCOPE,
+    JOB_ADDRESS,
+    PREVIOUS_KEY,
+    STATE_SIGNAL,
+)
 
-INBOX_SCOPE: Final = "$inbox"
-#: Has a row named ``<prefix><message ID>`` for each message that has an idempotency key or a reply.
-RECEIPT_SCOPE: Final = "$receipt"
-#: The signal, in ``Inbox.scope``, that wakes a job when a message has been stored.
-MESSAGE_SIGNAL: Final = "$message"
-#: The ``meta`` key of a continuation that holds the ID of the first job in its series.
-FIRST_KEY: Final = "$first_job"
-#: The ``meta`` key of a continuation that holds the ``job`` that it continues and its ``number``, counted from 1.
-PREVIOUS_KEY: Final = "$continues"
-#: The ``meta`` keys that make a job a continuation. ``STATE_SIGNAL`` holds the published value that it inherits.
-CONTINUATION_KEYS: Final = (FIRST_KEY, PREVIOUS_KEY, STATE_SIGNAL)
 #: The result of a job that called ``continue_as_new()``.
-CONTINUED: Final = b'{"$continued":true}'
+CONTINUED: Final = b'{"%b":true}' % CONTINUED_MARKER.encode()
 
-_JOB_ADDRESS: Final = "$job:"
 _START_COLUMNS: Final = (
     "kind", "queue", "input", "meta", "priority", "max_attempts", "partition_key", "unique_key", "unique_mode",
     "budget_usd_micros", "budget_tokens",
@@ -58,12 +54,12 @@ class Inbox:
     @classmethod
     def of_id(cls, job_id: int) -> Inbox:
         """Return the inbox of a job that has no unique key."""
-        return cls(f"{_JOB_ADDRESS}{job_id}", job_id)
+        return cls(f"{JOB_ADDRESS}{job_id}", job_id)
 
     @property
     def job_id(self) -> int | None:
         """The ID that the address is derived from, if any."""
-        return self.first_id if self.address.startswith(_JOB_ADDRESS) else None
+        return self.first_id if self.address.startswith(JOB_ADDRESS) else None
 
     @property
     def prefix(self) -> str:
@@ -84,7 +80,7 @@ class Continuation(dict[str, bool]):
     """What a job's function returns, to middleware and the engine, after ``continue_as_new()``."""
 
     def __init__(self, job: NewJob) -> None:
-        super().__init__({"$continued": True})
+        super().__init__({CONTINUED_MARKER: True})
         self.job = job
 
 

@@ -8,15 +8,9 @@ the check in §8.2 applies to the total. Keep this module in sync with ``find_pr
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
 from django_belay.contract.job import JSON, Job, RunStatus
-from django_belay.records.cleanup import CLEANUP
-
-#: Set to true on a job whose budget includes its descendants.
-SHARED_KEY: Final = "$budget_shared"
-#: Set on each descendant to the IDs of those jobs.
-ANCESTORS_KEY: Final = "$budget_ancestors"
+from django_belay.records.reserved import ANCESTORS_KEY, CLEANUP, SHARED_KEY
 
 
 def shares_budget(job: Job) -> bool:

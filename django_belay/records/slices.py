@@ -23,11 +23,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, TypeAlias
 
 from django_belay.contract.admission import Rate, window_start
+from django_belay.records.reserved import MIRROR, SLICE
 
 #: The contract's windows are pruned at this age (§8.7).
 RATE_TTL: Final = timedelta(days=1)
-#: The buckets of slices and mirrors start with this.
-PREFIX: Final = "$"
 # Slices from a clock that is further ahead than this and a period are ignored, so that they cannot block a queue.
 _MAX_SKEW_MS: Final = 60_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -51,7 +50,7 @@ class Slices:
         lifetime_ms = period_ms + get_margin(rate) // timedelta(milliseconds=1)
         self.rate, self.bucket = rate, rate.bucket(queue)
         name = f"{'key' if rate.per_key else 'all'}:{rate.period_s}:{json.dumps(self.bucket)}"
-        self.slice_prefix, self.mirror = f"{PREFIX}slice:{name}:", f"{PREFIX}mirror:{name}"
+        self.slice_prefix, self.mirror = f"{SLICE}{name}:", f"{MIRROR}{name}"
         self.window, self.mirror_offset = window_start(now, rate.period_s), period_ms + lifetime_ms
         self.slice = (now_ms // width_ms + 1) * width_ms + lifetime_ms
         self.slice_range = (now_ms + 1, self.slice + period_ms + _MAX_SKEW_MS)

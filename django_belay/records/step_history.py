@@ -1,6 +1,6 @@
 """The records that tie steps to the calls that made them. Only this SDK writes and reads them.
 
-The contract identifies a step by its name alone (§8.2). A ``@step`` result, and each reserved step named here,
+The contract identifies a step by its name alone (§8.2). A ``@step`` result, and a reserved step that describes a call,
 is stored as ``{"$call": header, "value": value}``, where the header says which call the record belongs to.
 """
 
@@ -13,54 +13,17 @@ from typing import Any, Final
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Step
-from django_belay.records.cleanup import CLEANUP
+from django_belay.records.reserved import (
+    AWAIT,
+    CLEAR,
+    FAILED,
+    HEADER_MARKER,
+    NESTED,
+    RETRY,
+)
 from django_belay.utils.masking import mask_secrets
 
-#: A ``@step`` call or a concurrent task that has started to make durable calls of its own.
-STARTED: Final = "$started:"
-#: A link from a ``ctx`` call inside a step to its record. The value has the record's ``step`` and ``number``.
-NESTED: Final = "$nested:"
-#: A ``@step`` call's ``error`` that the job caught, or the time (``cancelled_after``) at which it cancelled it.
-FAILED: Final = "$failed:"
-#: A failed attempt of a ``@step`` call, with its ``error`` and the end of its backoff (``until``).
-RETRY: Final = "$retry:"
-#: A cost that is not stored with its step's value. The suffix is a number, or ``pending`` if the cost function
-#: failed and ``late`` once a retry has charged it.
-COST: Final = "$cost:"
-#: Marks a free step that ran in a transaction, so that a later run can tell that it was rolled back.
-TRANSACTION: Final = "$transaction:"
-#: The result of ``patched()``.
-PATCH: Final = "$patch:"
-#: A fork's copy of the outcome of one of the original job's children.
-CHILD: Final = "$child:"
-#: The failures among the child jobs of one wait, if the job continued after them.
-CHILD_FAILURES: Final = "$children:"
-#: The end of a sleep or of a wait for child jobs, if it had to be ordered among other outcomes.
-WOKE: Final = "$woke:"
-#: The results of the enqueues, events, published values and messages since the job's last durable call.
-EFFECTS: Final = "$effects:"
-#: A message that a cancelled task had received, and that was returned to the queue.
-RETURNED: Final = "$returned:"
-#: Not a record: the prefix of the unique key that a job gives to a job that it enqueues.
-ENQUEUED: Final = "$enqueue:"
-#: A link from a ``ctx.call()`` to its spawn, with a digest of the child job's ``input``.
-CALLED: Final = f"{NESTED}$call:"
-#: A marker that only earlier releases wrote, for a signal wait beside a concurrent sleep.
-EARLY_WAKE: Final = "$wake:"
-#: The prefixes of the records that ``handle.steps()`` and the admin omit.
-HIDDEN: Final = (
-    CLEANUP,
-    STARTED,
-    NESTED,
-    TRANSACTION,
-    CHILD,
-    CHILD_FAILURES,
-    WOKE,
-    EFFECTS,
-    RETURNED,
-    EARLY_WAKE,
-)
-
+_HEADER_START: Final = b'{"%b":{' % HEADER_MARKER.encode()
 _MAX_PATH_LENGTH: Final = 255
 
 
@@ -94,12 +57,12 @@ class Header:
             fields["args"] = self.arguments
         if self.observed:
             fields["after"] = list(self.observed)
-        return {"$call": fields, "value": value}
+        return {HEADER_MARKER: fields, "value": value}
 
 
 def unwrap(data: JSON) -> JSON:
     """Return a decoded step value without its header, if it has one."""
-    return data["value"] if isinstance(data, dict) and data.keys() == {"$call", "value"} else data
+    return data["value"] if isinstance(data, dict) and data.keys() == {HEADER_MARKER, "value"} else data
 
 
 def plain_value(name: str, data: JSON) -> JSON:
@@ -115,9 +78,9 @@ def read_value(step: Step) -> JSON:
 
 
 def read_header(step: Step) -> Header | None:
-    if step.value is None or step.value[:10] != b'{"$call":{':
+    if step.value is None or not step.value.startswith(_HEADER_START):
         return None
-    fields = envelope.decode(step.value)["$call"]
+    fields = envelope.decode(step.value)[HEADER_MARKER]
     return Header(
         parents=tuple(fields.get("in", ())),
         call=fields.get("name", ""),
@@ -132,6 +95,26 @@ def described_steps(step: Step) -> Iterator[str]:
     yield step.name
     if step.name.startswith(NESTED):
         yield read_value(step)["step"]
+
+
+def clear_step(name: str, occurrence: int) -> str:
+    """Return the name of the reserved step that records a cleared signal."""
+    return f"{CLEAR}{name}:{occurrence}"
+
+
+def await_step(name: str, occurrence: int) -> str:
+    """Return the name of the reserved step that records the result of a job's nth wait for a signal."""
+    return f"{AWAIT}{name}:{occurrence}"
+
+
+def await_until_step(name: str, occurrence: int) -> str:
+    """Return the name of the reserved step that records the deadline of a job's nth wait for a signal."""
+    return f"{AWAIT}{name}:{occurrence}:until"
+
+
+def without_until(step: str) -> str:
+    """Return the name that both records of a wait share. Other names are unchanged."""
+    return step.removesuffix(":until") if step.startswith(AWAIT) else step
 
 
 def join_path(parent: str, name: str) -> str:

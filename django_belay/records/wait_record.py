@@ -13,22 +13,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
-from django_belay.contract.names import await_until_step, job_scope, read_scopes
-from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, iso
-from django_belay.records.messages import MESSAGE_SIGNAL
-
-WAIT_LIST: Final = "$waits"
-#: The prefix of the scopes that contain subscriptions.
-SUBSCRIPTIONS: Final = "$waiters:"
-#: The signal, in the job's scope, that records that an operator rescheduled an awaiting job. Its payload has the
-#: new ``ready_at``, and the ``next_seq`` of the job's steps, which tells the current waits from later ones.
-FORCED_TIMEOUT: Final = "$timeout"
-#: The signals that are not listed to users.
-HIDDEN_SIGNALS: Final = (ANY_SIGNAL, WAIT_LIST, FORCED_TIMEOUT, MESSAGE_SIGNAL)
+from django_belay.contract.names import job_scope, read_scopes
+from django_belay.contract.outcome import Awaiting, iso
+from django_belay.records.reserved import (
+    AWAIT,
+    SUBSCRIPTIONS,
+    WAIT_LIST,
+)
+from django_belay.records.step_history import await_until_step
 
 
 def recorded_wait(
@@ -113,7 +108,7 @@ def latest_newer_than(name: str, steps: Iterable[tuple[str, bytes | None]]) -> d
 
 
 def _parse_wait_number(name: str, step: str) -> int | None:
-    number = step.removeprefix(f"$await:{name}:").removesuffix(":until")
+    number = step.removeprefix(f"{AWAIT}{name}:").removesuffix(":until")
     if not number.isascii() or not number.isdigit() or len(number) > 9:
         return None
     return int(number) if step == await_until_step(name, int(number)) else None

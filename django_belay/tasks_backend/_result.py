@@ -15,8 +15,8 @@ from django_belay.contract import envelope
 from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.contract.error_entry import STORED_CLASS_PATHS
 from django_belay.contract.job import Job, Step
-from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State
+from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskError, TaskResult, TaskResultStatus
 
 #: The ``meta`` key that holds the ``TASKS`` alias through which a task was enqueued.

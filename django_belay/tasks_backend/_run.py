@@ -15,7 +15,6 @@ from django_belay._compat.django import set_return_value
 from django_belay.contract import envelope
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.job import Job, Step
-from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
@@ -23,6 +22,7 @@ from django_belay.engine.execution.runner import snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.inputs import InputCodec
 from django_belay.inputs.signatures import read_signature
+from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskContext, task_signals, to_json

@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_belay import client as belay
 from django_belay.contract.job import Job
 from django_belay.contract.names import CHILDREN_SIGNAL
-from django_belay.records.messages import MESSAGE_SIGNAL
+from django_belay.records.reserved import MESSAGE_SIGNAL
 from tests.admin.helpers import act
 from tests.admin.test_detail import HOSTILE, read
 from tests.app import jobs

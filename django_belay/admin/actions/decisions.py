@@ -15,9 +15,9 @@ from django_belay.contract.names import spawn_step
 from django_belay.exceptions import JobNotFound
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, Step
-from django_belay.records import fork
-from django_belay.records.approval_record import ANSWER
+from django_belay.records import reserved
 from django_belay.records.messages import read_link
+from django_belay.records.reserved import ANSWER
 
 #: Limits on the jobs that are read one by one, and on those that are searched together.
 MAX_PREDECESSORS: Final = 20
@@ -62,7 +62,7 @@ def find_decided_predecessor(job: JobRow) -> int | None:
 
 def _get_origin(job: JobRow) -> int | None:
     match job.meta:
-        case {fork.ORIGIN_KEY: {"job": int(origin_id)}}:
+        case {reserved.ORIGIN_KEY: {"job": int(origin_id)}}:
             return origin_id
     return None
 

@@ -32,7 +32,7 @@ from django_belay.exceptions import EnqueueError
 from django_belay.models import Job, Signal
 from django_belay.parsing import clean, parse_integer, parse_json, parse_name
 from django_belay.records.approval_record import is_raw_answer
-from django_belay.records.wait_record import WAIT_LIST
+from django_belay.records.reserved import WAIT_LIST
 
 #: An action's cleaned form data. It must be JSON-serializable to be carried between requests.
 ActionParams: TypeAlias = dict[str, Any]

@@ -20,7 +20,7 @@ from django_belay.contract.job import RunStatus
 from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.contract.settlement import DOOMED
 from django_belay.models import Job
-from django_belay.records.messages import MESSAGE_SIGNAL
+from django_belay.records.reserved import MESSAGE_SIGNAL
 from django_belay.records.shared_budget import get_ancestors, shares_budget
 
 

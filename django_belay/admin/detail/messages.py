@@ -11,7 +11,8 @@ from django_belay.admin.payload import decode
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
 from django_belay.models import Signal
-from django_belay.records.messages import CONTINUED, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox
+from django_belay.records.messages import CONTINUED, Inbox
+from django_belay.records.reserved import AWAIT, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.records.step_history import unwrap
 
 from .queries import HistoryPage, read_signal_rows
@@ -51,7 +52,7 @@ def read_replies(job: Any, history: HistoryPage) -> Sequence[dict[str, Any]]:
 
 def _list_received(history: HistoryPage) -> Iterator[str]:
     for row in history.steps:
-        if row["name"].startswith(f"$await:{MESSAGE_SIGNAL}:"):
+        if row["name"].startswith(f"{AWAIT}{MESSAGE_SIGNAL}:"):
             match unwrap(decode(row["content"])):
                 case {"payload": {"id": str(message_id)}}:
                     yield message_id

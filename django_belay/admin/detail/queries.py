@@ -21,14 +21,21 @@ from django_belay.admin.payload import MAX_BYTES, format_full_value
 from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.names import STATE_SIGNAL, job_scope, read_scopes, without_until
+from django_belay.contract.names import job_scope, read_scopes
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
-from django_belay.records.approval_record import ANSWER, REQUEST
-from django_belay.records.step_history import HIDDEN, plain_value
-from django_belay.records.wait_record import HIDDEN_SIGNALS, WAIT_LIST
+from django_belay.records.reserved import (
+    ANSWER,
+    AWAIT,
+    HIDDEN_SIGNALS,
+    HIDDEN_STEPS,
+    REQUEST,
+    STATE_SIGNAL,
+    WAIT_LIST,
+)
+from django_belay.records.step_history import plain_value, without_until
 
 #: The columns of a job that require the permission ``view_job_payload``.
 PAYLOADS: Final = ("input", "meta", "result", "errors")
@@ -186,7 +193,7 @@ def _children(job_id: int) -> ChildSummary:
 
 
 def _visible_steps(job_id: int) -> QuerySet[Step]:
-    return Step.objects.filter(*(~Q(name__startswith=prefix) for prefix in HIDDEN), job_id=job_id)
+    return Step.objects.filter(*(~Q(name__startswith=prefix) for prefix in HIDDEN_STEPS), job_id=job_id)
 
 
 def _steps(job_id: int, with_payloads: bool) -> Any:
@@ -238,8 +245,8 @@ def _approvals(job_id: int, names: Sequence[str]) -> frozenset[str]:
 
 def get_request_id(name: str) -> str:
     """Return the ID of the approval request that a step or signal with this name would belong to."""
-    if name.startswith("$await:"):
-        return without_until(name).removeprefix("$await:").rpartition(":")[0]
+    if name.startswith(AWAIT):
+        return without_until(name).removeprefix(AWAIT).rpartition(":")[0]
     return name.removeprefix(REQUEST).removeprefix(ANSWER)
 
 

@@ -32,11 +32,10 @@ from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope,
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE, STATES
 from django_belay.models import Job
-from django_belay.records import fork, messages
+from django_belay.records import reserved
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.debounce import current_key, is_debounced, is_next, next_key
-from django_belay.records.messages import MESSAGE_SIGNAL
-from django_belay.records.step_history import RETRY
+from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY
 
 from .queries import PAYLOADS, ChildSummary, HistoryPage, count_states, get_urgency, read_most_urgent
 from .step_display import describe_internal_step
@@ -303,9 +302,9 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
     if job.parent_id is not None:
         rows.append((_("Parent"), _parent(job, urls)))
     match None if "meta" in job.get_deferred_fields() else job.meta:
-        case {fork.ORIGIN_KEY: {"job": int(origin)}}:
+        case {reserved.ORIGIN_KEY: {"job": int(origin)}}:
             rows.append((_("Forked from"), link(str(origin), "job_change", origin)))
-        case {messages.PREVIOUS_KEY: {"job": int(previous)}}:
+        case {reserved.PREVIOUS_KEY: {"job": int(previous)}}:
             rows.append((_("Continuation of"), link(str(previous), "job_change", previous)))
     if cancellation := Cancellation.handled_by(job.kind, job.unique_key):
         rows.append((_("Cleanup of"), link(str(cancellation.job_id), "job_change", cancellation.job_id)))

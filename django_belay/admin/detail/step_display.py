@@ -16,7 +16,7 @@ from django_belay.admin.formatting import format_time, format_timestamp, parse_t
 from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL, sleep_step
-from django_belay.records.messages import MESSAGE_SIGNAL
+from django_belay.records.reserved import MESSAGE_SIGNAL
 from django_belay.records.step_history import plain_value
 
 NO_VALUE: Final = object()

@@ -23,9 +23,7 @@ from django_belay.admin.formatting import format_cost, format_time, format_token
 from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import (
-    CANCEL_SIGNAL,
     CHILDREN_SIGNAL,
-    STATE_SIGNAL,
     STEER_SIGNAL,
     is_reserved,
     job_scope,
@@ -33,8 +31,8 @@ from django_belay.contract.names import (
 )
 from django_belay.contract.settlement import DOOMED
 from django_belay.models import Job
-from django_belay.records.approval_record import ANSWER, REQUEST
 from django_belay.records.fork import failed_steps, get_point
+from django_belay.records.reserved import ANSWER, CANCEL_SIGNAL, REQUEST, SPAWN, STATE_SIGNAL
 from django_belay.records.step_history import unwrap
 
 from .messages import read_replies, read_unread
@@ -330,7 +328,7 @@ class Timeline:
     def _unlinked_children(self) -> Iterator[TimelineEntry]:
         """Yield an entry for child jobs without a spawn step (from another SDK or an interrupted spawn)."""
         children = self.history.children
-        stem = f"$spawn:{self.job.pk}:"
+        stem = f"{SPAWN}{self.job.pk}:"
         unlinked = [child for child in children.sample if not (child.unique_key or "").startswith(stem)]
         if unlinked and self.history.covers(children.first_at):
             text = ngettext("Enqueued {count} child job", "Enqueued {count} child jobs", children.total)

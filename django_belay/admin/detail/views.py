@@ -29,11 +29,12 @@ from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
 from django_belay.admin.urls import JobUrls, parse_digits
-from django_belay.contract.names import STATE_SIGNAL, job_scope
+from django_belay.contract.names import job_scope
 from django_belay.exceptions import BelayError
 from django_belay.models import Job, retrying_condition
 from django_belay.records.erasure import ERASED
-from django_belay.records.messages import CONTINUATION_KEYS, CONTINUED
+from django_belay.records.messages import CONTINUED
+from django_belay.records.reserved import STATE_SIGNAL, Place, Trait, select
 
 from .buttons import JobButtons
 from .limits import describe_obstacle
@@ -223,7 +224,7 @@ def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, 
         payloads.append((_("Input"), build_payload(job.input, url=url)))
     meta = job.meta
     if isinstance(meta, dict):  # A continuation's own keys are shown elsewhere on the page.
-        meta = {key: value for key, value in meta.items() if key not in CONTINUATION_KEYS}
+        meta = {key: value for key, value in meta.items() if key not in select(Place.META, Trait.HIDDEN)}
     if meta != {}:
         payloads.append((_("Meta"), build_payload(meta, url=urls.value(job.pk, "meta"))))
     return payloads

@@ -10,6 +10,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from django_belay.exceptions import ConfigurationError
+from django_belay.records.reserved import CELERY_TASK
 
 if TYPE_CHECKING:
     from django_belay.conf._celery import CelerySettings
@@ -46,4 +47,4 @@ def start_celery_worker() -> None:
 
 def unique_key(task_id: str) -> str:
     """Return the key of a task's job. It is also the scope of the signals that hold the task's state."""
-    return f"celery:{task_id}"
+    return f"{CELERY_TASK}{task_id}"

@@ -21,7 +21,6 @@ from django.apps import apps
 from django_belay import conf
 from django_belay._api import enqueue
 from django_belay.contract.job import NewJob
-from django_belay.contract.names import CRON_SCOPE
 from django_belay.contrib.celery import beat
 from django_belay.contrib.celery.beat_timing import describe_timing, find_timing
 from django_belay.contrib.celery.current import scheduled_enqueue
@@ -29,6 +28,7 @@ from django_belay.engine.supervisor.scheduler import TIMINGS_REFRESH
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import Unavailable
 from django_belay.parsing.cron import Interval, Schedule, parse_schedule
+from django_belay.records.reserved import BEAT_RUN, CRON_SCOPE
 from django_belay.storage.base import CronRow, Storage
 
 ENTRIES_SIGNAL = "beat entries"
@@ -176,7 +176,7 @@ class History:
         if not is_fixed:
             # A host that has been replaced would choose another slot, but it knows the same previous one.
             previous = int(self._slots[name].timestamp() * 1000) if name in self._slots else ""
-            job = replace(job, unique_key=f"celery-beat:{previous}:{name}")
+            job = replace(job, unique_key=f"{BEAT_RUN}{previous}:{name}")
         while True:
             try:
                 self.save()

@@ -12,7 +12,6 @@ from django.apps import apps
 from django.db import DatabaseError, close_old_connections, connections
 
 from django_belay import conf
-from django_belay.contract.names import CRON_SCOPE
 from django_belay.contrib.celery import beat
 from django_belay.contrib.celery.beat_history import History
 from django_belay.contrib.celery.beat_scheduler import DefaultScheduler, HostedMixin
@@ -22,6 +21,7 @@ from django_belay.engine.supervisor.role import Role
 from django_belay.engine.supervisor.scheduler import MAX_CLOCK_SKEW
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import ConfigurationError
+from django_belay.records.reserved import CRON_SCOPE
 from django_belay.storage.base import Storage
 
 HOST_SIGNAL = "beat host"

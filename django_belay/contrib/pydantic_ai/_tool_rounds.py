@@ -13,7 +13,8 @@ from django_belay.engine.durable.calls.frames import Frame
 from django_belay.engine.durable.history.fingerprints import fingerprint_argument
 from django_belay.engine.durable.history.index import History
 from django_belay.exceptions import ConfigurationError
-from django_belay.records.step_history import FAILED, STARTED, join_path
+from django_belay.records.reserved import FAILED, STARTED
+from django_belay.records.step_history import join_path
 
 
 def get_prompt(call: ToolCallPart) -> str:

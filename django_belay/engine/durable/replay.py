@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeAlias, cast
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Job, Lease, Step
-from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, sleep_step
+from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.index import History
@@ -32,8 +32,8 @@ from django_belay.exceptions import (
     Park,
     Snooze,
 )
-from django_belay.records.cleanup import CLEANUP
-from django_belay.records.step_history import HIDDEN, PATCH, read_header
+from django_belay.records.reserved import ATTEMPT_STEP, CLEANUP, CLEAR, HIDDEN_STEPS, PATCH, SPAWN
+from django_belay.records.step_history import read_header
 from django_belay.storage.base import NewStep, Storage
 from django_belay.utils.masking import mask_secrets
 
@@ -277,13 +277,13 @@ class ReplaySteps(Steps):
     def find(self, name: str) -> Step | None:
         """Return a reserved step. Stop the replay at an unrecorded ``spawn()`` or ``clear_signal()``."""
         step = super().find(name)
-        if step is None and name.startswith(("$spawn:", "$clear:")):
+        if step is None and name.startswith((SPAWN, CLEAR)):
             self._stopper.stop(_describe_unrecorded(name))
         return step
 
     def record_once(self, name: str, value: Any) -> Any:
         """Stop the replay instead of recording a step, unless the step is only a marker."""
-        if not name.startswith((*HIDDEN, PATCH)):
+        if not name.startswith((*HIDDEN_STEPS, PATCH)):
             self._stopper.stop(_describe_unrecorded(name))
         self.remember(name, envelope.encode(value))
         return value

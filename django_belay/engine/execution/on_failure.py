@@ -15,12 +15,12 @@ from typing import Any
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.names import ON_FAILURE_SCOPE
 from django_belay.contract.outcome import Failed
 from django_belay.engine.rows import RowBuilder
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError, JobNotFound, NotSupportedByProfile, Unavailable
+from django_belay.records.reserved import ON_FAILURE_KEY, ON_FAILURE_SCOPE
 from django_belay.storage.base import Ack, inherit_meta
 
 # If the reclaiming sweeper knew the kind, the option only applies when it was being deployed at the time.
@@ -68,7 +68,7 @@ def _build_follow_up(services: Services, job_id: int, kind: str, on_failure: str
     return builder.make(
         value,
         dump_jsonb(value),
-        unique_key=f"$on_failure:{job_id}:{definition.kind}",
+        unique_key=f"{ON_FAILURE_KEY}{job_id}:{definition.kind}",
         unique_mode="incomplete",
     )
 

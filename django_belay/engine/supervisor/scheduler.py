@@ -12,12 +12,12 @@ from datetime import datetime, timedelta
 from typing import TypeAlias
 
 from django_belay.contract.job import JSON, NewJob
-from django_belay.contract.names import CRON_SCOPE
 from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, NotSupportedByProfile, Unavailable
 from django_belay.parsing.cron import CATCH_UP, CatchUp, Interval, due_slots, parse_schedule
+from django_belay.records.reserved import CRON_SCOPE
 from django_belay.storage.base import CronRow, Inserted, Storage
 
 #: Builds a schedule's job without its slot, or raises if the schedule is invalid.

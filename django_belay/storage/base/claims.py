@@ -10,7 +10,7 @@ from typing import Protocol, TypeAlias
 from django_belay.contract.admission import Limits
 from django_belay.contract.job import JSON, Job, Lease, LeaseKey, NewJob
 from django_belay.contract.state import State
-from django_belay.records.fork import ORIGIN_KEY
+from django_belay.records.reserved import ORIGIN_KEY
 from django_belay.records.shared_budget import without_budget_keys
 from django_belay.storage.base.acks import Ack, AckResult
 from django_belay.storage.base.marks import local, read, write

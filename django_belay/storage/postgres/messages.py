@@ -9,7 +9,8 @@ from functools import partial
 from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
 from django_belay.contract.state import is_terminal
 from django_belay.exceptions import Contended
-from django_belay.records.messages import MESSAGE_SIGNAL, Inbox, message_record
+from django_belay.records.messages import Inbox, message_record
+from django_belay.records.reserved import MESSAGE_SIGNAL
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
 from django_belay.storage.postgres.locks import lock

@@ -9,6 +9,7 @@ from django_belay.contract.state import State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.records import slices
+from django_belay.records.reserved import Lifetime, Place, select
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.utils.log import get_logger
 
@@ -35,10 +36,16 @@ class RetentionMixin(StoreMixin):
         return deleted
 
     def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int:
-        return len(self.session.run("prune_signals", {"older_than": older_than, "limit": limit}))
+        kept = {
+            "kept_with_job": list(select(Place.SIGNAL, Lifetime.JOB)),
+            "kept_while_unfinished": list(select(Place.SCOPE, Lifetime.UNFINISHED)),
+            "kept_for_recipient": list(select(Place.SCOPE, Lifetime.RECIPIENT)),
+        }
+        return len(self.session.run("prune_signals", {**kept, "older_than": older_than, "limit": limit}))
 
     def prune_rate(self, *, older_than: datetime) -> int:
-        params = {"prefix": slices.PREFIX, "expired_before": slices.get_prune_cutoff(older_than)}
+        prefixes = list(select(Place.RATE, Lifetime.LIMIT))
+        params = {"prefixes": prefixes, "expired_before": slices.get_prune_cutoff(older_than)}
         return len(self.session.run("prune_rate", {**params, "older_than": int(older_than.timestamp())}))
 
     def prune_nodes(self, *, older_than: datetime) -> int:

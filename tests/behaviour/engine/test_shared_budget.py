@@ -11,7 +11,7 @@ import pytest
 from django_belay import Cost
 from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Failed
-from django_belay.records.shared_budget import ANCESTORS_KEY, SHARED_KEY
+from django_belay.records.reserved import ANCESTORS_KEY, SHARED_KEY
 from django_belay.storage.base import NewStep, Storage, inherit_meta
 from django_belay.storage.journal.rpc import dispatcher
 from django_belay.testing.clock import SimClock

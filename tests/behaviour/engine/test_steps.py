@@ -14,7 +14,7 @@ from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.engine.durable.history import steps
 from django_belay.engine.execution.runner import Runner
 from django_belay.exceptions import StepTooLarge, Unavailable
-from django_belay.records.shared_budget import ANCESTORS_KEY
+from django_belay.records.reserved import ANCESTORS_KEY
 from django_belay.storage.base import NewStep, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench

@@ -15,7 +15,7 @@ from django_belay.contract.names import spawn_key
 from django_belay.engine.durable.waits.child_waits import FEW_CHILDREN
 from django_belay.engine.execution.runner import Runner
 from django_belay.records.messages import Inbox
-from django_belay.records.shared_budget import SHARED_KEY
+from django_belay.records.reserved import SHARED_KEY
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Storage
 from django_belay.testing.clock import SimClock

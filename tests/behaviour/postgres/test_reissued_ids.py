@@ -11,7 +11,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import NewJob
 from django_belay.contract.names import STEER_SIGNAL, spawn_key
 from django_belay.exceptions import JobNotFound, Unavailable
-from django_belay.records.shared_budget import ANCESTORS_KEY
+from django_belay.records.reserved import ANCESTORS_KEY
 from django_belay.storage.base import NewStep
 from django_belay.storage.postgres import signals, steps
 from django_belay.storage.postgres.coalescing import RunSeparately

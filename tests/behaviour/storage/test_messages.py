@@ -14,14 +14,8 @@ import pytest
 from django_belay.contract.actions import Cancel, Erase
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Awaiting, Continued, Failed
-from django_belay.records.messages import (
-    CONTINUED,
-    FIRST_KEY,
-    INBOX_SCOPE,
-    MESSAGE_SIGNAL,
-    RECEIPT_SCOPE,
-    Inbox,
-)
+from django_belay.records.messages import CONTINUED, Inbox
+from django_belay.records.reserved import FIRST_KEY, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.storage.base import Applied, NewStep, Stale, Storage
 from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.store import PostgresStore

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from django_belay.contract import envelope
-from django_belay.contract.names import await_until_step
+from django_belay.records.step_history import await_until_step
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Applied, NewStep, Storage
 from django_belay.testing.clock import SimClock

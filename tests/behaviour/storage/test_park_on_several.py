@@ -10,7 +10,8 @@ import pytest
 from django_belay.contract.job import Job
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import Awaiting
-from django_belay.records.wait_record import WAIT_LIST, subscription_scope
+from django_belay.records.reserved import WAIT_LIST
+from django_belay.records.wait_record import subscription_scope
 from django_belay.storage.base import Applied, Stale, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running, claim, claim_one, make_awaiting

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from django_belay.contract import envelope
-from django_belay.contract.names import await_until_step
+from django_belay.records.step_history import await_until_step
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import NewStep, Storage
 from django_belay.storage.postgres.store import PostgresStore

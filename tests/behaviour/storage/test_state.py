@@ -6,7 +6,8 @@ from dataclasses import replace
 from datetime import timedelta
 
 from django_belay.contract.job import JSON, Job, Lease
-from django_belay.contract.names import STATE_SIGNAL, job_scope
+from django_belay.contract.names import job_scope
+from django_belay.records.reserved import STATE_SIGNAL
 from django_belay.storage.base import Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add_running

@@ -32,7 +32,7 @@ from django_belay.exceptions import (
     SignalTimeout,
     Unavailable,
 )
-from django_belay.records.messages import INBOX_SCOPE, RECEIPT_SCOPE
+from django_belay.records.reserved import INBOX_SCOPE, RECEIPT_SCOPE
 from django_belay.testing import drain, override_belay, simulated_time
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]

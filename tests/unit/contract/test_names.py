@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_belay.contract import names
+from django_belay.records.step_history import await_step, await_until_step
 
 
 def test_contract_lock_names() -> None:
@@ -86,7 +87,7 @@ def test_reserved_names() -> None:
     assert names.sleep_step("nap") == "$sleep:nap"
     assert names.spawn_step("fan") == "$spawn:fan"
     assert names.spawn_key(7, "fan", 0) == "$spawn:7:fan:0"
-    assert names.await_step("go", 2) == "$await:go:2"
-    assert names.await_until_step("go", 2) == "$await:go:2:until"
+    assert await_step("go", 2) == "$await:go:2"
+    assert await_until_step("go", 2) == "$await:go:2:until"
     assert all(names.is_reserved(name) for name in (names.CHILDREN_SIGNAL, names.STEER_SIGNAL, "$x"))
     assert not names.is_reserved("go")

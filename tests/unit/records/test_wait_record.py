@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from django_belay.contract import envelope
-from django_belay.contract.names import await_until_step
 from django_belay.contract.outcome import Awaiting
+from django_belay.records.step_history import await_until_step
 from django_belay.records.wait_record import latest_newer_than, recorded_wait, wait_record
 
 NOW = datetime(2030, 1, 1, 12, 0, 0, 7, tzinfo=UTC)

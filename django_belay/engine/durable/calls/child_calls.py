@@ -14,7 +14,8 @@ from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.rows import Spawnable
 from django_belay.exceptions import ChildrenFailed, ConfigurationError, StepMismatch
 from django_belay.inputs import return_codec
-from django_belay.records.step_history import CALLED, Header, read_value
+from django_belay.records.reserved import CALLED
+from django_belay.records.step_history import Header, read_value
 
 
 class ChildCall:

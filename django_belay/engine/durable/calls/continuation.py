@@ -8,15 +8,14 @@ from typing import Any, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import NewJob
-from django_belay.contract.names import STATE_SIGNAL, job_scope
+from django_belay.contract.names import job_scope
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
-from django_belay.records.fork import ORIGIN_KEY
-from django_belay.records.messages import FIRST_KEY, Continuation, Continue, Inbox
+from django_belay.records.messages import Continuation, Continue, Inbox
+from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, STATE_SIGNAL
 from django_belay.records.shared_budget import shares_budget
-from django_belay.records.step_history import ENQUEUED
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Storage
 

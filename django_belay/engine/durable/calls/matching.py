@@ -25,16 +25,8 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, LeaseLost, Park, Snooze
 from django_belay.records.cleanup import NEEDED
-from django_belay.records.step_history import (
-    EFFECTS,
-    NESTED,
-    PATCH,
-    STARTED,
-    Header,
-    join_path,
-    read_value,
-    unwrap,
-)
+from django_belay.records.reserved import EFFECTS, NESTED, PATCH, STARTED
+from django_belay.records.step_history import Header, join_path, read_value, unwrap
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.waits.messages import MessageWait

@@ -12,14 +12,13 @@ from typing import TYPE_CHECKING
 from uuid import uuid4
 
 from django_belay.contract.job import JSON
-from django_belay.contract.names import ATTEMPT_STEP, without_until
 from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.index import RUN_DEPENDENT
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.run import Run
-from django_belay.records.messages import MESSAGE_SIGNAL
-from django_belay.records.step_history import EFFECTS, HIDDEN, RETRY, Header, read_value
+from django_belay.records.reserved import ATTEMPT_STEP, AWAIT, EFFECTS, HIDDEN_STEPS, MESSAGE_SIGNAL, RETRY
+from django_belay.records.step_history import Header, read_value, without_until
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls, DeferredRecord
@@ -83,14 +82,14 @@ class SideEffects:
                 elif name.startswith(EFFECTS):
                     unfinished = (results := read_value(steps[name])).pop("unfinished")
                     self._results |= {key: (result, index, unfinished) for key, result in results.items()}
-                elif name.startswith(f"$await:{MESSAGE_SIGNAL}:"):
+                elif name.startswith(f"{AWAIT}{MESSAGE_SIGNAL}:"):
                     self.replies |= dict.fromkeys(read_value(steps[name]).get("replies", ()), True)
 
     def _is_past(self, call: str) -> bool:
         """Return whether the run has made the durable call that followed a recorded call."""
         _, index, unfinished = self._results[f"{call}:0"]
         for name in (self._names[number] for number in range(index + 1, len(self._names))):
-            if not name.startswith((*HIDDEN, ATTEMPT_STEP, RETRY)) and name not in unfinished:
+            if not name.startswith((*HIDDEN_STEPS, ATTEMPT_STEP, RETRY)) and name not in unfinished:
                 return without_until(name) in self._calls.history.used
         return False
 

@@ -28,7 +28,8 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
-from django_belay.records.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
+from django_belay.records.reserved import FAILED, RETRY, STARTED
+from django_belay.records.step_history import Header, join_path, read_value, unwrap
 from django_belay.registry import JobOptions
 
 

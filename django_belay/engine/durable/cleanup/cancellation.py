@@ -35,9 +35,10 @@ from django_belay.engine.durable.waits.base import Wait
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, Snooze
-from django_belay.records.cleanup import CLEANUP, ERROR, NEEDED, STARTED, Cancellation
+from django_belay.records.cleanup import ERROR, NEEDED, STARTED, Cancellation
 from django_belay.records.erasure import check_input_not_erased
-from django_belay.records.step_history import RETRY, read_value
+from django_belay.records.reserved import CLEANUP, RETRY
+from django_belay.records.step_history import read_value
 from django_belay.storage.base import NewStep
 
 #: How long a cleanup job waits for a job that was retried at the same moment.

@@ -28,7 +28,7 @@ from django_belay.engine.durable.concurrency.blocking import SharedThread, call_
 from django_belay.engine.durable.concurrency.polling import POLL_S, Poller
 from django_belay.engine.durable.waits.base import Wait, build_suspension, prepare_to_park
 from django_belay.exceptions import ConfigurationError, LeaseLost, Park, Snooze
-from django_belay.records.step_history import FAILED
+from django_belay.records.reserved import FAILED
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt

@@ -7,28 +7,27 @@ from collections.abc import Container, Iterable, Iterator
 from functools import cached_property
 
 from django_belay.contract.job import Step
-from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, without_until
+from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
 from django_belay.engine.telemetry import worker_log
-from django_belay.records.step_history import (
+from django_belay.records.reserved import (
+    ATTEMPT_STEP,
+    AWAIT,
     EFFECTS,
     FAILED,
     NESTED,
-    RETRY,
-    STARTED,
     WOKE,
-    Header,
-    described_steps,
-    read_header,
-    read_value,
+    Place,
+    Trait,
+    select,
 )
+from django_belay.records.step_history import Header, described_steps, read_header, read_value, without_until
 
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
-CHILDREN_WAIT = f"$await:{CHILDREN_SIGNAL}:"
+CHILDREN_WAIT = f"{AWAIT}{CHILDREN_SIGNAL}:"
 #: The prefixes of records that one run may have and another may lack at the same point of the job's code.
 RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS)
-# The reserved steps that stand for a call in the job's code.
-_CALLS = ("$await:", "$clear:", "$sleep:", "$spawn:", FAILED, RETRY, STARTED)
+_CALLS = select(Place.STEP, Trait.CALL)
 
 
 class History:
@@ -189,5 +188,5 @@ class History:
             self._nested[parent].update(dict.fromkeys(reversed(names)))
 
     def _is_old_outcome(self, name: str) -> bool:
-        is_outcome = name.startswith("$await:") and without_until(name) == name
+        is_outcome = name.startswith(AWAIT) and without_until(name) == name
         return is_outcome and "version" not in read_value(self.steps[name])

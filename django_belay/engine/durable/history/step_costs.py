@@ -16,7 +16,8 @@ from django_belay.engine.services import Services
 from django_belay.exceptions import (
     Fail,
 )
-from django_belay.records.step_history import COST, TRANSACTION, Header
+from django_belay.records.reserved import COST, TRANSACTION
+from django_belay.records.step_history import Header
 from django_belay.storage.base import NewStep
 
 CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None

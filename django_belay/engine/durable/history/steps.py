@@ -31,7 +31,8 @@ from django_belay.exceptions import (
     ForeignReservedStep,
     Snooze,
 )
-from django_belay.records.step_history import COST, Header, unwrap
+from django_belay.records.reserved import COST
+from django_belay.records.step_history import Header, unwrap
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.base.job_transaction import WatchedTransaction
 

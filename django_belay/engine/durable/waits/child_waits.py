@@ -23,16 +23,15 @@ from django_belay.engine.durable.history.index import CHILDREN_WAIT
 from django_belay.engine.durable.waits.base import Wait
 from django_belay.exceptions import ChildrenFailed, JobError
 from django_belay.records.erasure import check_result_not_erased
+from django_belay.records.reserved import ATTEMPT_STEP, CALLED, CHILD, CHILD_FAILURES, WOKE
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.records.step_history import (
-    CALLED,
-    CHILD,
-    CHILD_FAILURES,
-    WOKE,
     Header,
+    await_until_step,
     join_path,
     read_header,
     read_value,
+    without_until,
 )
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import ChildOutcome
@@ -65,7 +64,7 @@ class ChildrenWait(Wait[list[JSON]]):
         self._outcomes |= {fields["job_id"]: ChildOutcome(**fields) for fields in recorded}
         self._has_recorded_failures = bool(recorded)
         if (last := _find_last_wait(attempt)) and set(_read_spawns(last)) <= set(self._spawns):
-            self._steps.history.used.add(names.without_until(last.name))
+            self._steps.history.used.add(without_until(last.name))
 
     def _list_failure_records(self) -> Iterator[Step]:
         for number in itertools.count(1):
@@ -123,7 +122,7 @@ class ChildrenWait(Wait[list[JSON]]):
         last = _find_last_wait(self._attempt)
         if is_alone and not (last and _read_spawns(last) == self._spawns):
             # This lets a woken parent check its children before its code starts.
-            steps = (names.await_until_step(names.CHILDREN_SIGNAL, number) for number in itertools.count(1))
+            steps = (await_until_step(names.CHILDREN_SIGNAL, number) for number in itertools.count(1))
             step = next(step for step in steps if step not in self._steps.history.steps)
             self._steps.record(step, {**wait_record(until=None), "spawns": self._spawns})
         is_new, self._is_new = self._is_new, False
@@ -218,7 +217,7 @@ def _read_outcomes(attempt: Attempt, ids: Sequence[int]) -> dict[int, ChildOutco
 def _find_last_wait(attempt: Attempt) -> Step | None:
     """Return the record of a wait for child jobs, if the job has recorded no call since."""
     steps = attempt.steps.history.steps
-    last = next((name for name in reversed(list(steps)) if not name.startswith(names.ATTEMPT_STEP)), "")
+    last = next((name for name in reversed(list(steps)) if not name.startswith(ATTEMPT_STEP)), "")
     return steps[last] if last.startswith(CHILDREN_WAIT) else None
 
 

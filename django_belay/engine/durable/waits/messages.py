@@ -17,8 +17,8 @@ from django_belay.contract.payloads import check_payload
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.exceptions import NoRecipient, SignalTimeout, Snooze
-from django_belay.records.messages import MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox
-from django_belay.records.step_history import RETURNED
+from django_belay.records.messages import Inbox
+from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE, RETURNED
 from django_belay.storage.base import NewStep
 
 T = TypeVar("T")

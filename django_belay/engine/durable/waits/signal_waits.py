@@ -16,8 +16,9 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.steps import Steps, foreign_step_error
 from django_belay.engine.durable.waits.base import Wait, as_timeout
 from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
-from django_belay.records.step_history import WOKE
-from django_belay.records.wait_record import FORCED_TIMEOUT, parse_utc_timestamp, wait_record
+from django_belay.records.reserved import AWAIT, CLEAR, FORCED_TIMEOUT, WOKE
+from django_belay.records.step_history import await_step, await_until_step, clear_step
+from django_belay.records.wait_record import parse_utc_timestamp, wait_record
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -59,9 +60,9 @@ class SignalWait(Wait[JSON]):
             _check_signal(name, scope)
         duration, job = as_timeout(timeout), self._get_recipient(attempt)
         self._attempt, self._steps = attempt, attempt.steps
-        self._occurrence = attempt.calls.number(partial(names.await_step, name))
-        self.name = names.await_step(name, self._occurrence)
-        self._start = names.await_until_step(name, self._occurrence)
+        self._occurrence = attempt.calls.number(partial(await_step, name))
+        self.name = await_step(name, self._occurrence)
+        self._start = await_until_step(name, self._occurrence)
         self._found, self._forced_timeout = WaitOutcome(), ForcedTimeout(attempt)
         # The start that an earlier run recorded.
         self._resumed = (step := self._steps.find(self._start)) and _read_record(step)
@@ -129,7 +130,7 @@ class SignalWait(Wait[JSON]):
     def _last_seen(self, name: str) -> datetime | None:
         """Return the timestamp of the last signal received under this name."""
         for occurrence in range(self._occurrence - 1, 0, -1):
-            step = self._steps.history.steps.get(names.await_step(name, occurrence))
+            step = self._steps.history.steps.get(await_step(name, occurrence))
             if step is not None and not (outcome := _read_outcome(step)).is_timeout:
                 return outcome.inserted_at
         return None
@@ -165,7 +166,7 @@ class ForcedTimeout:
         steps = reversed(list(self._attempt.steps.history.steps.values()))
         # The steps that this run has recorded have no number yet.
         later = takewhile(lambda step: not 0 < step.seq < record["next_seq"], steps)
-        return not any(step.name.startswith(("$await:", WOKE)) for step in later)
+        return not any(step.name.startswith((AWAIT, WOKE)) for step in later)
 
 
 def read_signal(attempt: Attempt, name: str) -> JSON:
@@ -180,7 +181,7 @@ def clear_signal(attempt: Attempt, name: str, scope: str | None) -> bool:
     """Delete a signal unless an earlier run already did, and return whether it was deleted."""
     _check_signal(name, scope)
     with attempt.calls.durable(), attempt.run.engine():
-        step = names.clear_step(name, attempt.calls.number(partial(names.clear_step, name)))
+        step = clear_step(name, attempt.calls.number(partial(clear_step, name)))
         recorded = attempt.steps.find(step) or _clear_once(attempt, step, scope, name)
         return envelope.decode(recorded.value) is True
 
@@ -206,9 +207,9 @@ def _last_read(steps: Steps, name: str) -> datetime | None:
     """Return the timestamp of the signal that the last wait returned, unless it was cleared since."""
     for step in reversed(steps.names()):
         stem, _, number = step.rpartition(":")
-        if stem == f"$clear:{name}":
+        if stem == f"{CLEAR}{name}":
             break
-        if stem == f"$await:{name}" and number != "until":
+        if stem == f"{AWAIT}{name}" and number != "until":
             return _read_outcome(steps.history.steps[step]).inserted_at
     return None
 

@@ -10,7 +10,8 @@ from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
 from django_belay.engine.durable.waits.base import Wait, as_timeout
-from django_belay.records.step_history import WOKE, Header
+from django_belay.records.reserved import WOKE
+from django_belay.records.step_history import Header
 from django_belay.records.wait_record import parse_utc_timestamp
 
 

@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from django_belay.contract.json_value import JsonError, json_text
+from django_belay.records.reserved import UNREADABLE_MARKER
 from django_belay.storage.journal.store.row import Row, unpack
 from django_belay.storage.journal.store.timestamps import to_datetime
 
@@ -20,7 +21,7 @@ def _to_json(value: Any) -> str:
     try:
         return "[]" if value == [] else json_text(value)
     except JsonError as error:
-        return json_text({"$unreadable": error.message})
+        return json_text({UNREADABLE_MARKER: error.message})
 
 
 @lru_cache(maxsize=4096)  # Jobs that are inserted, claimed or acked together share timestamps.

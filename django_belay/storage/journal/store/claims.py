@@ -25,6 +25,7 @@ from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Succeeded, apply_outcome, reclaim_outcome
 from django_belay.exceptions import BelayError
 from django_belay.records import slices
+from django_belay.records.reserved import Lifetime, Place, select
 from django_belay.storage.base import (
     Ack,
     AckResult,
@@ -366,7 +367,7 @@ class ClaimOperations(Operations):
         old = [key for windows in buckets.values() for start, key in sorted(windows)[:-2] if start < cutoff]
         expired_before = slices.get_prune_cutoff(older_than)
         for bucket, windows in buckets.items():
-            if bucket.startswith(slices.PREFIX):
+            if bucket.startswith(select(Place.RATE, Lifetime.LIMIT)):
                 old += [key for start, key in windows if start < expired_before]
         for key in old:
             txn.drop("rate", key)

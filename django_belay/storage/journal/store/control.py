@@ -25,8 +25,8 @@ from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
 from django_belay.records.debounce import is_next
 from django_belay.records.erasure import ERASED, ERASED_TEXT
+from django_belay.records.reserved import ERASED_MARKER, FORCED_TIMEOUT
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
-from django_belay.records.wait_record import FORCED_TIMEOUT
 from django_belay.storage.base.control import Controlled, ControlStorage
 
 from . import transitions
@@ -191,7 +191,7 @@ def _erase(txn: Transaction, row: Row) -> None:
 
 def _erase_error(entry: Any) -> dict[str, Any]:
     entry = entry if isinstance(entry, dict) else {}
-    erased = {"error": "$erased", **{mark: True for mark in MARKS if entry.get(mark) is True}}
+    erased = {"error": ERASED_MARKER, **{mark: True for mark in MARKS if entry.get(mark) is True}}
     attempt = entry.get("attempt")
     is_number = isinstance(attempt, int | float) and not isinstance(attempt, bool)
     return {**erased, "attempt": attempt} if is_number else erased

@@ -6,15 +6,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from django_belay.contract.outcome import Cancelled, apply_outcome
-from django_belay.records.debounce import (
-    DELAYS_KEY,
-    current_key,
-    get_due_time,
-    is_debounced,
-    is_next,
-    next_key,
-)
-from django_belay.records.messages import FIRST_KEY
+from django_belay.records.debounce import current_key, get_due_time, is_debounced, is_next, next_key
+from django_belay.records.reserved import DELAYS_KEY, FIRST_KEY
 
 from . import transitions
 from .row import Row

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from itertools import chain
 
 from django_belay.contract.job import JSON, Job
-from django_belay.records.messages import INBOX_SCOPE, RECEIPT_SCOPE, Inbox
+from django_belay.records.messages import Inbox
+from django_belay.records.reserved import Place, Trait, select
 
 from .row import Row, row_to_job
 from .transaction import Transaction
@@ -41,9 +42,11 @@ def is_awaited(txn: Transaction, record: JSON) -> bool:
 def erase_messages(txn: Transaction, row: Row) -> None:
     """Delete a finished job's replies, and its unread messages unless another job can still receive them."""
     inbox = Inbox.of(row_to_job(row))
-    for name, record in list_records(txn, INBOX_SCOPE, inbox.prefix):
-        if inbox.may_receive(record) and not is_awaited(txn, record):
-            txn.drop("signals", signal_key(INBOX_SCOPE, name))
-    for name, record in list_records(txn, RECEIPT_SCOPE, inbox.prefix):
-        if record.get("job") == row["id"]:
-            write_signal(txn, RECEIPT_SCOPE, name, {})
+    for scope in select(Place.SCOPE, Trait.ERASE_ROW):
+        for name, record in list_records(txn, scope, inbox.prefix):
+            if inbox.may_receive(record) and not is_awaited(txn, record):
+                txn.drop("signals", signal_key(scope, name))
+    for scope in select(Place.SCOPE, Trait.ERASE_PAYLOAD):
+        for name, record in list_records(txn, scope, inbox.prefix):
+            if record.get("job") == row["id"]:
+                write_signal(txn, scope, name, {})

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
-from django_belay.records.messages import INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE, Inbox, message_record
+from django_belay.records.messages import Inbox, message_record
+from django_belay.records.reserved import INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.storage.base import Inserted, NewStep
 
 from .inboxes import find_last_job, list_records

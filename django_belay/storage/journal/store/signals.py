@@ -8,18 +8,17 @@ from itertools import islice
 from typing import Any
 
 from django_belay.contract.job import JSON, Lease, Signal
-from django_belay.contract.names import (
-    CHILDREN_SIGNAL,
-    STATE_SIGNAL,
-    job_scope,
-    parse_job_scope,
-    parse_workflow_scope,
-)
+from django_belay.contract.names import CHILDREN_SIGNAL, job_scope, parse_job_scope, parse_workflow_scope
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
-from django_belay.records.messages import INBOX_SCOPE, has_continued
-from django_belay.records.wait_record import SUBSCRIPTIONS
+from django_belay.records.messages import has_continued
+from django_belay.records.reserved import (
+    STATE_SIGNAL,
+    Lifetime,
+    Place,
+    select,
+)
 from django_belay.storage.base import NewStep
 
 from . import transitions
@@ -171,13 +170,13 @@ def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
 
 
 def _is_needed(txn: Transaction, key: str) -> bool:
-    """Return whether a signal, message or subscription is for an unfinished job or workflow."""
+    """Return whether a signal is for an unfinished job or workflow, or is a record within its lifetime."""
     scope, _, name = key.partition("\0")
-    if name == STATE_SIGNAL and (job_id := parse_job_scope(scope)) is not None:
-        return txn.has(job_id)  # A published value is kept for as long as its job.
-    if scope.startswith(SUBSCRIPTIONS):
+    if name in select(Place.SIGNAL, Lifetime.JOB) and (job_id := parse_job_scope(scope)) is not None:
+        return txn.has(job_id)
+    if scope.startswith(select(Place.SCOPE, Lifetime.UNFINISHED)):
         scope = f"job:{name}"
-    if scope == INBOX_SCOPE:
+    if scope in select(Place.SCOPE, Lifetime.RECIPIENT):
         return is_awaited(txn, txn.memory.state.signals[key]["payload"])
     return parse_job_scope(scope) in txn.indexes.open or parse_workflow_scope(scope) in txn.indexes.workflows
 

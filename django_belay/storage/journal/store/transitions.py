@@ -18,6 +18,7 @@ from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal
 from django_belay.records import wait_record
+from django_belay.records.reserved import AWAIT, WAIT_LIST
 
 from .indexes import Workflow, list_awaited_signals
 from .row import Row, pack, unpack
@@ -121,7 +122,7 @@ def _take_subscribers(txn: Transaction, scope: str, name: str) -> list[int]:
 
 
 def _get_wait_list(txn: Transaction, job_id: int) -> JSON:
-    row = txn.table_row("signals", signal_key(names.job_scope(job_id), wait_record.WAIT_LIST))
+    row = txn.table_row("signals", signal_key(names.job_scope(job_id), WAIT_LIST))
     return {} if row is None else row["payload"]
 
 
@@ -160,7 +161,7 @@ def get_wait(txn: Transaction, row: Row) -> Awaiting | None:
 def get_newer_than(txn: Transaction, job_id: int, name: str) -> datetime | None:
     """Return the timestamp that a signal must be newer than to satisfy the job's current wait."""
     keys = txn.memory.get_step_keys(job_id)
-    rows = ((step, txn.table_row("steps", key)) for step, key in keys.items() if step.startswith("$await:"))
+    rows = ((step, txn.table_row("steps", key)) for step, key in keys.items() if step.startswith(AWAIT))
     values = ((step, unpack(row["value"])) for step, row in rows if row is not None)
     return wait_record.latest_newer_than(name, values)
 

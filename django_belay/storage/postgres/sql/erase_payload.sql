@@ -31,13 +31,13 @@ WITH job AS (
   DELETE FROM belay_signals AS s USING erased WHERE s.scope = 'job:' || erased.id
 ), messages AS (
   DELETE FROM belay_signals AS s USING job AS j, erased
-   WHERE s.scope = '$inbox' AND s.name > j.inbox AND s.name < j.inbox || 'z' AND {may_receive}
+   WHERE s.scope = ANY(%(deleted)s::text[]) AND s.name > j.inbox AND s.name < j.inbox || 'z' AND {may_receive}
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.id = {last_job} AND j.state NOT IN ('succeeded', 'failed', 'cancelled')
              AND {may_receive}) IS NULL
 ), replies AS (
   UPDATE belay_signals AS s SET payload = '{}' FROM job, erased
-   WHERE s.scope = '$receipt' AND s.name > job.inbox AND s.name < job.inbox || 'z'
+   WHERE s.scope = ANY(%(emptied)s::text[]) AND s.name > job.inbox AND s.name < job.inbox || 'z'
      AND s.payload -> 'job' = to_jsonb(job.id)
 )
 SELECT job.state, erased.state, erased.queue FROM job LEFT JOIN erased ON true

@@ -13,7 +13,7 @@ WITH old AS (
 ),
 expired AS (
   SELECT r.bucket, r.window_start FROM belay_rate AS r
-   WHERE starts_with(r.bucket, %(prefix)s::text) AND r.window_start < %(expired_before)s::bigint
+   WHERE r.bucket ^@ ANY(%(prefixes)s::text[]) AND r.window_start < %(expired_before)s::bigint
    LIMIT 200000
      FOR UPDATE SKIP LOCKED
 )

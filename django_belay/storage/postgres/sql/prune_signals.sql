@@ -1,18 +1,18 @@
 -- prune_signals · contract §8.7, §11 · belay_x_signals_age_idx, belay_jobs primary key and workflow index
--- Keep the signals, messages and subscriptions of unfinished jobs and workflows, which may still need them.
--- Keep a published value for as long as its job exists.
+-- Keep the signals of unfinished jobs and workflows, which may still need them.
+-- The kept_* parameters list the reserved records that have each lifetime in records/reserved.py.
 -- Scalar subqueries are used because a join might scan all jobs for a few signals.
 WITH old AS (
   SELECT s.scope, s.name FROM belay_signals AS s
    WHERE s.inserted_at <= %(older_than)s::timestamptz
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.id = CASE WHEN s.scope ~ '^job:[1-9][0-9]{0,17}$' THEN substr(s.scope, 5)::bigint
-                             WHEN s.scope LIKE '$waiters:%%' THEN {subscriber} END
-             AND (s.name = '$state' OR j.state NOT IN ('succeeded', 'failed', 'cancelled'))) IS NULL
+                             WHEN s.scope ^@ ANY(%(kept_while_unfinished)s::text[]) THEN {subscriber} END
+             AND (s.name = ANY(%(kept_with_job)s::text[]) OR j.state NOT IN ('succeeded', 'failed', 'cancelled'))) IS NULL
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.workflow_id = CASE WHEN s.scope LIKE 'wf:%%' THEN substr(s.scope, 4) END
              AND j.state NOT IN ('succeeded', 'failed', 'cancelled') LIMIT 1) IS NULL
-     AND CASE WHEN s.scope = '$inbox' THEN (
+     AND CASE WHEN s.scope = ANY(%(kept_for_recipient)s::text[]) THEN (
            SELECT 1 FROM belay_jobs AS j
             WHERE j.id = {last_job} AND j.state NOT IN ('succeeded', 'failed', 'cancelled') AND {may_receive})
          END IS NULL

@@ -1,0 +1,157 @@
+"""Every reserved name that is stored, with its purpose and its lifetime.
+
+Each constant is a record's name up to its first ``<placeholder>``. Code that treats a group of records alike
+gets their names from ``select()``. The manual's list of stored records is generated from this module, and a test
+checks that no other module and no SQL statement uses a name that is missing here.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from functools import cache, partial
+from typing import Final, NamedTuple
+
+from django_belay.contract import encryption, names, outcome, uniqueness
+
+
+class Lifetime(Enum):
+    """What keeps a record from being pruned. A signal is also kept for ``SIGNAL_TTL`` after it is written."""
+
+    JOB = "Its job exists"
+    UNFINISHED = "Its job is unfinished"
+    RECIPIENT = "An unfinished job can receive it"
+    TTL = "It is newer than `SIGNAL_TTL`"
+    LIMIT = "It counts toward a rate limit"
+    QUEUE = "Its queue has the option"
+
+
+class Trait(Enum):
+    HIDDEN = auto()  # Omitted where users see a list of a job's steps, signals or meta.
+    CALL = auto()  # Stands for a call in the job's code, which a later run is expected to reach.
+    FORK_POINT = auto()  # A fork can start from it.
+    NOT_FORKED = auto()  # A fork does not copy it.
+    ERASE_ROW = auto()  # Stored under a job's address. Erasing the job deletes it.
+    ERASE_PAYLOAD = auto()  # The same, but the row remains.
+
+
+Place = Enum("Place", "STEP SIGNAL SCOPE META KEY RATE VALUE")
+_HIDDEN, _CALL, _FORK_POINT, _NOT_FORKED = Trait.HIDDEN, Trait.CALL, Trait.FORK_POINT, Trait.NOT_FORKED
+
+
+class Record(NamedTuple):
+    place: Place
+    pattern: str
+    purpose: str
+    traits: tuple[Trait, ...]
+    lifetime: Lifetime
+
+    @property
+    def prefix(self) -> str:
+        return self.pattern.partition("<")[0]
+
+
+RECORDS: Final[list[Record]] = []
+
+
+@cache
+def select(place: Place, having: Trait | Lifetime) -> tuple[str, ...]:
+    """Return the names or prefixes of the records in one place that have a trait or lifetime."""
+    found = (one for one in RECORDS if one.place is place and having in (*one.traits, one.lifetime))
+    return tuple(record.prefix for record in found)
+
+
+def _declare(place: Place, pattern: str, purpose: str, *traits: Trait, kept: Lifetime = Lifetime.JOB) -> str:
+    RECORDS.append(record := Record(place, pattern, purpose, traits, kept))
+    return record.prefix
+
+
+# The names of steps.
+_step = partial(_declare, Place.STEP)
+SLEEP = _step(names.sleep_step("<name>"), "When a sleep ends.", _CALL, _FORK_POINT)
+SPAWN = _step(names.spawn_step("<name>"), "The IDs of spawned child jobs.", _CALL, _FORK_POINT)
+AWAIT = _step("$await:<signal>:<n>", "A wait's outcome or, with `:until`, its deadline.", _CALL, _FORK_POINT)
+CLEAR = _step("$clear:<signal>:<n>", "The job cleared a signal.", _CALL)
+STARTED = _step("$started:<call>", "A `@step` call or a task began to make durable calls.", _CALL, _HIDDEN)
+FAILED = _step("$failed:<call>", "The job caught the error of a `@step` call, or cancelled the call.", _CALL)
+RETRY = _step("$retry:<call>:<n>", "A step's failed attempt and the end of its backoff.", _CALL, _NOT_FORKED)
+NESTED = _step("$nested:<call>", "A link from a `ctx` call inside a step to its record.", _HIDDEN)
+CALLED = _step("$nested:$call:<name>", "The spawn of a `ctx.call()`, and a digest of its input.", _HIDDEN)
+#: In place of a number, the suffix is ``pending`` if the cost function failed, and ``late`` once it is charged.
+COST = _step("$cost:<step>:<n>", "A cost that is not stored with its step's value.", _NOT_FORKED)
+TRANSACTION = _step("$transaction:<step>:<n>", "A free step ran inside a transaction.", _HIDDEN)
+PATCH = _step("$patch:<name>", "The result of `patched()`.")
+CHILD = _step("$child:<job>", "A fork's copy of the outcome of the original's child.", _HIDDEN, _NOT_FORKED)
+CHILD_FAILURES = _step("$children:<call>", "The failed child jobs that the job continued after.", _HIDDEN)
+WOKE = _step("$woke:<call>", "The order in which a sleep or a wait for child jobs ended.", _HIDDEN)
+EFFECTS = _step("$effects:<id>", "The enqueues, events, values and messages between two calls.", _HIDDEN)
+RETURNED = _step("$returned:<wait>", "A cancelled task returned the message that it had received.", _HIDDEN)
+REQUEST = _step("$approval:<call>", "An approval request's prompt, deadline, form and initial values.")
+ANSWER = _step("$answer:<call>", "The decision on an approval request.")
+CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
+ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
+_step("$wake:<call>", "A signal wait beside a sleep. Only earlier releases wrote it.", _HIDDEN)
+
+# The names of signals, which are in their job's scope unless stated otherwise.
+_signal = partial(_declare, Place.SIGNAL, kept=Lifetime.UNFINISHED)
+_signal(names.CHILDREN_SIGNAL, "Wakes a parent whose child job has finished.")
+_signal(names.STEER_SIGNAL, "The value of `steer()`.")
+_signal(outcome.ANY_SIGNAL, "The name on which a job parks to wait for several signals.", _HIDDEN)
+WAIT_LIST = _signal("$waits", "The signals that such a job waits for.", _HIDDEN)
+#: It has the new ``ready_at``, and the ``next_seq`` of the steps, which tells current waits from later ones.
+FORCED_TIMEOUT = _signal("$timeout", "An operator rescheduled the job while it was waiting.", _HIDDEN)
+CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job.")
+STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
+MESSAGE_SIGNAL = _signal("$message", "Wakes a recipient, in `$inbox:<address>`.", _HIDDEN, kept=Lifetime.TTL)
+
+# The scopes in which the signals table holds other data.
+_scope = partial(_declare, Place.SCOPE, kept=Lifetime.TTL)
+INBOX_SCOPE = _scope("$inbox", "An unread message.", Trait.ERASE_ROW, kept=Lifetime.RECIPIENT)
+RECEIPT_SCOPE = _scope("$receipt", "A message's idempotency key and its reply.", Trait.ERASE_PAYLOAD)
+SUBSCRIPTIONS = _scope("$waiters:<scope>:<signal>", "The ID of a waiting job.", kept=Lifetime.UNFINISHED)
+ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")
+ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease of the alert sender.")
+CRON_SCOPE = _scope("$cron", "When schedules were edited or resumed, and Celery beat's entries and lease.")
+_scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
+CELERY_TASK = _scope("celery:<id>", "The state of a Celery task or group, and whether it was revoked.")
+
+# The keys of a job's meta.
+_meta = partial(_declare, Place.META)
+SHARED_KEY = _meta("$budget_shared", "True if the job's budget includes its descendants.", _NOT_FORKED)
+ANCESTORS_KEY = _meta("$budget_ancestors", "The IDs of the jobs whose budgets include this one.", _NOT_FORKED)
+ORIGIN_KEY = _meta("$forked_from", "The job and the step that a fork started from.", _NOT_FORKED)
+FIRST_KEY = _meta("$first_job", "The first job in a continuation's series.", _HIDDEN, _NOT_FORKED)
+PREVIOUS_KEY = _meta("$continues", "A continuation's number and the job before it.", _HIDDEN, _NOT_FORKED)
+_meta(STATE_SIGNAL, "The published value that a continuation inherits.", _HIDDEN, _NOT_FORKED)
+DELAYS_KEY = _meta("$debounce", "The delays of a debounced call. Merging the call removes them.")
+
+# The unique keys of jobs.
+_key = partial(_declare, Place.KEY)
+_key(SPAWN + "<parent>:<name>:<n>", "A child job.")
+ENQUEUED = _key("$enqueue:<digest>", "A job that another job or the admin enqueued.")
+DEBOUNCE_CURRENT = _key("$debounce:<digest>", "The debounced job that workers can claim.")
+DEBOUNCE_NEXT = _key("$debounce-next:<digest>", "A debounced call, or the job that runs next.")
+JOB_ADDRESS = _key("$job:<job>", "A continuation of a job that had no unique key.")
+_key(CLEANUP + "<job>:<n>", "A cleanup job. Its kind is `$cleanup:<kind>`.")
+ON_FAILURE_KEY = _key("$on_failure:<job>:<kind>", "An `on_failure` job.")
+_key(CELERY_TASK + "<id>", "A Celery task.")
+BEAT_RUN = _key("celery-beat:<previous>:<entry>", "A run of a Celery beat entry.")
+_key(uniqueness.DERIVED_PREFIX + "<digest>", "A job with `unique=True`.")
+
+# The buckets of belay_rate, and the rows of belay_x_queues that hold the flags of a rate limit.
+_rate = partial(_declare, Place.RATE, kept=Lifetime.LIMIT)
+SLICE = _rate("$slice:<limit>:<key>", "The usage of a strict limit in a hundredth of its period.")
+MIRROR = _rate("$mirror:<limit>", "The part of a window's usage that slices also count.")
+_rate("$strict:<queue>", "The queue's rate limit is strict.", kept=Lifetime.QUEUE)
+_rate("$per_key:<queue>", "The queue's rate limit applies to each partition key.", kept=Lifetime.QUEUE)
+
+# The keys that mark a stored JSON object.
+_value = partial(_declare, Place.VALUE)
+_value(encryption.ENCRYPTED_MARKER, "An encrypted input.")
+HEADER_MARKER = _value("$call", "A step's value with a header that identifies its call.")
+CONTINUED_MARKER = _value("$continued", "The result of a job that called `continue_as_new()`.")
+ERASED_MARKER = _value("$erased", "An erased payload or error.")
+_value("$<type>", "An approval form's value that JSON has no type for, such as `$Decimal`.")
+UNREADABLE_MARKER = _value("$unreadable", "A value that the journal's index could not copy.")
+
+HIDDEN_STEPS: Final = select(Place.STEP, Trait.HIDDEN)
+HIDDEN_SIGNALS: Final = select(Place.SIGNAL, Trait.HIDDEN)
