@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TypeVar
 
 from django_belay import conf
-from django_belay._api import admin_log
+from django_belay._api import legacy
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
 from django_belay.contract import payloads
@@ -111,7 +111,7 @@ def run(action: Action, job_ids: Sequence[int]) -> list[Controlled]:
         return [_reject_unshared(storage, pk) or storage.control(action, [pk], now=now)[0] for pk in job_ids]
     results = storage.control(action, job_ids, now=now)
     if isinstance(action, Erase):
-        admin_log.erase_reasons(result.job_id for result in results if result.done)
+        legacy.erase_reasons(result.job_id for result in results if result.done)
     if isinstance(action, Cancel) and action.reason != Cancel().clean().reason:
         reason = storable_entry({"reason": action.reason})
         for job_id in (result.job_id for result in results if result.requested):

@@ -18,15 +18,7 @@ from django_belay.engine.durable.waits.child_waits import encode_outcome
 from django_belay.exceptions import InvalidInput
 from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
 from django_belay.records.fork import cut_history
-from django_belay.records.reserved import (
-    CHILD,
-    CLEANUP,
-    ORIGIN_KEY,
-    SHARED_KEY,
-    Place,
-    Trait,
-    select,
-)
+from django_belay.records.reserved import CHILD, CLEANUP, ORIGIN_KEY, SHARED_KEY, Place, Trait, select
 from django_belay.records.shared_budget import get_ancestors, shares_budget
 from django_belay.storage.base import NewStep
 

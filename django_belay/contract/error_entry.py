@@ -14,6 +14,7 @@ from datetime import datetime
 from typing import Final
 
 from django_belay.contract.job import JSON
+from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import State
 from django_belay.exceptions import BudgetExceeded, JobCancelled, JobError, JobFailed
@@ -34,12 +35,6 @@ _STEPS: Final = "_belay_steps"
 _MAX_FRAMES: Final = 50
 _NOT_A_LOCATION: Final = sys.stdlib_module_names | {"", "django_belay"}
 _MAX_INT: Final = 2**63
-#: Exception classes that are stored under the import path they had when they were released.
-STORED_CLASS_PATHS = {
-    "django_belay.parsing.ParseError": "django_belay.contract.parsing.words.ParseError",
-    "django_belay.tasks_backend._run.UnstorableResult": "django_belay._tasks_run.UnstorableResult",
-    "django_belay.storage.journal.rpc.frames.TooMuch": "django_belay.storage.journal.serving.frames.TooMuch",
-}
 
 
 def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str, JSON]:

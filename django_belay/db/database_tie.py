@@ -16,6 +16,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 
 from django_belay import conf
+from django_belay.contract.actions import Cancel
 from django_belay.contract.state import INCOMPLETE
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter, Storage
@@ -65,7 +66,7 @@ class DatabaseTie:
         page = _UNFINISHED
         while discard_jobs and self._differs(identity) and (jobs := storage.list_jobs(page, limit=500)):
             ids = [job.id for job in jobs]
-            storage.cancel_many(ids, reason="the database was replaced", now=conf.clock().now())
+            storage.control(Cancel(reason="the database was replaced"), ids, now=conf.clock().now())
             cancelled += len(ids)
             page = JobFilter(states=INCOMPLETE, before_id=ids[-1])
         self._journal.save_database_identity(identity)

@@ -19,12 +19,7 @@ from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs.compiler import Compiler, allow_default
 from django_belay.inputs.containers import describe_name_mismatch
 from django_belay.inputs.scalars import ANY, TypeCodec, wrong_type_error
-from django_belay.inputs.signatures import (
-    function_name,
-    omit_defaults,
-    read_signature,
-    require_annotation,
-)
+from django_belay.inputs.signatures import function_name, omit_defaults, read_signature, require_annotation
 
 _Parameter = inspect.Parameter
 _NO_ARGUMENTS: Mapping[str, Any] = {}

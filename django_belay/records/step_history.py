@@ -13,14 +13,7 @@ from typing import Any, Final
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Step
-from django_belay.records.reserved import (
-    AWAIT,
-    CLEAR,
-    FAILED,
-    HEADER_MARKER,
-    NESTED,
-    RETRY,
-)
+from django_belay.records.reserved import AWAIT, CLEAR, FAILED, HEADER_MARKER, NESTED, RETRY
 from django_belay.utils.masking import mask_secrets
 
 _HEADER_START: Final = b'{"%b":{' % HEADER_MARKER.encode()

@@ -18,11 +18,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope, read_scopes
 from django_belay.contract.outcome import Awaiting, iso
-from django_belay.records.reserved import (
-    AWAIT,
-    SUBSCRIPTIONS,
-    WAIT_LIST,
-)
+from django_belay.records.reserved import AWAIT, SUBSCRIPTIONS, WAIT_LIST
 from django_belay.records.step_history import await_until_step
 
 

@@ -13,8 +13,8 @@ from django_belay._api.timezones import to_project_time
 from django_belay._compat.django import set_return_value
 from django_belay.contract import envelope
 from django_belay.contract.encryption import decrypt_if_needed
-from django_belay.contract.error_entry import STORED_CLASS_PATHS
 from django_belay.contract.job import Job, Step
+from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.state import State
 from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskError, TaskResult, TaskResultStatus

@@ -17,6 +17,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 
+from django_belay.contract.actions import Cancel, Erase, Freeze, Retry
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.names import spawn_key
@@ -127,7 +128,7 @@ def core(recording: Recording) -> None:
     first, second, _running = recording.claim()
     recording.end(first, Succeeded(b'{"sum":3}'))
     recording.end(second)
-    store.request_cancel(waiting, reason="cancelled", now=clock.now())
+    store.control(Cancel(reason="cancelled"), [waiting], now=clock.now())
     store = recording.replace_owner()
     add(store, clock, 2, queue="later")
     recording.claim("later", 1)
@@ -171,9 +172,9 @@ def frames(recording: Recording) -> None:
     [job] = recording.claim("mixed")
     recording.end(job, Succeeded(b"1"), NewJob(kind="next", meta={"a": 1}), NewJob(kind="plain"))
     for claimed in recording.claim():
-        store.cancel_many([claimed.id], reason="enough", now=clock.now())
+        store.control(Cancel(reason="enough"), [claimed.id], now=clock.now())
         recording.end(claimed, Cancelled(reason="enough"))
-        store.erase_payload(claimed.id, now=clock.now())
+        store.control(Erase(), [claimed.id], now=clock.now())
 
 
 def strict(recording: Recording) -> None:
@@ -189,8 +190,8 @@ def strict(recording: Recording) -> None:
     clock.advance(5)
     again = recording.claim()
     recording.end(again[0], Failed(error={"error": "boom"}))
-    store.retry(again[0].id, now=clock.now())
-    store.request_cancel(lost.id, reason="enough", now=clock.now())
+    store.control(Retry(), [again[0].id], now=clock.now())
+    store.control(Cancel(reason="enough"), [lost.id], now=clock.now())
     recording.replace_owner()
     _compact(recording, Retention(unit="hours", amount=1))
     add(recording.store, clock)
@@ -235,7 +236,7 @@ def _work_of_all_kinds(recording: Recording) -> None:
     error = {"error": "boom", "type": "ValueError", "attempt": 1, "traceback": "…"}
     recording.end(jobs[spender], Retried(ready_at=clock.now() + _MINUTE, error=error))
     recording.end(jobs[plain], Succeeded(b"\x83a\x07"))
-    store.freeze(frozen, now=clock.now())
+    store.control(Freeze(), [frozen], now=clock.now())
     for member, outcome in zip(members, (Succeeded(b"1"), Failed(error={"error": "boom"})), strict=True):
         recording.end(member, outcome)
     for child in recording.claim("children", 1):

@@ -13,17 +13,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from django_belay.contract import names
+from django_belay.contract.actions import Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import (
-    Awaiting,
-    Cancelled,
-    Failed,
-    Outcome,
-    Retried,
-    Snoozed,
-    Succeeded,
-)
+from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed, Succeeded
 from django_belay.contract.state import STATES
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
@@ -503,7 +496,9 @@ class StorageMachine(RuleBasedStateMachine):
     def retry(self, number: int) -> None:
         now = self.tick()
         chosen = self.job(number, "failed", "cancelled") if number % 4 else self.job(number)
-        self.comparison.apply(f"retry #{chosen}", lambda b: b.store.retry(b.id(chosen), now=now))
+        self.comparison.apply(
+            f"retry #{chosen}", lambda b: b.store.control(Retry(), [b.id(chosen)], now=now)[0]
+        )
 
     @rule(chosen=job_number_lists)
     def retry_many(self, chosen: list[int]) -> None:
@@ -512,7 +507,8 @@ class StorageMachine(RuleBasedStateMachine):
         if not numbers:
             return
         self.comparison.apply(
-            f"retry {numbers}", lambda b: b.store.retry_many([b.id(number) for number in numbers], now=now)
+            f"retry {numbers}",
+            lambda b: b.store.control(Retry(), [b.id(number) for number in numbers], now=now),
         )
 
     @rule(number=job_numbers, tree=st.booleans(), reason=st.sampled_from(["cancelled", "why not"]))
@@ -521,7 +517,7 @@ class StorageMachine(RuleBasedStateMachine):
         chosen = self.job(number)
         self.comparison.apply(
             f"cancel #{chosen} tree={tree} {reason!r}",
-            lambda b: b.store.request_cancel(b.id(chosen), reason=reason, tree=tree, now=now),
+            lambda b: b.store.control(Cancel(reason=reason, tree=tree), [b.id(chosen)], now=now),
         )
 
     @rule(chosen=job_number_lists)
@@ -532,32 +528,34 @@ class StorageMachine(RuleBasedStateMachine):
             return
         self.comparison.apply(
             f"cancel {numbers}",
-            lambda b: b.store.cancel_many([b.id(number) for number in numbers], reason="many", now=now),
+            lambda b: b.store.control(Cancel(reason="many"), [b.id(number) for number in numbers], now=now),
         )
 
     @rule(
         number=job_numbers,
-        action=st.sampled_from(["reschedule", "move", "freeze", "unfreeze", "erase_payload"]),
+        action=st.sampled_from([Reschedule, Move, Freeze, Unfreeze, Erase]),
         offset=st.integers(-3_000, 3_000),
         queue=st.one_of(st.none(), queues),
         priority=st.one_of(st.none(), st.sampled_from([-2, 0, 3])),
     )
-    def operate(self, number: int, action: str, offset: int, queue: str | None, priority: int | None) -> None:
+    def operate(
+        self, number: int, action: type, offset: int, queue: str | None, priority: int | None
+    ) -> None:
         now = self.tick()
-        valid_states = {"unfreeze": ("paused",), "erase_payload": ("succeeded", "failed", "cancelled")}
+        valid_states = {Unfreeze: ("paused",), Erase: ("succeeded", "failed", "cancelled")}
         chosen = (
             self.job(number, *valid_states.get(action, ("ready", "awaiting", "held")))
             if number % 5
             else self.job(number)
         )
         arguments: dict[str, Any] = {}
-        if action == "reschedule":
+        if action is Reschedule:
             arguments = {"ready_at": self.unique_time(offset, now)}
-        if action == "move":
+        if action is Move:
             arguments = {"queue": queue, "priority": priority}
         self.comparison.apply(
-            f"{action} #{chosen} {arguments}",
-            lambda b: getattr(b.store, action)(b.id(chosen), **arguments, now=now),
+            f"{action.name} #{chosen} {arguments}",
+            lambda b: b.store.control(action(**arguments), [b.id(chosen)], now=now),
         )
 
     @rule(

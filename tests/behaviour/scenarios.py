@@ -9,6 +9,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, TypeAlias
 
+from django_belay.contract.actions import Cancel, Freeze, Unfreeze
 from django_belay.contract.admission import Limits
 from django_belay.contract.names import job_scope, workflow_scope
 from django_belay.contract.outcome import Failed, Outcome, Succeeded
@@ -131,8 +132,8 @@ def signal_to_frozen_job(store: Storage, clock: SimClock) -> Scenario:
         jobs=[job.id],
         scripts={
             "the operator": [
-                lambda store: store.freeze(job.id, now=clock.now()),
-                lambda store: store.unfreeze(job.id, now=clock.now()),
+                lambda store: store.control(Freeze(), [job.id], now=clock.now())[0],
+                lambda store: store.control(Unfreeze(), [job.id], now=clock.now())[0],
             ],
             "the sender": [lambda store: store.put_signal(job_scope(job.id), "go", 1, now=clock.now())],
         },
@@ -224,7 +225,7 @@ def cancel_while_parking(store: Storage, clock: SimClock) -> Scenario:
         jobs=[job.id],
         scripts={
             "the job": [lambda store: ack_job(store, clock, job, make_awaiting(job))],
-            "the operator": [lambda store: store.request_cancel(job.id, reason="enough", now=clock.now())],
+            "the operator": [lambda store: store.control(Cancel(reason="enough"), [job.id], now=clock.now())],
         },
     )
 

@@ -72,7 +72,7 @@ def skip_backoff(project):
             assert time.monotonic() < deadline, jobs
             for job in jobs:
                 if job.errors:
-                    storage.reschedule(job.id, ready_at=now(), now=now())
+                    client.reschedule(job.id, now())
             time.sleep(0.1)
         """,
     )

@@ -32,7 +32,7 @@ DOCUMENTED = (
     "contrib.prometheus:metrics", "contrib.sse:event_stream", "contrib.opentelemetry:carry",
     "contrib.opentelemetry:trace", "testing.postgres:find_postgres", "testing.postgres:parse_url",
     "testing.postgres:PostgresNotFound", "jobs:_restore", "registry:JobOptions",
-    "admin:register", "engine.isolation:ProcessDied",
+    "admin:register", "routers:install", "engine.isolation:ProcessDied",
 )  # fmt: skip
 # Named in settings, migrations or package metadata. Only the path is public.
 REFERENCED = (
@@ -54,7 +54,7 @@ RETURNED = (
 # Constructors and methods of public classes that only the package itself calls.
 INTERNAL = re.compile(
     r"(\w*(Context|Handle)|JobFunction|EnqueueReport|Deferred|BelayTask)\.__init__"
-    r"|\w+\.(of|of_\w+|park_again|check_budget|end_steps|row|with_argument|endings\w*)"
+    r"|\w+\.(of|of_\w+|row|with_argument|endings\w*)"
     r"|Deferred\.(until_commit|replace|run)|BelayTestMixin\.(__call__|run|setUpClass|databases)"
 )
 

@@ -15,7 +15,7 @@ from django.db.models.functions import Cast, Length
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
 
-from django_belay._api import admin_log, form_data
+from django_belay._api import form_data, legacy
 from django_belay.admin.history import entries_since
 from django_belay.admin.payload import MAX_BYTES, format_full_value
 from django_belay.admin.urls import parse_digits
@@ -273,7 +273,7 @@ def _actions(job: Job, with_payloads: bool) -> Iterator[LogEntry]:
     rows = entries_since(entries, job.inserted_at).select_related("user")
     for entry in rows.order_by("-action_time", "-pk")[:MAX_LOG_ENTRIES]:
         if not with_payloads:
-            entry.change_message = admin_log.remove_reason(entry.change_message)
+            entry.change_message = legacy.remove_reason(entry.change_message)
         yield entry
 
 

@@ -16,7 +16,7 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 
-from django_belay._api import admin_log, control
+from django_belay._api import control, legacy
 from django_belay._compat.django import redirect_for_missing_object
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import unanswered_requests
@@ -38,13 +38,7 @@ from django_belay.records.reserved import STATE_SIGNAL, Place, Trait, select
 
 from .buttons import JobButtons
 from .limits import describe_obstacle
-from .queries import (
-    PAYLOADS,
-    HistoryPage,
-    load_payload_text,
-    read_history_page,
-    signal_key,
-)
+from .queries import PAYLOADS, HistoryPage, load_payload_text, read_history_page, signal_key
 from .status import StatusSummary, get_columns, get_summary, read_dependencies
 from .timeline import Timeline, build_row_payload
 
@@ -96,7 +90,7 @@ class JobDetailAdmin(JobListAdmin):
         response = super().history_view(request, object_id, extra_context)
         if isinstance(response, TemplateResponse) and not has_perm(request, "view_job_payload"):
             for entry in (response.context_data or {})["action_list"]:
-                entry.change_message = admin_log.remove_reason(entry.change_message)
+                entry.change_message = legacy.remove_reason(entry.change_message)
         return response
 
     def get_paginator(self, request: HttpRequest, queryset: Any, *args: Any, **kwargs: Any) -> Any:

@@ -14,6 +14,7 @@ from celery.platforms import signals as process_signals
 from kombu.matcher import match
 
 from django_belay import conf
+from django_belay.contract.actions import Reschedule
 from django_belay.contract.job import Job
 from django_belay.contrib.celery import inspection, unique_key
 from django_belay.contrib.celery.current import call_with_usable_connection, find_job, with_storage
@@ -96,7 +97,7 @@ def _revoke(storage: Storage, *, task_id: str, signal_number: int | None) -> boo
     if job is None:
         return not get_settings().is_partial
     # Make the job due, because the worker sends task_revoked and updates the task's chord.
-    return storage.reschedule(job.id, ready_at=now, now=now).done
+    return storage.control(Reschedule(ready_at=now), [job.id], now=now)[0].done
 
 
 def report_cancellation(task: Task, job: Job) -> None:

@@ -22,14 +22,7 @@ from django_belay.storage.postgres.debounce import merge_keys
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
 from django_belay.storage.postgres.rows import EARLIEST, job_from_row
-from django_belay.storage.postgres.session import (
-    Params,
-    Reply,
-    Rows,
-    Session,
-    Transaction,
-    atomically,
-)
+from django_belay.storage.postgres.session import Params, Reply, Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.statements import JOB_COLUMNS
 
 # A partitioned claim first ranks WIDTH_FACTOR times as many jobs as it wants. If too few of them can run, it

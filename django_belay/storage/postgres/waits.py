@@ -7,12 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
-from django_belay.records.wait_record import (
-    decode_wait_list,
-    describe_wait,
-    latest_newer_than,
-    recorded_wait,
-)
+from django_belay.records.wait_record import decode_wait_list, describe_wait, latest_newer_than, recorded_wait
 from django_belay.storage.postgres.changes import JobRow
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Run, Transaction

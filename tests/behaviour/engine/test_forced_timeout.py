@@ -8,6 +8,7 @@ from datetime import timedelta
 import pytest
 
 from django_belay import approvals
+from django_belay.contract.actions import Reschedule
 from django_belay.exceptions import SignalTimeout
 
 # A cancellation and a retry as the contract describes them (§8.6). Neither clears the await columns.
@@ -40,7 +41,9 @@ def two_waits(ctx):
 
 def reschedule(driver, seconds=0):
     now = driver.clock.now()
-    assert driver.store.reschedule(driver.id, ready_at=now + timedelta(seconds=seconds), now=now).done
+    assert driver.store.control(Reschedule(ready_at=now + timedelta(seconds=seconds)), [driver.id], now=now)[
+        0
+    ].done
 
 
 def reclaim(driver):

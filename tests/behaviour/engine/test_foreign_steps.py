@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Awaiting, Outcome, Snoozed
 from django_belay.storage.base import Ack, NewStep, Storage
@@ -67,7 +68,7 @@ def test_snoozed_job_can_be_cancelled(bench: Workbench) -> None:
     bench.define(lambda ctx: ctx.step("a", int))
     job_id = add_foreign_job(bench)
     bench.run()
-    bench.storage.request_cancel(job_id, reason="enough", tree=False, now=bench.clock.now())
+    bench.storage.control(Cancel(reason="enough", tree=False), [job_id], now=bench.clock.now())
     assert bench.storage.get_job(job_id).state == "cancelled"
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel
 from django_belay.contract.encryption import decrypt_if_needed, encrypt
 from django_belay.contract.money import Budget, Cost
 from django_belay.engine.durable.context.async_context import AsyncJobContext
@@ -95,7 +96,7 @@ def test_cancelled_job_does_not_start(bench: Workbench) -> None:
     bench.define(lambda: ran.append(1))
     job_id = bench.add()
     job, now = bench.claim()
-    bench.storage.request_cancel(job_id, reason="operator", now=now)
+    bench.storage.control(Cancel(reason="operator"), [job_id], now=now)
     job.cancel_requested = True  # Simulate a claim made after the request.
     prepared = bench.runner.prepare(job, claimed_at=now)
     assert isinstance(prepared, Ack)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from django_belay import Cost
+from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.records.reserved import ANCESTORS_KEY, SHARED_KEY
@@ -87,9 +88,9 @@ def test_retry_continues_only_descendants_that_the_budget_stopped(store: Storage
     ack_job(store, clock, broken, Failed(error={"error": "boom"}))
     for job in (stopped, exhausted, root):
         ack_job(store, clock, job, EXCEEDED)
-    assert store.retry_with_budget(root.id, usd_micros=None, tokens=50, now=clock.now()).done
+    assert store.control(Retry(usd_micros=None, tokens=50), [root.id], now=clock.now())[0].done
     assert get_states(store, [root.id, stopped.id, broken.id, exhausted.id]) == ["ready"] * 2 + ["failed"] * 2
-    assert store.retry_with_budget(root.id, usd_micros=1, tokens=1, now=clock.now()).code == "wrong_state"
+    assert store.control(Retry(usd_micros=1, tokens=1), [root.id], now=clock.now())[0].code == "wrong_state"
     status = store.get_run_status(root.id)
     assert (status.budget_usd_micros, status.budget_tokens, status.spent_tokens) == (7, 50, 9)
 
@@ -101,7 +102,7 @@ def test_blocked_retry_changes_nothing(store: Storage, clock: SimClock) -> None:
     for job in (child, root):
         ack_job(store, clock, job, EXCEEDED)
     add(store, clock, **unique)
-    assert store.retry_with_budget(root.id, usd_micros=None, tokens=50, now=clock.now()).code == "key_held"
+    assert store.control(Retry(usd_micros=None, tokens=50), [root.id], now=clock.now())[0].code == "key_held"
     assert (store.get_job(root.id).budget_tokens, store.get_job(child.id).state) == (5, "failed")
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel, Erase, Move, Retry
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.names import spawn_key
 from django_belay.contract.outcome import Succeeded
@@ -73,7 +74,7 @@ def test_results_are_in_input_order(bench: Workbench) -> None:
         "awaiting", f"job:{parent}", "$children", 0,
     )  # fmt: skip
     for index, child in enumerate(children(bench, parent)):
-        bench.storage.move(child.id, priority=-index, now=bench.clock.now())
+        bench.storage.control(Move(priority=-index), [child.id], now=bench.clock.now())
     run_all(bench)
     assert result(bench, parent) == [10, 2, 18]
     assert [c.unique_key for c in children(bench, parent)] == [spawn_key(parent, "fan", n) for n in range(3)]
@@ -262,7 +263,7 @@ def run_with_failures(bench: Workbench, function: Any) -> int:
     parent = add_parent(bench, function)
     bench.run()
     good, bad, gone = children(bench, parent)
-    bench.storage.request_cancel(gone.id, reason="enough", now=bench.clock.now())
+    bench.storage.control(Cancel(reason="enough"), [gone.id], now=bench.clock.now())
     assert (good.state, bad.state) == ("ready", "ready")
     run_all(bench)
     return parent
@@ -333,8 +334,8 @@ def test_a_retried_child_and_then_its_parent_succeed(bench: Workbench, clock: Si
     run_all(bench)
     assert bench.storage.get_job(job_id).state == "failed"
     [child] = children(bench, job_id)
-    bench.storage.retry(child.id, now=clock.now())
-    bench.storage.retry(job_id, now=clock.now())
+    bench.storage.control(Retry(), [child.id], now=clock.now())
+    bench.storage.control(Retry(), [job_id], now=clock.now())
     run_all(bench)
     assert result(bench, job_id) == ["done"]
 
@@ -345,7 +346,7 @@ def test_erased_child_result_fails_parent(bench: Workbench) -> None:
     )
     bench.run()
     bench.run()
-    bench.storage.erase_payload(children(bench, parent)[0].id, now=bench.clock.now())
+    bench.storage.control(Erase(), [children(bench, parent)[0].id], now=bench.clock.now())
     run_all(bench)
     row = bench.storage.get_job(parent)
     assert (row.state, row.attempt) == ("failed", 1)
@@ -402,7 +403,7 @@ def test_wait_for_one_spawn_ignores_other_spawns(bench: Workbench, name: str) ->
     job_id = add_parent(bench, parent)
     bench.run()
     [other, *_] = children(bench, job_id)
-    bench.storage.move(other.id, queue="elsewhere", now=bench.clock.now())
+    bench.storage.control(Move(queue="elsewhere"), [other.id], now=bench.clock.now())
     run_all(bench)
     assert result(bench, job_id) == [0, 2]
     assert bench.storage.get_job(other.id).state == "ready"
@@ -412,7 +413,7 @@ def test_completed_wait_ignores_later_children(bench: Workbench) -> None:
     def parent(ctx: JobContext) -> Any:
         first = ctx.map_children("a", "double", inputs(2))
         later = ctx.spawn("b", "Foreign.Kind", {})
-        bench.storage.move(later, queue="elsewhere", now=bench.clock.now())
+        bench.storage.control(Move(queue="elsewhere"), [later], now=bench.clock.now())
         return [first, ctx.wait_signal("go")]
 
     job_id = add_parent(bench, parent)
@@ -461,7 +462,7 @@ def test_cancelling_tree_cancels_all_descendants(bench: Workbench, clock: SimClo
     bench.define(tree, "tree")
     root = bench.add("tree", input={"depth": 2})
     run_all(bench)
-    bench.storage.request_cancel(root, reason="enough", tree=True, now=clock.now())
+    bench.storage.control(Cancel(reason="enough", tree=True), [root], now=clock.now())
     child_jobs = children(bench, root)
     rows = [
         bench.storage.get_job(root),

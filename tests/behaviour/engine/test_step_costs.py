@@ -9,6 +9,7 @@ from decimal import Decimal
 import pytest
 
 from django_belay import Cost, current_context, step
+from django_belay.contract.actions import Retry
 
 
 @dataclass
@@ -40,7 +41,7 @@ def build_job(style, cost, calls):
 
 
 def retry(driver, job):
-    driver.store.retry(driver.id, now=driver.clock.now())
+    driver.store.control(Retry(), [driver.id], now=driver.clock.now())
     return driver.deploy(job).run()
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel
 from django_belay.contract.money import Cost
 from django_belay.engine.durable import attempt
 from django_belay.engine.durable.context.sync_context import JobContext
@@ -158,7 +159,7 @@ def test_status_reuse_does_not_miss_cancellation(reusing: Any, clock: SimClock, 
 
     def reach(point: str) -> None:
         if point == when:
-            reusing.storage.request_cancel(job_id, reason="operator", now=clock.now())
+            reusing.storage.control(Cancel(reason="operator"), [job_id], now=clock.now())
             clock.advance(0.021 if when.startswith("slow") else 0.001)
 
     def put_step(*args: Any, **kwargs: Any) -> Any:
@@ -274,7 +275,7 @@ def test_cancellation_takes_effect_at_next_step(bench: Workbench, clock: SimCloc
 
     def job(ctx: JobContext) -> None:
         ctx.step("before", calls.append, "before")
-        bench.storage.request_cancel(ctx.id, reason="operator", now=clock.now())
+        bench.storage.control(Cancel(reason="operator"), [ctx.id], now=clock.now())
         ctx.step("after", calls.append, "after")
 
     row = bench.run_once(job)

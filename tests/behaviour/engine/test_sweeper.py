@@ -12,6 +12,7 @@ import psycopg
 import pytest
 
 from django_belay.contract import envelope
+from django_belay.contract.actions import Retry
 from django_belay.contract.job import Lease
 from django_belay.engine.supervisor import sweeper
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
@@ -129,7 +130,7 @@ def test_deferred_on_failure_is_dropped_if_the_job_was_retried(bench: Workbench)
     Sweeper(bench.services).run_once()
     bench.define(lambda: 1 / 0, on_failure="after")
     bench.define(lambda error: None, kind="after")
-    bench.storage.retry(job_id, now=bench.clock.now())
+    bench.storage.control(Retry(), [job_id], now=bench.clock.now())
     bench.run()
     Sweeper(bench.services).run_once()
     [row] = bench.storage.list_jobs(JobFilter(kind="after"), limit=9)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel, Reschedule
 from django_belay.contract.job import Job
 from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.exceptions import SignalTimeout
@@ -172,13 +173,13 @@ def test_rescheduling_times_out_current_wait(
 
     row = bench.run_once(job)
     clock.advance(1)
-    bench.storage.reschedule(row.id, ready_at=clock.now(), now=clock.now())
+    bench.storage.control(Reschedule(ready_at=clock.now()), [row.id], now=clock.now())
     row = bench.run()
     assert row.state == "awaiting"
     assert steps(bench, row.id)["$await:go:1"] == {"timeout": True, "version": 2}
     assert "$await:go:2" not in steps(bench, row.id)
     clock.advance(1)
-    bench.storage.reschedule(row.id, ready_at=clock.now(), now=clock.now())
+    bench.storage.control(Reschedule(ready_at=clock.now()), [row.id], now=clock.now())
     row = bench.run()
     assert steps(bench, row.id)["$await:go:2"] == {"timeout": True, "version": 2}
 
@@ -286,13 +287,13 @@ def test_zero_timeout_does_not_park(bench: Workbench) -> None:
 
 def test_waiting_job_can_be_cancelled(bench: Workbench, clock: SimClock) -> None:
     row = bench.run_once(lambda ctx: ctx.wait_signal("go"))
-    bench.storage.request_cancel(row.id, reason="enough", now=clock.now())
+    bench.storage.control(Cancel(reason="enough"), [row.id], now=clock.now())
     assert bench.storage.get_job(row.id).state == "cancelled"
 
 
 def test_cancellation_before_park_takes_effect(bench: Workbench, clock: SimClock) -> None:
     def job(ctx: JobContext) -> Any:
-        bench.storage.request_cancel(ctx.id, reason="enough", now=clock.now())
+        bench.storage.control(Cancel(reason="enough"), [ctx.id], now=clock.now())
         return ctx.wait_signal("go")
 
     assert bench.run_once(job).state == "cancelled"
@@ -394,7 +395,7 @@ def test_sleep_lasts_until_recorded_time(bench: Workbench, clock: SimClock) -> N
     wake_at = clock.now() + timedelta(seconds=100)
     assert (row.state, row.ready_at, row.attempt) == ("ready", wake_at, 0)
     clock.advance(40)
-    bench.storage.reschedule(row.id, ready_at=clock.now(), now=clock.now())
+    bench.storage.control(Reschedule(ready_at=clock.now()), [row.id], now=clock.now())
     assert bench.run().ready_at == wake_at
     clock.advance(60)
     row = bench.run()

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 
+from django_belay.contract.actions import Cancel
 from django_belay.contract.admission import Limits
 from django_belay.contract.job import NewJob
 from django_belay.engine.options import QueueOptions
@@ -306,7 +307,7 @@ def test_a_running_job_can_be_cancelled_while_its_worker_stops(make_child: MakeC
     assert started.wait(DEADLINE_S)
     worker.channel.send({"t": "stop", "grace": DEADLINE_S})
     assert worker.process._stop.wait(DEADLINE_S)
-    worker.bench.storage.request_cancel(job_id, reason="enough", now=worker.bench.clock.now())
+    worker.bench.storage.control(Cancel(reason="enough"), [job_id], now=worker.bench.clock.now())
     may_continue.set()
     eventually(lambda: worker.state(job_id) == "cancelled")
 

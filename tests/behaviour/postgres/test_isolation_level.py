@@ -9,6 +9,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Freeze, Move
 from django_belay.storage.base import NewStep, Storage
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.store import PostgresStore
@@ -67,5 +68,5 @@ def _prepare_conflict(store: Storage, clock: SimClock, name: str) -> tuple[str, 
         return change, lambda: add(store, clock, unique_key="other", unique_mode="always")
     change = f"UPDATE belay_jobs SET priority = 5 WHERE id = {job_id}"
     if name == "freeze":
-        return change, lambda: store.freeze(job_id, now=now)
-    return change, lambda: store.move(job_id, queue="mail", now=now)
+        return change, lambda: store.control(Freeze(), [job_id], now=now)[0]
+    return change, lambda: store.control(Move(queue="mail"), [job_id], now=now)[0]

@@ -18,6 +18,7 @@ from unittest import mock
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Cancel, Erase, Retry
 from django_belay.contract.admission import Limits
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Failed, Outcome, Snoozed, Succeeded
@@ -174,7 +175,7 @@ def park_parent(store: Storage, clock: SimClock, job: Job) -> int:
 
 def cancel_all(store: Storage, clock: SimClock, ids: Sequence[int], *, tree: bool = False) -> None:
     for job_id in ids:
-        store.request_cancel(job_id, reason="enough", tree=tree, now=clock.now())
+        store.control(Cancel(reason="enough", tree=tree), [job_id], now=clock.now())
 
 
 def drain_queues(store: Storage, clock: SimClock) -> None:
@@ -299,7 +300,7 @@ def test_retry_settlement_and_cancel_do_not_deadlock(
 
         def retry(store: Storage, ids: Sequence[int]) -> None:
             for job_id in ids:
-                store.retry(job_id, now=clock.now())
+                store.control(Retry(), [job_id], now=clock.now())
 
         race(
             lambda store, ids=shuffle(ids): retry(store, ids),
@@ -333,7 +334,7 @@ def test_prune_erase_retry_and_steps_do_not_deadlock(
         race(
             prune,
             lambda store, jobs=jobs: for_each_job(
-                lambda job_id: store.retry(job_id, now=clock.now()), jobs[::2]
+                lambda job_id: store.control(Retry(), [job_id], now=clock.now())[0], jobs[::2]
             ),
             lambda store, jobs=jobs[::-1]: for_each_job(
                 lambda job_id: store.put_step(
@@ -342,7 +343,7 @@ def test_prune_erase_retry_and_steps_do_not_deadlock(
                 jobs,
             ),
             lambda store, jobs=jobs: for_each_job(
-                lambda job_id: store.erase_payload(job_id, now=clock.now()), jobs
+                lambda job_id: store.control(Erase(), [job_id], now=clock.now())[0], jobs
             ),
         )
         drain_queues(store, clock)

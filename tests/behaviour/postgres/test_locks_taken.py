@@ -13,6 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Cancel, Freeze, Retry, Unfreeze
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Snoozed
 from django_belay.storage.base import Storage
@@ -97,14 +98,14 @@ def test_signal_delivery_locks_scope(
     ack_job(store, clock, job, make_awaiting(job))
     scope = f"job:{job.id}"
     if operation == "unfreeze":
-        store.freeze(job.id, now=clock.now())
+        store.control(Freeze(), [job.id], now=clock.now())
     if operation != "put_signal":
         store.write_signal(scope, "go", 1, now=clock.now())
     calls: dict[str, Callable[[], object]] = {
         "put_signal": lambda: store.put_signal(scope, "go", 1, now=clock.now()),
         "wake_awaiting": lambda: store.wake_awaiting(scope, "go", now=clock.now()),
         "resettle_signals": lambda: store.resettle_signals(now=clock.now()),
-        "unfreeze": lambda: store.unfreeze(job.id, now=clock.now()),
+        "unfreeze": lambda: store.control(Unfreeze(), [job.id], now=clock.now())[0],
     }
     assert_waits_for(f"belay_sig:{scope}", calls[operation])
     assert get_states(store, [job.id]) == ["ready"]
@@ -134,7 +135,7 @@ def test_finishing_member_locks_workflow_and_affected_parents(
     [doomed] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",), parent_id=777)
     job = None if operation in ("cancel", "tree") else claim_one(store, clock)
     if operation == "retried":  # The cancel request makes a non-terminal outcome finish the job.
-        store.request_cancel(job_id, reason="enough", now=clock.now())
+        store.control(Cancel(reason="enough"), [job_id], now=clock.now())
     if operation == "reclaim":
         clock.advance(LEASE_TTL)
 
@@ -142,10 +143,10 @@ def test_finishing_member_locks_workflow_and_affected_parents(
         if operation == "reclaim":
             store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
         elif operation == "cancel":
-            store.request_cancel(job_id, reason="enough", now=clock.now())
+            store.control(Cancel(reason="enough"), [job_id], now=clock.now())
         elif operation == "tree":
-            store.request_cancel(4711, reason="enough", tree=True, now=clock.now())
-            store.request_cancel(parent.id, reason="enough", tree=True, now=clock.now())
+            store.control(Cancel(reason="enough", tree=True), [4711], now=clock.now())
+            store.control(Cancel(reason="enough", tree=True), [parent.id], now=clock.now())
         else:
             assert job is not None
             ack_job(store, clock, job, Failed(error={}) if operation == "ack" else Snoozed(until=clock.now()))
@@ -169,7 +170,7 @@ def test_workflow_is_locked_before_signal_scope(
     now = clock.advance(LEASE_TTL)
     calls: dict[str, Callable[[], object]] = {
         "ack": lambda: ack_job(store, clock, job),
-        "cancel": lambda: store.request_cancel(ready, reason="enough", now=now),
+        "cancel": lambda: store.control(Cancel(reason="enough"), [ready], now=now),
         "reclaim": lambda: store.reclaim_expired(now=now, backoff=lambda _: timedelta(0)),
     }
     try_scope = "SELECT pg_try_advisory_xact_lock(hashtext('belay_sig:job:777'))"
@@ -199,7 +200,7 @@ def test_reclaim_rechecks_lease_after_locking(
 def test_retry_locks_workflow(store: Storage, clock: SimClock, assert_waits_for: LockCheck) -> None:
     [job] = add_running(store, clock, workflow_id="w", wf_name="a")
     ack_job(store, clock, job, Failed(error={}))
-    assert_waits_for("belay_wf:w", lambda: store.retry(job.id, now=clock.now()))
+    assert_waits_for("belay_wf:w", lambda: store.control(Retry(), [job.id], now=clock.now())[0])
     assert get_states(store, [job.id]) == ["ready"]
 
 
@@ -257,8 +258,8 @@ def _prepare_operation(store: Storage, clock: SimClock, operation: str) -> tuple
         children = add(store, clock, 3, parent_id=root)
         for child in children:
             add(store, clock, parent_id=child)
-        store.request_cancel(root, reason="enough", now=now)
-        return children[0], lambda: store.request_cancel(root, reason="enough", tree=True, now=now)
+        store.control(Cancel(reason="enough"), [root], now=now)
+        return children[0], lambda: store.control(Cancel(reason="enough", tree=True), [root], now=now)
     jobs = add_running(store, clock, 5)
     for job in reversed(jobs):
         ack_job(store, clock, job, make_awaiting(job, scope="s"))

@@ -15,6 +15,7 @@ import psycopg
 import pytest
 
 from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel, Freeze, Retry, Unfreeze
 from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope, workflow_scope
 from django_belay.contract.outcome import Failed, Outcome, Retried, Snoozed, Succeeded
@@ -134,12 +135,15 @@ def run_members(store: Storage, clock: SimClock, rng: random.Random) -> None:
 def operate(store: Storage, clock: SimClock, ids: Sequence[int], rng: random.Random) -> None:
     now = clock.now()
     actions: list[Callable[[int], object]] = [
-        lambda job_id: store.retry(job_id, now=now),
-        lambda job_id: store.request_cancel(job_id, reason="enough", tree=True, now=now),
-        lambda job_id: (store.freeze(job_id, now=now), store.unfreeze(job_id, now=now)),
+        lambda job_id: store.control(Retry(), [job_id], now=now)[0],
+        lambda job_id: store.control(Cancel(reason="enough", tree=True), [job_id], now=now),
+        lambda job_id: (
+            store.control(Freeze(), [job_id], now=now)[0],
+            store.control(Unfreeze(), [job_id], now=now)[0],
+        ),
         lambda job_id: store.put_signal(job_scope(job_id), "go", 1, now=now),
         lambda _: store.put_signal(rng.choice([workflow_scope("one"), "room"]), "go", 1, now=now),
-        lambda _: store.retry_many(rng.sample(ids, 4), now=now),
+        lambda _: store.control(Retry(), rng.sample(ids, 4), now=now),
     ]
     for _ in range(3):
         rng.choice(actions)(rng.choice(ids))

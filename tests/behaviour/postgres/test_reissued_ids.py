@@ -8,6 +8,7 @@ import pytest
 
 from django_belay import Cost, current_step, step
 from django_belay.contract import envelope
+from django_belay.contract.actions import Move
 from django_belay.contract.job import NewJob
 from django_belay.contract.names import STEER_SIGNAL, spawn_key
 from django_belay.exceptions import JobNotFound, Unavailable
@@ -131,7 +132,7 @@ def test_pinned_storage_finds_nothing_of_the_new_job(failover):
             view.child_outcomes(job.id, [job.id + 1]),
             view.has_incomplete_child(job.id),
             view.has_incomplete_child(job.id, spawns=["open"]),
-            view.move(job.id, priority=3, now=now).done,
+            view.control(Move(priority=3), [job.id], now=now)[0].done,
             # The statements for single requests and for batches.
             signals._find_signal(store.session, query),
             signals._find_signals(store.session, [query])[0],

@@ -10,6 +10,7 @@ import psycopg
 import pytest
 
 from django_belay._compat.psycopg import BoundedConnection
+from django_belay.contract.actions import Cancel
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.storage.base import Ack, Storage
@@ -77,7 +78,7 @@ def test_plans_prepared_while_no_job_waits_do_not_scan_waiting_jobs(
                 store.ack_group(acks, now=clock.now())
             transaction.run("read_meta")  # Send the queued writes.
             [(after,)] = transaction.connection.execute(count)
-        store.request_cancel(parent.id, reason="enough", now=clock.now())
+        store.control(Cancel(reason="enough"), [parent.id], now=clock.now())
         return int(after - before)
 
     for number in range(8):

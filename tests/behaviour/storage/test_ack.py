@@ -11,6 +11,7 @@ from unittest import mock
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Cancel
 from django_belay.contract.error_entry import MAX_ENTRIES, TRACEBACK_BYTES, append_error_entry
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import (
@@ -139,7 +140,7 @@ def test_cancel_request_overrides_non_terminal_outcome(
     store: Storage, clock: SimClock, outcome: Outcome
 ) -> None:
     [job] = add_running(store, clock)
-    store.request_cancel(job.id, reason="enough", now=clock.now())
+    store.control(Cancel(reason="enough"), [job.id], now=clock.now())
 
     assert ack_job(store, clock, job, outcome) == Applied(job.id, "cancelled")
 
@@ -152,7 +153,7 @@ def test_cancel_request_overrides_non_terminal_outcome(
 def test_release_after_cancel_request_cancels_job_and_dependents(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock, workflow_id="w", wf_name="a")
     [held] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
-    store.request_cancel(job.id, reason="enough", now=clock.now())
+    store.control(Cancel(reason="enough"), [job.id], now=clock.now())
 
     assert store.release([Lease.from_job(job)], now=clock.now()) == [Applied(job.id, "cancelled")]
 

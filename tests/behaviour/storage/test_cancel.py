@@ -7,6 +7,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Cancel, Freeze
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import Controlled, Storage
 from django_belay.testing.clock import SimClock
@@ -24,11 +25,11 @@ def test_waiting_job_is_cancelled_immediately(store: Storage, clock: SimClock, s
     else:
         [job_id] = add(store, clock)
         if state == "paused":
-            store.freeze(job_id, now=clock.now())
+            store.control(Freeze(), [job_id], now=clock.now())
     assert get_states(store, [job_id]) == [state]
     clock.advance(1)
 
-    assert store.request_cancel(job_id, reason="enough", now=clock.now()) == [
+    assert store.control(Cancel(reason="enough"), [job_id], now=clock.now()) == [
         Controlled(job_id=job_id, state="cancelled")
     ]
 
@@ -44,8 +45,8 @@ def test_waiting_job_is_cancelled_immediately(store: Storage, clock: SimClock, s
 def test_running_job_is_flagged_for_cancellation(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock)
     expected = [Controlled(job_id=job.id, state="running", requested=True)]
-    assert store.request_cancel(job.id, reason="enough", now=clock.now()) == expected
-    assert store.request_cancel(job.id, reason="enough", now=clock.now()) == expected
+    assert store.control(Cancel(reason="enough"), [job.id], now=clock.now()) == expected
+    assert store.control(Cancel(reason="enough"), [job.id], now=clock.now()) == expected
     status = store.get_run_status(job.id)
     assert (status.state, status.cancel_requested) == ("running", True)
 
@@ -54,14 +55,14 @@ def test_finished_job_is_not_cancelled(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock)
     ack_job(store, clock, job, Succeeded())
     before = store.get_job(job.id)
-    [result] = store.request_cancel(job.id, reason="enough", now=clock.now())
+    [result] = store.control(Cancel(reason="enough"), [job.id], now=clock.now())
     assert (result.done, result.code, result.reason) == (False, "wrong_state", "state is succeeded")
     assert store.get_job(job.id) == before
 
 
 def test_cancel_missing_job(store: Storage, clock: SimClock) -> None:
     for tree in (False, True):
-        assert store.request_cancel(4711, reason="enough", tree=tree, now=clock.now()) == [
+        assert store.control(Cancel(reason="enough", tree=tree), [4711], now=clock.now()) == [
             Controlled(job_id=4711, state=None, reason="not found")
         ]
 
@@ -72,7 +73,7 @@ def test_cancelling_member_settles_workflow(store: Storage, clock: SimClock) -> 
     [released] = add(
         store, clock, state="held", workflow_id="w", wf_name="c", wf_deps=("a",), wf_ignore=("cancelled",)
     )
-    store.request_cancel(first, reason="enough", now=clock.now())
+    store.control(Cancel(reason="enough"), [first], now=clock.now())
     assert get_states(store, [doomed, released]) == ["cancelled", "ready"]
 
 
@@ -86,7 +87,7 @@ def test_tree_cancel_includes_unfinished_descendants(store: Storage, clock: SimC
     [unrelated] = add(store, clock)
     ack_job(store, clock, finished)
 
-    results = store.request_cancel(root.id, reason="enough", tree=True, now=clock.now())
+    results = store.control(Cancel(reason="enough", tree=True), [root.id], now=clock.now())
 
     assert results[0] == Controlled(job_id=root.id, state="running", requested=True)
     assert sorted(result.job_id for result in results) == [
@@ -107,7 +108,7 @@ def test_tree_cancel_with_finished_root(store: Storage, clock: SimClock) -> None
     [root] = add_running(store, clock)
     [child] = add(store, clock, parent_id=root.id)
     ack_job(store, clock, root)
-    results = store.request_cancel(root.id, reason="enough", tree=True, now=clock.now())
+    results = store.control(Cancel(reason="enough", tree=True), [root.id], now=clock.now())
     assert [(result.job_id, result.done) for result in results] == [(root.id, False), (child, True)]
 
 
@@ -115,7 +116,7 @@ def test_tree_cancel_with_finished_root(store: Storage, clock: SimClock) -> None
 def test_large_tree_is_cancelled_completely(store: Storage, clock: SimClock) -> None:
     [root] = add(store, clock)
     children = add(store, clock, 600, parent_id=root)
-    results = store.request_cancel(root, reason="enough", tree=True, now=clock.now())
+    results = store.control(Cancel(reason="enough", tree=True), [root], now=clock.now())
     assert len(results) == 601
     assert set(get_states(store, [root, *children[::50]])) == {"cancelled"}
 
@@ -127,12 +128,12 @@ def test_tree_cancel_terminates_on_parent_cycle(
     [first] = add(store, clock)
     [second] = add(store, clock, parent_id=first)
     connection.execute("UPDATE belay_jobs SET parent_id = %s WHERE id = %s", (second, first))
-    results = store.request_cancel(first, reason="enough", tree=True, now=clock.now())
+    results = store.control(Cancel(reason="enough", tree=True), [first], now=clock.now())
     assert [result.job_id for result in results] == [first, second]
 
 
 def test_tree_cancel_with_missing_root_changes_nothing(store: Storage, clock: SimClock) -> None:
     [child] = add(store, clock, parent_id=10**9)
-    [result] = store.request_cancel(10**9, reason="", tree=True, now=clock.now())
+    [result] = store.control(Cancel(reason="", tree=True), [10**9], now=clock.now())
     assert (result.state, result.code) == (None, "not_found")
     assert get_states(store, [child]) == ["ready"]

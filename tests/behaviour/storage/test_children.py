@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Cancelled, Failed, Outcome, Retried, Succeeded
 from django_belay.storage.base import Storage
@@ -56,7 +57,7 @@ def test_parent_waiting_for_other_signal_is_not_woken(store: Storage, clock: Sim
 def test_cancelling_child_wakes_parent(store: Storage, clock: SimClock) -> None:
     parent = parked_parent(store, clock)
     [child] = add(store, clock, parent_id=parent.id)
-    store.request_cancel(child, reason="enough", now=clock.now())
+    store.control(Cancel(reason="enough"), [child], now=clock.now())
     assert store.get_job(parent.id).state == "ready"
 
 
@@ -95,7 +96,7 @@ def test_parent_parking_while_last_children_finish_is_woken(
         children = add_running(stores[0], clock, 2, parent_id=parent.id)
         map_concurrently(run, stores, [*children, parent])
         assert stores[0].get_job(parent.id).state in ("ready", "succeeded")
-        stores[0].request_cancel(parent.id, reason="tidy", now=clock.now())
+        stores[0].control(Cancel(reason="tidy"), [parent.id], now=clock.now())
 
 
 def test_child_outcomes_are_unique_and_omit_errors_after_success(store: Storage, clock: SimClock) -> None:

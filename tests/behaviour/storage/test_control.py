@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
 
 import pytest
 
+from django_belay.contract.actions import Erase, Freeze, Move, Reschedule, Unfreeze
 from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import Controlled, NewStep, Storage
@@ -17,24 +17,24 @@ from tests.behaviour.operations import ack_job, add, add_running, claim, get_sta
 
 def test_reschedule_ready_job(store: Storage, clock: SimClock) -> None:
     later, sooner = add(store, clock), add(store, clock, ready_at=clock.now() + timedelta(days=1))
-    store.reschedule(later[0], ready_at=clock.now() + timedelta(hours=1), now=clock.now())
-    assert store.reschedule(sooner[0], ready_at=clock.now(), now=clock.now()).state == "ready"
+    store.control(Reschedule(ready_at=clock.now() + timedelta(hours=1)), [later[0]], now=clock.now())
+    assert store.control(Reschedule(ready_at=clock.now()), [sooner[0]], now=clock.now())[0].state == "ready"
     assert [job.id for job in claim(store, clock)] == sooner
 
 
 def test_rescheduling_awaiting_job_sets_its_deadline(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock)
     ack_job(store, clock, job, make_awaiting(job))
-    assert store.reschedule(job.id, ready_at=clock.now(), now=clock.now()).state == "awaiting"
+    assert store.control(Reschedule(ready_at=clock.now()), [job.id], now=clock.now())[0].state == "awaiting"
     [claimed] = claim(store, clock, queue="running")
     assert (claimed.id, claimed.await_name) == (job.id, "go")
 
 
 def test_move_changes_queue_or_priority(store: Storage, clock: SimClock) -> None:
     [job_id] = add(store, clock, priority=3)
-    store.move(job_id, queue="other", now=clock.now())
+    store.control(Move(queue="other"), [job_id], now=clock.now())
     assert (store.get_job(job_id).queue, store.get_job(job_id).priority) == ("other", 3)
-    store.move(job_id, priority=-1, now=clock.now())
+    store.control(Move(priority=-1), [job_id], now=clock.now())
     assert (store.get_job(job_id).queue, store.get_job(job_id).priority) == ("other", -1)
 
 
@@ -42,25 +42,25 @@ def test_reschedule_and_move_notify_queue(
     store: Storage, clock: SimClock, read_notifications: Callable[[], list[str]]
 ) -> None:
     [job_id] = add(store, clock, ready_at=clock.now() + timedelta(days=1))
-    store.reschedule(job_id, ready_at=clock.now(), now=clock.now())
-    store.move(job_id, queue="other", now=clock.now())
+    store.control(Reschedule(ready_at=clock.now()), [job_id], now=clock.now())
+    store.control(Move(queue="other"), [job_id], now=clock.now())
     assert read_notifications() == ['{"t":"p","q":"default"}', '{"t":"p","q":"other"}']
 
 
 def test_frozen_job_is_not_claimed_until_unfrozen(store: Storage, clock: SimClock) -> None:
     [job_id] = add(store, clock, ready_at=clock.now() + timedelta(seconds=5))
-    assert store.freeze(job_id, now=clock.now()).state == "paused"
+    assert store.control(Freeze(), [job_id], now=clock.now())[0].state == "paused"
     clock.advance(10)
     assert claim(store, clock) == []
-    assert store.unfreeze(job_id, now=clock.now()).state == "ready"
+    assert store.control(Unfreeze(), [job_id], now=clock.now())[0].state == "ready"
     assert [job.id for job in claim(store, clock)] == [job_id]
 
 
 def test_freeze_preserves_ready_at(store: Storage, clock: SimClock) -> None:
     due = clock.now() + timedelta(hours=1)
     [job_id] = add(store, clock, ready_at=due)
-    store.freeze(job_id, now=clock.now())
-    store.unfreeze(job_id, now=clock.now())
+    store.control(Freeze(), [job_id], now=clock.now())
+    store.control(Unfreeze(), [job_id], now=clock.now())
     assert store.get_job(job_id).ready_at == due
 
 
@@ -70,33 +70,31 @@ def test_freezing_ready_job_clears_await_columns(store: Storage, clock: SimClock
     [timed_out] = claim(store, clock, queue="running")
     store.release([Lease.from_job(timed_out)], now=clock.now())
     assert store.get_job(job.id).await_name == "go"
-    store.freeze(job.id, now=clock.now())
+    store.control(Freeze(), [job.id], now=clock.now())
     assert store.get_job(job.id).await_name is None
-    assert store.unfreeze(job.id, now=clock.now()).state == "ready"
+    assert store.control(Unfreeze(), [job.id], now=clock.now())[0].state == "ready"
 
 
 def test_freeze_preserves_wait_deadline(store: Storage, clock: SimClock) -> None:
     due = clock.now() + timedelta(hours=1)
     [job] = add_running(store, clock)
     ack_job(store, clock, job, make_awaiting(job, deadline=due))
-    store.freeze(job.id, now=clock.now())
-    store.unfreeze(job.id, now=clock.now())
+    store.control(Freeze(), [job.id], now=clock.now())
+    store.control(Unfreeze(), [job.id], now=clock.now())
     after = store.get_job(job.id)
     assert (after.state, after.ready_at, after.await_name) == ("awaiting", due, "go")
 
 
-@pytest.mark.parametrize("operation", ["reschedule", "move", "freeze", "unfreeze", "erase_payload"])
-def test_operation_rejects_running_or_missing_job(store: Storage, clock: SimClock, operation: str) -> None:
+@pytest.mark.parametrize("operation", [Reschedule, Move, Freeze, Unfreeze, Erase])
+def test_operation_rejects_running_or_missing_job(store: Storage, clock: SimClock, operation: type) -> None:
     [job] = add_running(store, clock)
     before = store.get_job(job.id)
-    options: dict[str, Any] = {
-        "reschedule": {"ready_at": clock.now()}, "move": {"queue": "other"},
-    }.get(operation, {})  # fmt: skip
-    result = getattr(store, operation)(job.id, now=clock.now(), **options)
+    options = {Reschedule: {"ready_at": clock.now()}, Move: {"queue": "other"}}.get(operation, {})
+    [result] = store.control(operation(**options), [job.id], now=clock.now())
     assert (result.done, result.state, result.reason) == (False, "running", "state is running")
     assert result.code == "wrong_state"
     assert store.get_job(job.id) == before
-    missing = getattr(store, operation)(4711, now=clock.now(), **options)
+    [missing] = store.control(operation(**options), [4711], now=clock.now())
     assert (missing.done, missing.state, missing.reason) == (False, None, "not found")
     assert missing.code == "not_found"
 
@@ -123,7 +121,7 @@ def test_erase_payload_keeps_step_names_and_costs(store: Storage, clock: SimCloc
     store.put_signal(f"job:{job.id}", "go", "secret", now=clock.now())
     ack_job(store, clock, job, Failed(error={"error": "secret", "attempt": 1, "traceback": "secret"}))
 
-    assert store.erase_payload(job.id, now=clock.now()).state == "failed"
+    assert store.control(Erase(), [job.id], now=clock.now())[0].state == "failed"
 
     after = store.get_job(job.id)
     [step] = store.get_steps(job.id)
@@ -139,5 +137,5 @@ def test_erase_payload_keeps_step_names_and_costs(store: Storage, clock: SimCloc
 def test_erase_payload_replaces_result(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock)
     ack_job(store, clock, job, Succeeded(b'"secret"'))
-    store.erase_payload(job.id, now=clock.now())
+    store.control(Erase(), [job.id], now=clock.now())
     assert store.get_job(job.id).result == b'{"$erased":true}'

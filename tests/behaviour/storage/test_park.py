@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from django_belay.contract import envelope
+from django_belay.contract.actions import Freeze, Unfreeze
 from django_belay.records.step_history import await_until_step
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Applied, NewStep, Storage
@@ -86,11 +87,11 @@ def test_unfreeze_checks_for_signal(store: Storage, clock: SimClock) -> None:
     waiting, signalled = add_running(store, clock, 2)
     for job in (waiting, signalled):
         ack_job(store, clock, job, make_awaiting(job))
-        assert store.freeze(job.id, now=clock.now()).state == "paused"
+        assert store.control(Freeze(), [job.id], now=clock.now())[0].state == "paused"
     assert store.put_signal(f"job:{signalled.id}", "go", 1, now=clock.now()) == []
 
-    assert store.unfreeze(waiting.id, now=clock.now()).state == "awaiting"
-    assert store.unfreeze(signalled.id, now=clock.now()).state == "ready"
+    assert store.control(Unfreeze(), [waiting.id], now=clock.now())[0].state == "awaiting"
+    assert store.control(Unfreeze(), [signalled.id], now=clock.now())[0].state == "ready"
     assert store.put_signal(f"job:{waiting.id}", "go", 1, now=clock.now()) == [waiting.id]
 
 
@@ -101,5 +102,5 @@ def test_unfreeze_respects_newer_than(store: Storage, clock: SimClock) -> None:
     step = NewStep(name=await_until_step("go", 2), value=envelope.encode(record))
     store.put_step(job.id, step, now=clock.now())
     ack_job(store, clock, job, make_awaiting(job, newer_than=clock.now()))
-    store.freeze(job.id, now=clock.now())
-    assert store.unfreeze(job.id, now=clock.now()).state == "awaiting"
+    store.control(Freeze(), [job.id], now=clock.now())
+    assert store.control(Unfreeze(), [job.id], now=clock.now())[0].state == "awaiting"

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 
+from django_belay.contract.actions import Cancel, Freeze, Unfreeze
 from django_belay.contract.job import Job
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import Awaiting
@@ -73,9 +74,9 @@ def test_each_signal_wakes_job(store: Storage, clock: SimClock, job: Job, how: s
             store.write_signal(scope, name, 1, now=now)
             assert reconcile(store, clock) == 1
         elif how == "while frozen":
-            store.freeze(job.id, now=now)
+            store.control(Freeze(), [job.id], now=now)
             assert store.put_signal(scope, name, 1, now=now) == []
-            assert store.unfreeze(job.id, now=now).state == "ready"
+            assert store.control(Unfreeze(), [job.id], now=now)[0].state == "ready"
         job = claim_one(store, clock, queue="running")
         assert (job.attempt, job.await_scope, job.await_name) == (1, None, None)
         store.clear_signal(scope, name)
@@ -103,8 +104,8 @@ def test_each_signal_has_its_own_newer_than(store: Storage, clock: SimClock, job
     newer = make_awaiting(job, "changed", scope="prices", newer_than=clock.now())
     assert ack_job(store, clock, job, any_of(make_awaiting(job), newer)) == Applied(job.id, "awaiting")
     assert reconcile(store, clock) == 0
-    store.freeze(job.id, now=clock.now())
-    assert store.unfreeze(job.id, now=clock.now()).state == "awaiting"
+    store.control(Freeze(), [job.id], now=clock.now())
+    assert store.control(Unfreeze(), [job.id], now=clock.now())[0].state == "awaiting"
 
     store.write_signal("prices", "changed", 2, now=clock.now())
     assert reconcile(store, clock) == 1
@@ -124,13 +125,13 @@ def test_subscription_outlasts_signal_that_frozen_job_missed(
     [other] = add_running(store, clock)
     ack_job(store, clock, other, make_wait(other))
     ack_job(store, clock, job, make_wait(job))
-    store.freeze(job.id, now=clock.now())
+    store.control(Freeze(), [job.id], now=clock.now())
     assert store.put_signal("orders", "shipped", 1, now=clock.now()) == [other.id]
     assert [signal.name for signal in store.list_signals(subscription_scope("orders", "shipped"))] == [
         str(job.id)
     ]
     store.clear_signal("orders", "shipped")
-    assert store.unfreeze(job.id, now=clock.now()).state == "awaiting"
+    assert store.control(Unfreeze(), [job.id], now=clock.now())[0].state == "awaiting"
     assert store.put_signal("orders", "shipped", 2, now=clock.now()) == [job.id]
 
 
@@ -154,8 +155,8 @@ def test_job_is_woken_if_its_list_was_pruned(
     ack_job(store, clock, job, make_wait(job))
     store.clear_signal(job_scope(job.id), WAIT_LIST)
     if is_frozen:
-        store.freeze(job.id, now=clock.now())
-        store.unfreeze(job.id, now=clock.now())
+        store.control(Freeze(), [job.id], now=clock.now())
+        store.control(Unfreeze(), [job.id], now=clock.now())
     else:
         store.resettle_signals(now=clock.now())
     assert store.get_job(job.id).state == "ready"
@@ -172,7 +173,7 @@ def test_parent_is_woken_if_children_signal_was_lost(store: Storage, clock: SimC
 def test_subscriptions_are_pruned_after_job_finishes(store: Storage, clock: SimClock, job: Job) -> None:
     ack_job(store, clock, job, make_wait(job))
     assert store.prune_signals(older_than=clock.now()) == 0
-    store.request_cancel(job.id, reason="no", now=clock.now())
+    store.control(Cancel(reason="no"), [job.id], now=clock.now())
     store.prune_signals(older_than=clock.now())
     assert store.list_signals(subscription_scope("orders", "shipped")) == []
 

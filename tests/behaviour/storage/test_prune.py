@@ -8,6 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Retry
 from django_belay.contract.admission import Limits, Rate
 from django_belay.contract.outcome import Cancelled, Failed, Outcome
 from django_belay.contract.state import State
@@ -143,7 +144,7 @@ def test_dependencies_and_children_are_kept_while_retry_is_possible(
         ack_job(store, clock, job, outcome)
     clock.advance(2 * DAY)
     assert store.prune_jobs(retention, now=clock.now()) == 0
-    assert store.retry(ids[0], now=clock.now()).state == "ready"
+    assert store.control(Retry(), [ids[0]], now=clock.now())[0].state == "ready"
     ack_job(store, clock, claim_one(store, clock))
     clock.advance(5 * DAY)
     store.prune_jobs(retention, now=clock.now())
@@ -218,7 +219,7 @@ def test_locked_or_retried_job_is_not_pruned(
     with connection.transaction():
         connection.execute("SELECT 1 FROM belay_jobs FOR UPDATE")
         assert prune(store, clock) == 0
-    store.retry(job.id, now=clock.now())
+    store.control(Retry(), [job.id], now=clock.now())
     assert prune(store, clock) == 0
     assert [claimed.id for claimed in claim(store, clock, queue="running")] == [job.id]
 

@@ -10,6 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Cancel
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import iso
 from django_belay.storage.base import JobFilter, Reclaimed, Storage
@@ -96,7 +97,7 @@ def test_invalid_follow_up_does_not_prevent_reclaim(
 
 def test_expired_job_with_cancel_request_is_cancelled(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock)
-    store.request_cancel(job.id, reason="enough", now=clock.now())
+    store.control(Cancel(reason="enough"), [job.id], now=clock.now())
     clock.advance(LEASE_TTL)
     [reclaimed] = reclaim(store, clock)
     assert reclaimed.state == "cancelled"

@@ -8,6 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Snoozed, Succeeded
 from django_belay.storage.base import Applied, Controlled, Storage
@@ -24,11 +25,11 @@ def test_retry_resets_job_and_allows_another_attempt(
     store: Storage, clock: SimClock, outcome: Failed | Cancelled
 ) -> None:
     [job] = add_running(store, clock, max_attempts=1)
-    store.request_cancel(job.id, reason="enough", now=clock.now())
+    store.control(Cancel(reason="enough"), [job.id], now=clock.now())
     ack_job(store, clock, job, outcome)
     clock.advance(5)
 
-    assert store.retry(job.id, now=clock.now()) == Controlled(job_id=job.id, state="ready")
+    assert store.control(Retry(), [job.id], now=clock.now())[0] == Controlled(job_id=job.id, state="ready")
 
     after = store.get_job(job.id)
     assert (after.state, after.ready_at, after.finished_at) == ("ready", clock.now(), None)
@@ -44,7 +45,7 @@ def test_retry_resets_job_and_allows_another_attempt(
 def test_retry_keeps_max_attempts_if_attempts_remain(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock, max_attempts=20)
     ack_job(store, clock, job, FAILED)
-    store.retry(job.id, now=clock.now())
+    store.control(Retry(), [job.id], now=clock.now())
     assert store.get_job(job.id).max_attempts == 20
 
 
@@ -54,11 +55,15 @@ def test_retried_member_waits_for_dependencies(store: Storage, clock: SimClock) 
     ack_job(store, clock, dep, FAILED)
     assert get_states(store, [job]) == ["cancelled"]
 
-    assert store.retry(job, now=clock.now()).state == "cancelled"  # Its dependency is still failed.
+    assert (
+        store.control(Retry(), [job], now=clock.now())[0].state == "cancelled"
+    )  # Its dependency is still failed.
     assert store.get_job(job).finished_at == clock.now()
 
-    store.retry(dep.id, now=clock.now())
-    assert store.retry(job, now=clock.now()).state == "held"  # Its dependency has not finished.
+    store.control(Retry(), [dep.id], now=clock.now())
+    assert (
+        store.control(Retry(), [job], now=clock.now())[0].state == "held"
+    )  # Its dependency has not finished.
     assert store.get_job(job).finished_at is None
 
     ack_job(store, clock, claim_one(store, clock, queue="running"))
@@ -71,7 +76,7 @@ def test_retried_member_is_ready_if_dependencies_succeeded(store: Storage, clock
     ack_job(store, clock, dep)
     ack_job(store, clock, claim_one(store, clock), FAILED)
     clock.advance(1)
-    assert store.retry(job, now=clock.now()).state == "ready"
+    assert store.control(Retry(), [job], now=clock.now())[0].state == "ready"
     assert store.get_job(job).ready_at == clock.now()
 
 
@@ -79,8 +84,8 @@ def test_retry_clears_await_columns(store: Storage, clock: SimClock) -> None:
     """Otherwise the next attempt would treat its wait as timed out."""
     [job] = add_running(store, clock)
     ack_job(store, clock, job, make_awaiting(job))
-    store.request_cancel(job.id, reason="enough", now=clock.now())
-    store.retry(job.id, now=clock.now())
+    store.control(Cancel(reason="enough"), [job.id], now=clock.now())
+    store.control(Retry(), [job.id], now=clock.now())
     assert store.get_job(job.id).await_name is None
 
 
@@ -89,20 +94,22 @@ def test_retry_rejects_other_states(store: Storage, clock: SimClock, state: str)
     [job] = add_running(store, clock)
     if state != "running":
         ack_job(store, clock, job, Succeeded() if state == "succeeded" else Snoozed(until=clock.now()))
-    result = store.retry(job.id, now=clock.now())
+    result = store.control(Retry(), [job.id], now=clock.now())[0]
     assert (result.done, result.reason, result.state) == (False, f"state is {state}", state)
     assert result.code == "wrong_state"
 
 
 def test_retry_missing_job(store: Storage, clock: SimClock) -> None:
-    assert store.retry(4711, now=clock.now()) == Controlled(job_id=4711, state=None, reason="not found")
+    assert store.control(Retry(), [4711], now=clock.now())[0] == Controlled(
+        job_id=4711, state=None, reason="not found"
+    )
 
 
 def test_retry_reports_holder_of_unique_key(store: Storage, clock: SimClock) -> None:
     [job] = add_running(store, clock, unique_key="u", unique_mode="incomplete")
     ack_job(store, clock, job, FAILED)
     [holder] = add(store, clock, unique_key="u", unique_mode="incomplete")
-    result = store.retry(job.id, now=clock.now())
+    result = store.control(Retry(), [job.id], now=clock.now())[0]
     assert (result.done, result.code, result.reason) == (False, "key_held", f"key held by {holder}")
     assert get_states(store, [job.id]) == ["failed"]
 
@@ -119,12 +126,12 @@ def test_only_one_concurrent_retry_gets_unique_key(
             ack_job(stores[0], clock, job, FAILED)
             job_ids.append(job.id)
         results = map_concurrently(
-            lambda store, job_id: store.retry(job_id, now=clock.now()), stores, job_ids
+            lambda store, job_id: store.control(Retry(), [job_id], now=clock.now())[0], stores, job_ids
         )
         [winner] = [result.job_id for result in results if result.done]
         assert {result.reason for result in results if not result.done} == {f"key held by {winner}"}
         store = stores[0]
-        store.request_cancel(winner, reason="tidy", now=clock.now())
+        store.control(Cancel(reason="tidy"), [winner], now=clock.now())
 
 
 @pytest.mark.usefixtures("one_owner")
@@ -141,9 +148,9 @@ def test_retry_many_accepts_dependents_before_dependencies(store: Storage, clock
     ]
     inserted = store.insert_jobs([*middle, *last], now=clock.now())
     ids = [root, *(job.job_id for job in inserted)]
-    store.request_cancel(root, reason="not yet", now=clock.now())
+    store.control(Cancel(reason="not yet"), [root], now=clock.now())
     assert set(get_states(store, ids)) == {"cancelled"}
-    results = store.retry_many(ids[::-1], now=clock.now())
+    results = store.control(Retry(), ids[::-1], now=clock.now())
     assert [result.job_id for result in results] == ids[::-1]
     assert {result.state for result in results[:-1]} == {"held"}
     assert set(get_states(store, ids[1:])) == {"held"}
@@ -154,5 +161,5 @@ def test_retry_does_not_overflow_max_attempts(
 ) -> None:
     ids = add(store, clock, 2, state="failed")
     connection.execute("UPDATE belay_jobs SET attempt = 2147483647 WHERE id = %s", (ids[0],))
-    store.retry_many(ids, now=clock.now())
+    store.control(Retry(), ids, now=clock.now())
     assert get_states(store, ids) == ["ready", "ready"]

@@ -10,6 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay.contract.actions import Cancel
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Outcome, Retried, Snoozed, Succeeded
 from django_belay.storage.base import Storage
@@ -245,7 +246,7 @@ def test_unnamed_dependent_is_cancelled(store: Storage, clock: SimClock, operati
     [failing] = add(store, clock, workflow_id="w", wf_name="a", max_attempts=1)
     [nameless] = add(store, clock, workflow_id="w", wf_deps=("a",), state="held")
     if operation == "cancel":
-        store.request_cancel(failing, reason="x", now=clock.now())
+        store.control(Cancel(reason="x"), [failing], now=clock.now())
     else:
         job = claim_one(store, clock)
         if operation == "ack":

@@ -23,7 +23,8 @@ pytest.importorskip("django.tasks" if django.VERSION >= (6, 0) else "django_task
 from django_belay import client, replay
 from django_belay.apps import _has_tasks
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.error_entry import STORED_CLASS_PATHS, error_entry
+from django_belay.contract.error_entry import error_entry
+from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.money import Budget
 from django_belay.contract.outcome import Cancelled
 from django_belay.exceptions import (

@@ -11,6 +11,7 @@ from django.contrib.auth.models import Group
 from django.db import connection, transaction
 
 from django_belay import current_step, db, step
+from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Lease
 from django_belay.contract.money import Cost
 from django_belay.engine.durable.context.sync_context import JobContext
@@ -115,7 +116,7 @@ def test_lease_can_be_renewed_during_the_step(bench: Workbench) -> None:
 def test_cancel_during_the_step_takes_effect_after_the_commit(bench: Workbench) -> None:
     def body(ctx: JobContext) -> None:
         create("x")
-        bench.storage.request_cancel(ctx.id, reason="operator", now=bench.clock.now())
+        bench.storage.control(Cancel(reason="operator"), [ctx.id], now=bench.clock.now())
 
     row = bench.run_once(lambda ctx: ctx.step("a", body, ctx, atomic=True))
     assert (row.state, groups()) == ("cancelled", ["x"])

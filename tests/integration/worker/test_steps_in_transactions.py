@@ -11,6 +11,7 @@ from django.db import IntegrityError, connection, transaction
 
 from django_belay import Budget, Cost, db, job, step
 from django_belay._api.run_signals import signal_hooks
+from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.job import Lease
 from django_belay.storage.base import JobFilter, NewStep
 from django_belay.testing import drain
@@ -217,7 +218,7 @@ def test_open_block_delays_neither_renewal_nor_cancellation(bench: Workbench, le
             until = bench.clock.now() + bench.services.options.lease_ttl
             assert lease.key in bench.storage.renew_leases([lease], until=until).renewed
             create("b")
-            bench.storage.request_cancel(ctx.id, reason="operator", now=bench.clock.now())
+            bench.storage.control(Cancel(reason="operator"), [ctx.id], now=bench.clock.now())
             create("c")
 
     row = bench.run_once(run)
@@ -257,7 +258,9 @@ def test_cost_error_keeps_the_writes_and_value_of_an_atomic_step(bench: Workbenc
     bench.run_once(lambda ctx: ctx.step("a", create.__wrapped__, "a", atomic=True, cost=lambda v: prices[v]))
     assert groups() == ["a"]
     prices["a"] = Cost(tokens=3)
-    bench.storage.retry(job_id := bench.storage.list_jobs(JobFilter(), limit=1)[0].id, now=bench.clock.now())
+    bench.storage.control(
+        Retry(), [job_id := bench.storage.list_jobs(JobFilter(), limit=1)[0].id], now=bench.clock.now()
+    )
     row = bench.run()
     assert (row.id, row.state, row.spent_tokens, calls) == (job_id, "succeeded", 3, ["a"])
 
@@ -275,7 +278,7 @@ def test_cost_error_lets_the_rest_of_its_transaction_commit(bench: Workbench) ->
     row = bench.run_once(run)
     assert (row.state, groups()) == ("failed", ["a", "b"])
     prices["a"] = Cost(tokens=100)
-    bench.storage.retry(row.id, now=bench.clock.now())
+    bench.storage.control(Retry(), [row.id], now=bench.clock.now())
     row = bench.run()
     assert (row.state, row.spent_tokens, calls) == ("succeeded", 112, ["a", "api", "b", "c"])
 

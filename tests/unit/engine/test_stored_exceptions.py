@@ -26,6 +26,7 @@ from django.utils.functional import SimpleLazyObject
 from django_belay.contract import envelope
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.exceptions import ChildrenFailed, JobFailed, SignalTimeout
+from django_belay.parsing import ParseError
 
 
 class Declined(LookupError):
@@ -193,3 +194,9 @@ def test_extreme_exceptions_keep_their_class():
     large = ValueError("\0" * 2_000_000)
     for error in (Unprintable(), ValueError(cycle), deep, large, ExceptionGroup("many", [KeyError()] * 3000)):
         assert isinstance(restore(error), type(error))
+
+
+def test_moved_class_keeps_its_stored_path():
+    stored = encode_exception(ParseError("'x' is not a number."))
+    assert stored["classes"][0] == "django_belay.contract.parsing:ParseError"
+    assert type(decode_exception(stored)) is ParseError

@@ -20,6 +20,7 @@ from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.durable.waits.base import Blocked
+from django_belay.engine.legacy.histories import infer_nesting
 from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -290,7 +291,7 @@ class Calls:
             self.link(frame.path)
             is_recorded = frame.path in self.history.steps
             if is_recorded and not (caller := find_frame(self.frame)).is_task and is_caller(caller):
-                self.history.infer_nesting(frame.path)
+                infer_nesting(self.history, frame.path)
             return self.steps.look_up(frame.path)
 
     def link(self, step: str) -> None:

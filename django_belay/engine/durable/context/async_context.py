@@ -20,6 +20,7 @@ from django_belay.engine.durable.waits.messages import Message, receive
 from django_belay.engine.durable.waits.races import race_tasks
 from django_belay.engine.durable.waits.signal_waits import SignalWait
 from django_belay.engine.durable.waits.timers import Sleep
+from django_belay.engine.legacy.contexts import DeprecatedAsyncMethods
 from django_belay.engine.rows import ChildJob
 from django_belay.exceptions import Snooze
 
@@ -30,7 +31,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class AsyncJobContext:
+class AsyncJobContext(DeprecatedAsyncMethods):
     """The ``ctx`` argument of an ``async def`` job.
 
     Every method must be awaited. Arguments, results and exceptions are the same as in ``JobContext``.

@@ -20,6 +20,7 @@ from django_belay.engine.durable.waits import messages, signal_waits
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.durable.waits.races import Race
 from django_belay.engine.durable.waits.timers import Sleep
+from django_belay.engine.legacy.contexts import DeprecatedMethods
 from django_belay.engine.rows import ChildJob
 from django_belay.engine.telemetry import job_log_fields
 from django_belay.exceptions import Cancel, Fail, Snooze
@@ -31,7 +32,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class JobContext:
+class JobContext(DeprecatedMethods):
     """The ``ctx`` argument of a job, which provides steps, signals, child jobs and events.
 
     Attributes:

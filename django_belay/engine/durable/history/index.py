@@ -20,7 +20,7 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
-from django_belay.records.step_history import Header, described_steps, read_header, read_value, without_until
+from django_belay.records.step_history import Header, described_steps, read_header, without_until
 
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
@@ -170,23 +170,12 @@ class History:
                 return name in self._loaded and without_until(name) not in self.used
         return False
 
-    def infer_nesting(self, parent: str) -> None:
-        """Assign to a step the unused waits directly before it.
+    def iter_before(self, name: str) -> Iterator[str]:
+        """Yield the names of the earlier runs' records that precede this one, nearest first."""
+        end = min(self.get_position(name), len(self._loaded))
+        return (self._sequence[index] for index in reversed(range(end)))
 
-        The first release recorded no links. Without this, a later wait would return their payloads.
-        """
-        if self._nested.get(parent):
-            return
-        names = []
-        for index in range(min(self.get_position(parent), len(self._loaded)) - 1, -1, -1):
-            if without_until(name := self._sequence[index]) in self.used:
-                break
-            names.append(name)
-        # A step that directly follows the start of a wait ran when the job resumed, not around the wait.
-        if names and without_until(names[0]) == names[0] and any(map(self._is_old_outcome, names)):
-            self.linked.update(names)
-            self._nested[parent].update(dict.fromkeys(reversed(names)))
-
-    def _is_old_outcome(self, name: str) -> bool:
-        is_outcome = name.startswith(AWAIT) and without_until(name) == name
-        return is_outcome and "version" not in read_value(self.steps[name])
+    def nest(self, parent: str, names: list[str]) -> None:
+        """Treat records that have no links as part of a step."""
+        self.linked.update(names)
+        self._nested[parent].update(dict.fromkeys(names))

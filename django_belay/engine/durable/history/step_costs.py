@@ -13,9 +13,7 @@ from django_belay.contract.money import Cost
 from django_belay.engine.durable.history.step_records import StepRecords
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import (
-    Fail,
-)
+from django_belay.exceptions import Fail
 from django_belay.records.reserved import COST, TRANSACTION
 from django_belay.records.step_history import Header
 from django_belay.storage.base import NewStep

@@ -18,14 +18,7 @@ from django_belay.engine.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import (
-    BudgetStop,
-    Cancel,
-    JobNotFound,
-    LeaseLost,
-    Snooze,
-    StepReused,
-)
+from django_belay.exceptions import BudgetStop, Cancel, JobNotFound, LeaseLost, Snooze, StepReused
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.records.step_history import Header, read_header
 from django_belay.storage.base import NewStep, StepWritten, Storage

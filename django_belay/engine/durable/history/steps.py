@@ -27,10 +27,7 @@ from django_belay.engine.durable.history.step_costs import (
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import (
-    ForeignReservedStep,
-    Snooze,
-)
+from django_belay.exceptions import ForeignReservedStep, Snooze
 from django_belay.records.reserved import COST
 from django_belay.records.step_history import Header, unwrap
 from django_belay.storage.base import NewStep, StepWritten

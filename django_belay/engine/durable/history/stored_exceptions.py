@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 from uuid import UUID
 
 from django_belay.contract.job import JSON
+from django_belay.contract.legacy import STEP_CLASS_PATHS
 
 _MAX_BYTES = 400_000
 _MAX_VALUES = 200_000
@@ -247,7 +248,8 @@ def _find_classes(root: type, paths: list[str]) -> list[Any]:
 
 
 def _path(cls: type) -> str:
-    return f"{cls.__module__}:{cls.__qualname__}"
+    path = f"{cls.__module__}:{cls.__qualname__}"
+    return STEP_CLASS_PATHS.get(path, path)
 
 
 def _message(error: Exception) -> str:

@@ -115,7 +115,7 @@ class SignalWait(Wait[JSON]):
         value: dict[str, JSON] = {"timeout": True}
         if found.inserted_at is not None:
             value = {"payload": found.payload, "inserted_at": iso(found.inserted_at)}
-        # The version shows that a wait without a link is not nested. See History.infer_nesting().
+        # The version shows that a wait without a link is not nested. See legacy/histories.py.
         self._steps.record(self.name, {**value, "version": 2})
 
     def result(self) -> JSON:

@@ -15,12 +15,12 @@ from functools import wraps
 from itertools import compress
 from typing import Any, Final
 
-from django_belay.contract.actions import Action
+from django_belay.contract.actions import Action, Cancel
 from django_belay.contract.admission import Limits
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried
-from django_belay.exceptions import Contended, JournalFull
+from django_belay.exceptions import JournalFull
 from django_belay.storage.base import (
     Ack,
     AckResult,
@@ -31,19 +31,18 @@ from django_belay.storage.base import (
     Demand,
     FollowUps,
     Inserted,
-    LimitedDemand,
     Listener,
     NewStep,
     Reclaimed,
     Renewal,
     no_follow_ups,
 )
-from django_belay.storage.base.control import call_released_operations
+from django_belay.storage.journal.legacy.client import OlderOwnerFallbacks
 from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 from django_belay.storage.journal.store.insert import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import JournalOperations
 
-from .connection import ClientSession, Connect, SessionPool, UnknownOperation
+from .connection import ClientSession, Connect, SessionPool
 from .frames import REQUEST_BYTES, TooMuch, encode_frame
 from .handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
 from .listener import RemoteListener
@@ -95,7 +94,7 @@ for _name in METHODS:
     setattr(_Forwarder, _name, _forward(getattr(JournalOperations, _name)))
 
 
-class RemoteStore(_Forwarder):
+class RemoteStore(OlderOwnerFallbacks, _Forwarder):
     """A :class:`~django_belay.storage.base.Storage` that forwards calls to the journal owner over a socket.
 
     Thread-safe and fork-safe.
@@ -117,7 +116,6 @@ class RemoteStore(_Forwarder):
         write_settings: WriteSettings = DEFAULT_WRITE_SETTINGS,
     ) -> None:
         self._held_leases = HeldLeases()
-        self._can_ack_and_claim = True
         self._pool = SessionPool(
             connect, max_size=connections, timeout_s=timeout_s, write_settings=write_settings
         )
@@ -125,7 +123,7 @@ class RemoteStore(_Forwarder):
 
     def _send_held_leases(self, session: ClientSession) -> None:
         """Send this process's leases to a new owner, because lease holders of core jobs aren't persisted."""
-        self._can_ack_and_claim = True  # The new owner may run a newer version.
+        self._forget_owner_version()
         leases = self._held_leases.all()
         if leases:
             session.call(*prepare_call(JournalOperations.adopt_leases, leases))
@@ -215,32 +213,18 @@ class RemoteStore(_Forwarder):
         limited: Sequence[str],
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
-        if self._can_ack_and_claim:
-            try:
-                results, claimed = super()._ack_and_claim(acks, round_, demands, limited, now)
-            except UnknownOperation:
-                self._can_ack_and_claim = False
-            except TooMuch:
-                pass  # The results are too large for one request, so nothing was sent.
-            else:
-                self._held_leases.drop(ack.lease for ack in compress(acks, results))
-                self._held_leases.add(claimed.jobs)
-                return results, claimed
-        return [None] * len(acks), self.claim(round_, demands=demands, limited=limited, now=now)
+        try:
+            results, claimed = super()._ack_and_claim(acks, round_, demands, limited, now)
+        except TooMuch:  # The results are too large for one request, so nothing was sent.
+            return [None] * len(acks), self.claim(round_, demands=demands, limited=limited, now=now)
+        self._held_leases.drop(ack.lease for ack in compress(acks, results))
+        self._held_leases.add(claimed.jobs)
+        return results, claimed
 
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:
-        if (rate := limits.rate) is not None and rate.strict:
-            wanted = LimitedDemand(demand=demand, limits=limits, local_limit=local_limit)
-            try:
-                jobs = self.claim_sliced(round_, wanted, per_key=rate.per_key, now=now)
-            except UnknownOperation as error:  # Only this queue waits for an owner that runs a newer version.
-                raise Contended(str(error)) from error
-        else:
-            jobs = super().claim_limited(
-                round_, demand=demand, limits=limits, local_limit=local_limit, now=now
-            )
+        jobs = super().claim_limited(round_, demand=demand, limits=limits, local_limit=local_limit, now=now)
         self._held_leases.add(jobs)
         return jobs
 
@@ -255,52 +239,9 @@ class RemoteStore(_Forwarder):
         return results
 
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
-        results = call_released_operations(self, action, job_ids, now)
-        return super().control(action, job_ids, now=now) if results is None else results
-
-    def request_cancel(
-        self, job_id: int, *, reason: str, tree: bool = False, now: datetime
-    ) -> list[Controlled]:
-        return super().request_cancel(job_id, reason=_sanitize_reason(reason), tree=tree, now=now)
-
-    def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
-        return super().cancel_many(job_ids, reason=_sanitize_reason(reason), now=now)
-
-    def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
-        try:
-            return super().resettle_messages(address=address, now=now)
-        except UnknownOperation:
-            return 0
-
-    def resettle_debounced(self, *, now: datetime) -> int:
-        try:
-            return super().resettle_debounced(now=now)
-        except UnknownOperation:
-            return 0
-
-    def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
-        try:
-            return super().find_needing_cleanup(since=since, limit=limit)
-        except UnknownOperation:
-            return []  # The cleanup waits for an owner that runs a newer version.
-
-    def clear_signal_in_run(
-        self,
-        lease: Lease,
-        scope: str,
-        name: str,
-        *,
-        sent_at: datetime | None = None,
-        step: str | None = None,
-        now: datetime,
-    ) -> bool | None:
-        try:
-            return super().clear_signal_in_run(lease, scope, name, sent_at=sent_at, step=step, now=now)
-        except UnknownOperation:
-            # An older owner cannot compare and delete atomically.
-            if self.find_signal([scope], name, newer_than=sent_at) is not None:
-                name = ""  # No signal has this name, so only the step is recorded.
-            return super().clear_signal_in_run(lease, scope, name, step=step, now=now)
+        if isinstance(action, Cancel):
+            action = replace(action, reason=_sanitize_reason(action.reason))
+        return super().control(action, job_ids, now=now)
 
 
 def check_workflow_size(jobs: Sequence[NewJob], *, workflow_id: str, now: datetime) -> None:

@@ -11,17 +11,16 @@ these same codecs and validation would dominate the cost of decoding a claim.
 from __future__ import annotations
 
 import base64
-import json
 import types
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache, partial
 from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
 
-from django_belay.contract.admission import Rate
-from django_belay.contract.outcome import ANY_SIGNAL, Awaiting
+from django_belay.contract.outcome import Awaiting
+from django_belay.storage.journal.legacy.fields import SENT_SEPARATELY, decode_wait, encode_wait
 
 Convert: TypeAlias = Callable[[Any], Any]
 
@@ -36,10 +35,6 @@ _PLAIN: Final[dict[Any, tuple[type, ...]]] = {
 }
 _LISTS: Final = frozenset({list, Sequence, Collection})
 _MAPS: Final = frozenset({dict, Mapping})
-#: Fields that released versions do not know. See ``_awaiting_codec()`` and ``claim_sliced()``.
-_SENT_SEPARATELY: Final = frozenset({(Awaiting, "others"), (Rate, "strict"), (Rate, "per_key")})
-#: An older journal owner resumes a job that waits for several signals after this long.
-_POLL_INTERVAL: Final = timedelta(seconds=5)
 
 
 class DecodeError(ValueError):
@@ -228,7 +223,7 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
     """Return a codec that encodes a dataclass as the list of its fields."""
     name = cls.__name__
     hints = get_type_hints(cls)
-    names = tuple(field.name for field in fields(cls) if (cls, field.name) not in _SENT_SEPARATELY)
+    names = tuple(field.name for field in fields(cls) if (cls, field.name) not in SENT_SEPARATELY)
     codecs = [build_codec(hints[field], where=f"{name}.{field}", trusted=trusted) for field in names]
     encoders = [(index, codec.encode) for index, codec in enumerate(codecs) if codec.encode is not None]
     decoders = [
@@ -268,35 +263,9 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
         return make(data)
 
     codec = Codec(encode, decode_trusted if trusted else decode)
-    return _awaiting_codec(codec) if cls is Awaiting else codec
-
-
-def _awaiting_codec(single: Codec) -> Codec:
-    """Return a codec that packs a wait for several signals into the fields that released versions know.
-
-    To an older owner, it is a short wait for a signal that nobody sends, so the job polls.
-    """
-    several = _list_codec(single, list)
-
-    def encode(wait: Awaiting) -> Any:
-        if wait.others:
-            packed = json.dumps(several.to_json([wait, *wait.others]))
-            poll_at = datetime.now(UTC) + _POLL_INTERVAL
-            deadline = min(wait.deadline or poll_at, poll_at)
-            wait = Awaiting(scope=ANY_SIGNAL, name=ANY_SIGNAL, read_scopes=(packed,), deadline=deadline)
-        return single.to_json(wait)
-
-    def decode(data: Any) -> Any:
-        wait = single.from_json(data)
-        if wait.name != ANY_SIGNAL:
-            return wait
-        try:
-            first, *others = several.from_json(json.loads("".join(wait.read_scopes)))
-        except (ValueError, RecursionError):
-            raise DecodeError("Awaiting: expected a list of waits") from None
-        return replace(first, others=tuple(others))
-
-    return Codec(encode, decode)
+    if cls is Awaiting:
+        return Codec(partial(encode_wait, codec.to_json), partial(decode_wait, codec.from_json, DecodeError))
+    return codec
 
 
 def _union_codec(members: tuple[Any, ...], build: Callable[[Any], Codec], where: str, trusted: bool) -> Codec:

@@ -27,7 +27,8 @@ from django_belay.records.debounce import is_next
 from django_belay.records.erasure import ERASED, ERASED_TEXT
 from django_belay.records.reserved import ERASED_MARKER, FORCED_TIMEOUT
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
-from django_belay.storage.base.control import Controlled, ControlStorage
+from django_belay.storage.base.control import Controlled
+from django_belay.storage.journal.legacy.actions import ReleasedActions
 
 from . import transitions
 from .inboxes import erase_messages
@@ -37,7 +38,7 @@ from .steps import to_run_status
 from .transaction import Transaction
 
 
-class ControlOperations(Operations, ControlStorage):
+class ControlOperations(Operations, ReleasedActions):
     """The journal's implementation of :class:`~django_belay.storage.base.control.ControlStorage`."""
 
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:

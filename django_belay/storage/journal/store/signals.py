@@ -13,12 +13,7 @@ from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import has_continued
-from django_belay.records.reserved import (
-    STATE_SIGNAL,
-    Lifetime,
-    Place,
-    select,
-)
+from django_belay.records.reserved import STATE_SIGNAL, Lifetime, Place, select
 from django_belay.storage.base import NewStep
 
 from . import transitions

@@ -1,0 +1,41 @@
+"""Deprecated methods of ``ctx``. The worker makes these calls itself."""
+
+from __future__ import annotations
+
+import warnings
+
+from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.waits.child_waits import park_again
+from django_belay.exceptions import Park
+
+
+class DeprecatedMethods:
+    __slots__ = ()
+    _attempt: Attempt
+
+    def check_budget(self) -> None:
+        """Raise ``BudgetStop`` again if the job's code caught it."""
+        _warn("check_budget")
+        self._attempt.check_budget()
+
+    def park_again(self) -> Park | None:
+        """Return a ``Park`` if the job was woken before all awaited child jobs finished."""
+        _warn("park_again")
+        wait = park_again(self._attempt)
+        return Park(scope=wait.scope, name=wait.name, read_scopes=wait.read_scopes) if wait else None
+
+
+class DeprecatedAsyncMethods:
+    __slots__ = ()
+    _attempt: Attempt
+
+    async def end_steps(self) -> None:
+        """Cancel and await the job's unfinished steps."""
+        _warn("end_steps")
+        await self._attempt.end_tasks()
+
+
+def _warn(name: str) -> None:
+    warnings.warn(
+        f"ctx.{name}() is deprecated. The worker does this itself.", DeprecationWarning, stacklevel=3
+    )

@@ -1,0 +1,92 @@
+"""What a client sends to a journal owner that may lack an operation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from django_belay.contract.actions import Action
+from django_belay.contract.admission import Limits
+from django_belay.contract.job import Job, Lease
+from django_belay.exceptions import Contended
+from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Controlled, Demand, LimitedDemand
+from django_belay.storage.journal.legacy.actions import call_released_operations
+from django_belay.storage.journal.rpc.connection import UnknownOperation
+from django_belay.storage.journal.store.store import JournalOperations
+
+
+class OlderOwnerFallbacks(JournalOperations):
+    """A mixin for the RPC client. ``super()`` sends a call to the owner."""
+
+    _can_ack_and_claim = True
+
+    def _forget_owner_version(self) -> None:
+        self._can_ack_and_claim = True
+
+    def _ack_and_claim(
+        self,
+        acks: Sequence[Ack],
+        round_: ClaimRound,
+        demands: Sequence[Demand],
+        limited: Sequence[str],
+        now: datetime,
+    ) -> tuple[list[AckResult | None], Claimed]:
+        if self._can_ack_and_claim:
+            try:
+                return super()._ack_and_claim(acks, round_, demands, limited, now)
+            except UnknownOperation:
+                self._can_ack_and_claim = False
+        return [None] * len(acks), super().claim(round_, demands=demands, limited=limited, now=now)
+
+    def claim_limited(
+        self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
+    ) -> list[Job]:
+        if (rate := limits.rate) is None or not rate.strict:
+            return super().claim_limited(
+                round_, demand=demand, limits=limits, local_limit=local_limit, now=now
+            )
+        wanted = LimitedDemand(demand=demand, limits=limits, local_limit=local_limit)
+        try:
+            return self.claim_sliced(round_, wanted, per_key=rate.per_key, now=now)
+        except UnknownOperation as error:  # Only this queue waits for an owner that runs a newer version.
+            raise Contended(str(error)) from error
+
+    def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
+        results = call_released_operations(self, action, job_ids, now)
+        return super().control(action, job_ids, now=now) if results is None else results
+
+    def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
+        try:
+            return super().resettle_messages(address=address, now=now)
+        except UnknownOperation:
+            return 0
+
+    def resettle_debounced(self, *, now: datetime) -> int:
+        try:
+            return super().resettle_debounced(now=now)
+        except UnknownOperation:
+            return 0
+
+    def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
+        try:
+            return super().find_needing_cleanup(since=since, limit=limit)
+        except UnknownOperation:
+            return []  # The cleanup waits for an owner that runs a newer version.
+
+    def clear_signal_in_run(
+        self,
+        lease: Lease,
+        scope: str,
+        name: str,
+        *,
+        sent_at: datetime | None = None,
+        step: str | None = None,
+        now: datetime,
+    ) -> bool | None:
+        try:
+            return super().clear_signal_in_run(lease, scope, name, sent_at=sent_at, step=step, now=now)
+        except UnknownOperation:
+            # An older owner cannot compare and delete atomically.
+            if self.find_signal([scope], name, newer_than=sent_at) is not None:
+                name = ""  # No signal has this name, so only the step is recorded.
+            return super().clear_signal_in_run(lease, scope, name, step=step, now=now)
