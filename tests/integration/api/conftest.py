@@ -10,6 +10,7 @@ from django_belay.db import journal, journal_connection
 from django_belay.registry import registry
 from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.rpc import owner
+from django_belay.storage.journal.store.store import JournalOperations, JournalStore
 from django_belay.testing._drain import _Drain
 from tests.integration.workers import journal_site
 
@@ -25,11 +26,14 @@ def without_owner(request, monkeypatch):
     if request.config.getoption("--belay-owner") == "on":
         yield
         return
+    if request.node.get_closest_marker("needs_owner"):
+        pytest.skip("depends on what a journal owner keeps in memory")
     # Don't start a writer process for every call.
     monkeypatch.setattr(owner, "JournalOptions", partial(owner.JournalOptions, writer="inline"))
     monkeypatch.setattr(journal, "index_path", build_index)
     monkeypatch.setattr(journal_connection, "start_index", None)
     monkeypatch.setattr(_Drain, "run", serving()(_Drain.run))
+    monkeypatch.setattr(JournalStore, "ack", adopt_and_ack)
     with journal_site(request.getfixturevalue("tmp_path"), auto_serve=False):
         yield
 
@@ -40,6 +44,12 @@ def serving():
     options = conf.get().journal
     with journal_connection.try_serve(journal_connection.journal_directory(options), options):
         yield
+
+
+def adopt_and_ack(store, ack, *, now):
+    """Tell the reopened journal of the lease first, as a worker does."""
+    store.adopt_leases([ack.lease])
+    return JournalOperations.ack(store, ack, now=now)
 
 
 def build_index(_configured):

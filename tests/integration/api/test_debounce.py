@@ -155,6 +155,7 @@ def test_next_run_keeps_its_quiet_time(reindex, clock, seen):
 
 
 @pytest.mark.parametrize("text", ["flaky", "fail", "continue"])
+@pytest.mark.needs_owner
 def test_ack_releases_the_next_run_without_the_sweeper(reindex, clock, seen, text):
     reindex.using(debounce=0, max_attempts=1).enqueue(1, text)
     storage = type(storage_for_client().storage)

@@ -317,6 +317,7 @@ def test_async_polling_job_enqueues_in_every_run():
     assert sent() == [1, 1, 1]
 
 
+@pytest.mark.needs_owner
 def test_worker_lost_before_the_record_does_not_repeat_the_enqueue(clock):
     seen, announced = [], []
 

@@ -89,6 +89,7 @@ def test_result_times_out() -> None:
         job.result(timeout=-1)
 
 
+@pytest.mark.needs_owner
 def test_waiting_in_test_transaction_suggests_drain() -> None:
     job = jobs.echo.enqueue(1)
     with pytest.raises(ConfigurationError, match=r"testing\.drain\(\)"):

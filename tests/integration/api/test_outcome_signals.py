@@ -94,6 +94,7 @@ def test_dependent_of_two_failures_in_one_ack_group_is_reported_once(finished):
     assert sorted(finished) == [("a", "failed", "failed"), ("b", "failed", "failed"), *cancelled("c")]
 
 
+@pytest.mark.needs_owner
 def test_reclaim_reports_the_stored_state(finished, belay_clock):
     enqueue_workflow(a="", b="a")
     retried, unwanted = jobs.echo.enqueue(1), jobs.echo.enqueue(2)

@@ -21,7 +21,7 @@ from django_belay.storage.base import CronRow, NodeRow
 from tests.app import jobs
 from tests.integration.manual_worker import ack, claim, run, storage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.needs_owner]
 ECHO = "belay_testapp.echo"
 BOOM = {"error": "Jane Doe is insolvent"}
 
