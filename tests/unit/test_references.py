@@ -63,6 +63,14 @@ def test_architecture_page_names_existing_files():
     assert [path for path in paths if not (ROOT / "django_belay" / path).exists()] == []
 
 
+def test_architecture_page_lists_the_layers_of_the_import_contract():
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    [layers] = [contract["layers"] for contract in contracts if contract["name"] == "Package layers"]
+    page = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
+    table = page.partition("| Layer |")[2].partition("\n\n")[0]
+    assert re.findall(r"`(\w+)(?:\.py|/)`", table) == re.findall(r"\w+", " ".join(layers))
+
+
 def test_source_names_existing_pages():
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_belay").rglob("*.py"))
     pages = set(re.findall(r"docs/[\w/-]+\.md", source))
