@@ -6,16 +6,20 @@ restart it without affecting other workers.
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
+import psycopg
 import pytest
 from django.db import connections
 from hypothesis import HealthCheck, Phase, settings
 
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
-from tests.prerequisites import VECTOR_SETS, VECTORS
+from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
 
 #: Every test under these paths is marked as slow.
 SLOW_PATHS = (
@@ -72,9 +76,17 @@ def pytest_configure(config: pytest.Config) -> None:
                 raise pytest.UsageError(f"No test vectors at {VECTORS / name}. Set BELAY_SHARED_FIXTURES.")
 
 
+def is_quick_run(config: pytest.Config) -> bool:
+    return config.args_source != config.ArgsSource.ARGS and not config.getoption("markexpr")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Don't import the slow modules for the quick suite."""
+    return (is_quick_run(config) and os.path.relpath(collection_path, ROOT).startswith(SLOW_PATHS)) or None
+
+
 @pytest.hookimpl(tryfirst=True)  # add the markers before -m is applied
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    is_quick_run = config.args_source != config.ArgsSource.ARGS and not config.getoption("markexpr")
     selected, deselected = [], []
     for item in items:
         store = item.callspec.params.get("store") if hasattr(item, "callspec") else None
@@ -82,13 +94,37 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.slow)
         needs_postgres = item.get_closest_marker("postgres") or "postgres_server" in item.fixturenames
         is_excluded = (
-            (is_quick_run and item.get_closest_marker("slow"))
+            (is_quick_run(config) and item.get_closest_marker("slow"))
             or (item.get_closest_marker("stress") and not config.getoption("--stress"))
             or (needs_postgres and config.getoption("--belay-storage") == "journal")
         )
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the garbage collector from scanning the imported modules and collected tests again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[None]:
+    """Share a connection between a module's rolled-back tests, as those of one ``TestCase`` class do.
+
+    pytest-django would close it after each test, and a new session must plan every statement again.
+    """
+    connection = connections["default"]
+    if nextitem is None or nextitem.path != item.path or not connection.in_atomic_block:
+        return (yield)
+    with mock.patch.object(connection, "close"):
+        return (yield)
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
@@ -106,6 +142,10 @@ def postgres_server(request: pytest.FixtureRequest) -> Iterator[PostgresServer]:
         pytest.exit(f"No PostgreSQL server for the tests: {error}", returncode=3)
     request.config.stash[SERVER_KEY] = server
     with server:
+        if server.source == "embedded":  # Tests crash the server, but never the machine.
+            with psycopg.connect(server.dsn, autocommit=True) as connection:
+                connection.execute("ALTER SYSTEM SET fsync = off")
+                connection.execute("SELECT pg_reload_conf()")
         yield server
 
 

@@ -23,10 +23,11 @@ PASSED, FAILED = 0, 1
 
 
 def copy_project(target: Path) -> None:
+    """Copy the project with its bytecode, which stays valid for every file but the mutated one."""
     for name in COPIED:
         source = ROOT / name
         if source.is_dir():
-            shutil.copytree(source, target / name, ignore=shutil.ignore_patterns("__pycache__", "var"))
+            shutil.copytree(source, target / name, ignore=shutil.ignore_patterns("var"))
         else:
             shutil.copy(source, target / name)
 

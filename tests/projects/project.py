@@ -13,6 +13,7 @@ import psycopg
 
 from tests.integration.workers import eventually, stop_owner
 from tests.prerequisites import ROOT
+from tests.projects import forking
 
 SETTINGS = """\
 from pathlib import Path
@@ -90,7 +91,7 @@ class Project:
         self.write("shop/__init__.py")
         self.write_jobs(jobs)
         if migrate:
-            self.manage("migrate", "--run-syncdb")
+            self._manage_quickly("migrate", "--run-syncdb")
 
     def write_jobs(self, jobs):
         self.write("shop/jobs.py", PRELUDE + dedent(jobs))
@@ -109,7 +110,16 @@ class Project:
 
     def python(self, code):
         """Run code with the names of shop/jobs.py imported, and return its output."""
-        return self.manage("shell", "-v0", "-c", "from shop.jobs import *\n" + dedent(code)).stdout.strip()
+        return self._manage_quickly(
+            "shell", "-v0", "-c", "from shop.jobs import *\n" + dedent(code)
+        ).stdout.strip()
+
+    def _manage_quickly(self, *arguments):
+        if self._read("manage.py") != MANAGE:  # It may have to run before Django is imported.
+            return self.manage(*arguments)
+        done = forking.manage(self.path, self.environment, arguments)
+        assert done.returncode == 0, done.stderr[-3000:]
+        return done
 
     def start_worker(self, *arguments):
         with (self.path / "worker.log").open("ab") as log:

@@ -48,6 +48,5 @@ def test_requests_and_connections_leave_no_reference_cycles(
         finally:
             gc.set_debug(0)
             gc.garbage.clear()
-            gc.unfreeze()
             serving.stop()
             serving.store.close()
