@@ -112,7 +112,7 @@ class DatabaseWrapper(NoTransactionsMixin, base.DatabaseWrapper):
             # The journal owner has not created the tables yet.
             self._inode = None
         connection = super().get_new_connection({**conn_params, "database": ":memory:"})
-        for text in statements.schema():
+        for text in statements.script("schema"):
             connection.execute(text)
         return self._set_up(connection)
 

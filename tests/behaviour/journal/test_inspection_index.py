@@ -472,11 +472,11 @@ def test_indexing_continues_after_compaction(
 def test_only_the_latest_version_of_a_row_is_buffered() -> None:
     pending = PendingChanges()
     row: Any = {"id": 1}
-    pending.add_changes(1, {1: {**row, "state": "ready"}}, {})
+    pending.add_changes({1: {**row, "state": "ready"}}, {})
     pending.add_changes(
-        2, {1: {**row, "state": "running"}}, {"steps": {"1/1": {"seq": 1}}, "answers": {"a": {}}}
+        {1: {**row, "state": "running"}}, {"steps": {"1/1": {"seq": 1}}, "answers": {"a": {}}}
     )
-    pending.add_changes(3, {1: {**row, "state": "succeeded"}}, {"steps": {"1/1": None}})
+    pending.add_changes({1: {**row, "state": "succeeded"}}, {"steps": {"1/1": None}})
     assert pending.jobs == {1: {"id": 1, "state": "succeeded"}}
     assert {table: rows for table, rows in pending.tables.items() if rows} == {"steps": {"1/1": None}}
 
@@ -484,7 +484,7 @@ def test_only_the_latest_version_of_a_row_is_buffered() -> None:
 def test_full_buffer_keeps_only_ids() -> None:
     pending = PendingChanges(max_values=3)
     for number in range(4):
-        pending.add_changes(number, {number: {"id": number}}, {})  # type: ignore[dict-item]
+        pending.add_changes({number: {"id": number}}, {})  # type: ignore[dict-item]
     assert pending.jobs == dict.fromkeys(range(4), REREAD)
-    pending.add_changes(9, {2: None}, {})
+    pending.add_changes({2: None}, {})
     assert pending.jobs[2] is None

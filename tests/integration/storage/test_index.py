@@ -22,7 +22,8 @@ from django_belay.inspection import waiting
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import NewStep
-from django_belay.storage.journal.index.file import Changes, IndexFile, remove
+from django_belay.storage.journal.index.file import Changes, IndexFile, Watermark, remove
+from django_belay.storage.journal.index.statements import FORMAT
 from django_belay.storage.journal.store.row import COLUMNS
 from django_belay.testing import BelayTestMixin
 from tests.app import jobs
@@ -304,7 +305,7 @@ def test_wait_for_index_compares_generation_and_sequence(
     file = IndexFile(index_path)
     with file.transaction():
         file.recreate_tables()
-        file.write_watermark(store="s", generation="g", through=7)
+        file.write_watermark(Watermark(FORMAT, "s", "g", 7))
     responses = iter([*positions, *positions[-1:] * 1000])
     owner = SimpleNamespace(durable_sequence=lambda: next(responses))
     monkeypatch.setattr(waiting, "storage_for_client", lambda: SimpleNamespace(storage=owner))

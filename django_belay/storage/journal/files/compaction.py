@@ -130,6 +130,7 @@ def compact(
             switch has begun, the journal rejects all writes and must be reopened to determine which
             generation is current.
     """
+    throttle = throttle or (lambda count: None)
     checkpoint = _with_abort_checks(
         throttle, lambda: journal.closed or is_cancelled(), deadline_s, journal.path
     )
@@ -148,16 +149,10 @@ def compact(
         with disk.wrap_os_errors(journal.path), ExitStack() as stack:
             start_point = _begin(journal)
             try:
+                orders = renumber_orders(journal.state) if offline else None
+                selection = Selection(journal.state, start_point.log, now_ms, retention, orders, pruner)
                 build = _build(
-                    journal,
-                    start_point,
-                    now_ms,
-                    retention,
-                    offline=offline,
-                    pruner=pruner,
-                    limit=candidate_limit,
-                    throttle=checkpoint,
-                    stack=stack,
+                    journal, start_point, selection, limit=candidate_limit, throttle=checkpoint, stack=stack
                 )
                 delta_writer = DeltaWriter(
                     build.manifest, build.tail, build.selection, start_point.next_order
@@ -167,13 +162,7 @@ def compact(
                 _abort(journal)
                 raise
             _switch(journal, start_point, build, delta_writer)
-            reclaimed = _clean_up(
-                journal,
-                build,
-                delta_writer,
-                is_cancelled=is_cancelled,
-                throttle=throttle or (lambda count: None),
-            )
+            reclaimed = _clean_up(journal, build, delta_writer, is_cancelled=is_cancelled, throttle=throttle)
             return CompactionReport(
                 kept_records=build.manifest.tail_first_sequence - 1,
                 expired_jobs=build.selection.expired_count,
@@ -187,10 +176,7 @@ def compact(
 
 
 def _with_abort_checks(
-    throttle: Callable[[int], None] | None,
-    is_cancelled: Callable[[], bool],
-    deadline_s: float | None,
-    path: str,
+    throttle: Callable[[int], None], is_cancelled: Callable[[], bool], deadline_s: float | None, path: str
 ) -> Callable[[int], None]:
     """Wrap the throttle callback so that it also checks for cancellation and the deadline."""
     deadline = None if deadline_s is None else time.monotonic() + deadline_s
@@ -200,8 +186,7 @@ def _with_abort_checks(
             raise journal_error("argument", "compaction_cancelled", count, path=path)
         if deadline is not None and time.monotonic() > deadline:
             raise journal_error("resource_limit", "compaction_deadline", deadline_s, path=path)
-        if throttle is not None:
-            throttle(count)
+        throttle(count)
 
     return checkpoint
 
@@ -233,11 +218,8 @@ def _abort(journal: Journal) -> None:
 def _build(
     journal: Journal,
     start_point: _StartPoint,
-    now_ms: int,
-    retention: Retention,
+    selection: Selection,
     *,
-    offline: bool,
-    pruner: Pruner | None,
     limit: int | None,
     throttle: Callable[[int], None],
     stack: ExitStack,
@@ -245,15 +227,6 @@ def _build(
     generation = journal.recovered.generation
     remove_abandoned_candidates(generation.epochs)
     sources = _digest_sources(generation.segments, start_point.sealed_below, throttle)
-    orders = renumber_orders(journal.state) if offline else None
-    selection = Selection(
-        journal.state,
-        start_point.log,
-        now_ms,
-        retention,
-        orders=orders,
-        pruner=pruner,
-    )
     name = layout.candidate_name()
     try:
         return _write_candidate(
@@ -346,15 +319,13 @@ def _write_candidate(
     disk.fsync(tail, "compact.tail.fsync")
     disk.fsync_dir(segments, "compact.tail.fsync_dir")
     build = _Build(name, candidate, segments, tail, manifest_bytes, manifest, selection, digest.digest())
-    _check_base(segments, build, journal.options.budgets.values, throttle)
+    _check_base(build, journal.options.budgets.values, throttle)
     return build
 
 
-def _check_base(
-    segments: Directory, build: _Build, limits: ValueLimits, throttle: Callable[[int], None]
-) -> None:
+def _check_base(build: _Build, limits: ValueLimits, throttle: Callable[[int], None]) -> None:
     """Check that the new base has the records written, and that it can be opened within ``limits``."""
-    reason = "candidate_mismatch"
+    segments, reason = build.segments, "candidate_mismatch"
     digest = hashlib.sha256()
     expected = 1
     for base in build.manifest.base_segments:

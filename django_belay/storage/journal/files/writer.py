@@ -125,12 +125,9 @@ class SubprocessWriter(SegmentWriter):
             return self._read_response()
 
     def _read_response(self) -> int:
-        data = b""
-        while len(data) < writer_process.RESPONSE.size:
-            part = self._socket.recv(writer_process.RESPONSE.size - len(data))
-            if not part:
-                raise BrokenPipeError("The journal's writer process has exited.")
-            data += part
+        data = writer_process.receive_exactly(self._socket, writer_process.RESPONSE.size)
+        if len(data) < writer_process.RESPONSE.size:
+            raise BrokenPipeError("The journal's writer process has exited.")
         error_number, value = writer_process.RESPONSE.unpack(data)
         if error_number:
             raise OSError(error_number, "write failed in the journal's writer process")

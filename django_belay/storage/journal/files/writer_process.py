@@ -168,15 +168,15 @@ def _assign_slot(slots: dict[int, int], fd: int) -> int:
 
 def _receive(connection: socket.socket) -> tuple[int, bytes, list[int]] | None:
     head, fds, _, _ = socket.recv_fds(connection, REQUEST.size, 1)
-    head += _receive_exactly(connection, REQUEST.size - len(head)) if head else b""
+    head += receive_exactly(connection, REQUEST.size - len(head)) if head else b""
     if len(head) < REQUEST.size:
         return None
     length, operation = REQUEST.unpack(head)
-    body = _receive_exactly(connection, length)
+    body = receive_exactly(connection, length)
     return None if len(body) < length else (operation, body, list(fds))
 
 
-def _receive_exactly(connection: socket.socket, size: int) -> bytes:
+def receive_exactly(connection: socket.socket, size: int) -> bytes:
     parts = bytearray()
     while len(parts) < size:
         part = connection.recv(min(size - len(parts), 1 << 20))

@@ -275,7 +275,7 @@ def is_schedule_definition(definition: object) -> bool:
     maps = (definition.args, definition.options)
     if any(type(item) is not dict or contains_bytes(item) for item in maps):
         return False
-    if not (_is_choice(definition.catch_up, CATCH_UP) and _is_choice(definition.overlap, OVERLAP)):
+    if definition.catch_up not in CATCH_UP or definition.overlap not in OVERLAP:
         return False
     if definition.kind == "cron":
         valid_expression = is_name(definition.expression)
@@ -289,10 +289,6 @@ def check_event_v2(event: EventV2) -> None:
     """Validate a schedule or result event's fields without reference to other records."""
     if not (is_time(event.at) and event.is_valid()):
         raise journal_error("invalid_payload", "invalid_event", event.event_type)
-
-
-def _is_choice(value: object, allowed: tuple[str, ...]) -> bool:
-    return type(value) is str and value in allowed
 
 
 def _is_hex_id(value: object) -> bool:

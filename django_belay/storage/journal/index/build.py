@@ -9,13 +9,18 @@ from typing import Any, Final
 
 from django_belay.storage.journal.store.store import JournalStore
 
-from .file import Changes, IndexFile
+from .file import Changes, IndexFile, Watermark
 from .rows import TABLES
+from .statements import FORMAT
 
 #: The number of jobs read per acquisition of the journal lock. It is small because rows may come from disk.
 CHUNK: Final = 64
 #: The same for other tables. It is smaller, because a step's value can take megabytes.
 TABLE_CHUNK: Final = 8
+
+
+def get_position(store: JournalStore) -> Watermark:
+    return Watermark(FORMAT, store.journal.store_id.hex(), *store.durable_sequence())
 
 
 def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:

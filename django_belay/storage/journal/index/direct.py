@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
-from django_belay.storage.journal.store.row import Row
+from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
 
-from .build import populate_index
+from .build import get_position, populate_index
 from .file import Changes, IndexFile
 from .rows import TABLES
 
@@ -24,7 +22,7 @@ class DirectIndex:
             self._file.recreate_tables()
             populate_index(self._file, store, between_chunks=lambda: None)
             self._file.create_indexes()
-            self._write_watermark()
+            self._file.write_watermark(get_position(self._store))
             self._unsubscribe = store.watch(self._on_change)
         store.index_lag = lambda: 0.0
 
@@ -33,19 +31,8 @@ class DirectIndex:
         self._unsubscribe()
         self._file.close()
 
-    def _on_change(
-        self,
-        sequence: int,
-        rows: Mapping[int, Row | None],
-        tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
-    ) -> None:
+    def _on_change(self, sequence: int, rows: JobChanges, tables: TableChanges) -> None:
         indexed_tables = {table: dict(changed) for table, changed in tables.items() if table in TABLES}
         with self._file.transaction():
             self._file.write(Changes(dict(rows), indexed_tables))
-            self._write_watermark()
-
-    def _write_watermark(self) -> None:
-        generation, through = self._store.durable_sequence()
-        self._file.write_watermark(
-            store=self._store.journal.store_id.hex(), generation=generation, through=through
-        )
+            self._file.write_watermark(get_position(self._store))

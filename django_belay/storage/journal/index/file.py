@@ -12,9 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from django_belay.storage.journal.store.row import Row
 
-from . import statements
 from .rows import TABLES, TableRow, job_columns, key_columns
-from .statements import FORMAT, statement
+from .statements import script, statement
 
 #: The size at which SQLite's write-ahead log (WAL) is checkpointed into the main file.
 CHECKPOINT_BYTES: Final = 16 * 2**20
@@ -176,17 +175,17 @@ class IndexFile:
         for (name,) in tables:
             quoted = name.replace('"', '""')
             self._connection.execute(f'DROP TABLE "{quoted}"')
-        for sql in statements.schema():
+        for sql in script("schema"):
             self._connection.execute(sql)
 
     def create_indexes(self) -> None:
         """Create the SQL indexes. Call this after loading the rows."""
-        for sql in statements.lookups():
+        for sql in script("lookups"):
             self._connection.execute(sql)
 
-    def write_watermark(self, *, store: str, generation: str, through: int) -> None:
+    def write_watermark(self, mark: Watermark) -> None:
         """Record the journal position that the index reaches when the current transaction commits."""
-        self._connection.execute(statement("put_mark"), (FORMAT, store, generation, through))
+        self._connection.execute(statement("put_mark"), mark)
 
     def write(self, changes: Changes) -> None:
         """Insert, update and delete the changed rows."""

@@ -10,20 +10,19 @@ import os
 import sqlite3
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from django_belay.storage.journal.store.row import Row
+from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
 
-from .build import CHUNK, TABLE_CHUNK, populate_index
+from .build import CHUNK, TABLE_CHUNK, get_position, populate_index
 from .file import CHECKPOINT_BYTES, Changes, IndexFile, Watermark, is_connection_usable, is_transient, remove
 from .pending import MAX_VALUES, REREAD, PendingChanges
-from .statements import FORMAT
 
 logger = get_logger("django_belay.journal")
 
@@ -94,14 +93,14 @@ class Indexer:
         """Subscribe to the store's changes, provide ``store.index_lag`` and start the thread."""
         with self._store.journal.lock:
             self._unsubscribe = self._store.watch(self._on_change)
-            self._watermark = self._position()
+            self._watermark = get_position(self._store)
             # Refresh running jobs, whose lease details may exist only in memory.
             for running in self._store.memory.indexes.running.values():
                 self._pending.mark_stale(running)
             # Remove jobs that were already pruned, because pruning does not advance the sequence number.
             hidden = self._store.memory.finished.list_pruned()
             if hidden:
-                self._pending.add_changes(0, dict.fromkeys(hidden), {})
+                self._pending.add_changes(dict.fromkeys(hidden), {})
         self._wake.set()
         self._store.index_lag = self.lag_s
         self._thread.start()
@@ -119,19 +118,10 @@ class Indexer:
         timestamps = [at for at in (self._busy_since, self._pending.since) if at is not None]
         return time.monotonic() - min(timestamps) if timestamps else 0.0
 
-    def _on_change(
-        self,
-        sequence: int,
-        rows: Mapping[int, Row | None],
-        tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
-    ) -> None:
-        self._pending.add_changes(sequence, rows, tables, self._store.journal.last_size if sequence else 0)
+    def _on_change(self, sequence: int, rows: JobChanges, tables: TableChanges) -> None:
+        self._pending.add_changes(rows, tables, self._store.journal.last_size if sequence else 0)
         if not self._wake.is_set():
             self._wake.set()
-
-    def _position(self) -> Watermark:
-        generation, sequence = self._store.durable_sequence()
-        return Watermark(FORMAT, self._store.journal.store_id.hex(), generation, sequence)
 
     def _run(self) -> None:
         journal = self._store.journal
@@ -233,7 +223,7 @@ class Indexer:
                 file.recreate_tables()  # Let readers see empty tables instead of errors during the first build.
         with self._store.journal.lock:
             self._pending = PendingChanges(max_values=self._options.max_values)
-            mark = self._position()
+            mark = get_position(self._store)
         with file.transaction():
             file.recreate_tables()
             populate_index(file, self._store, between_chunks=self._check_stop)
@@ -251,7 +241,7 @@ class Indexer:
         """Write all pending changes in one transaction, committing once they are durable in the journal."""
         with self._store.journal.lock:
             batch, self._pending = self._pending, PendingChanges(max_values=self._options.max_values)
-            mark = self._position()
+            mark = get_position(self._store)
             self._busy_since = batch.since
         if batch.is_empty and mark == self._watermark:
             self._busy_since = None
@@ -295,7 +285,7 @@ class Indexer:
     def _commit_watermark(self, file: IndexFile, mark: Watermark) -> None:
         """Write the watermark once the journal is durable, so readers never see data a crash could undo."""
         self._await_durable()
-        file.write_watermark(store=mark.store, generation=mark.generation, through=mark.through)
+        file.write_watermark(mark)
 
     def _await_durable(self) -> None:
         journal = self._store.journal

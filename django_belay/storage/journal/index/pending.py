@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any, Final
 
-from django_belay.storage.journal.store.row import Row
+from django_belay.storage.journal.store.row import JobChanges, Row, TableChanges
 
 from .rows import TABLES, TableRow
 
@@ -16,11 +16,8 @@ MAX_VALUES: Final = 8192
 VALUE_BYTES: Final = 2048
 
 
-class _Reread:
-    """A placeholder for a changed row that must be read from the store."""
-
-
-REREAD: Final[Any] = _Reread()
+#: A placeholder for a changed row that must be read from the store.
+REREAD: Final[Any] = object()
 
 
 class PendingChanges:
@@ -34,13 +31,7 @@ class PendingChanges:
         #: The monotonic time of the oldest change, or ``None`` if there are no changes.
         self.since: float | None = None
 
-    def add_changes(
-        self,
-        sequence: int,
-        rows: Mapping[int, Row | None],
-        tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
-        size: int = 0,
-    ) -> None:
+    def add_changes(self, rows: JobChanges, tables: TableChanges, size: int = 0) -> None:
         """Buffer the rows changed by a journal operation, whose records have ``size`` bytes."""
         if self.since is None:
             self.since = time.monotonic()

@@ -17,20 +17,9 @@ def statement(name: str) -> str:
 
 
 @cache
-def schema() -> tuple[str, ...]:
-    """Return the statements that create the tables."""
-    return _split("schema.sql")
-
-
-@cache
-def lookups() -> tuple[str, ...]:
-    """Return the statements that create the SQL indexes."""
-    return _split("lookups.sql")
-
-
-def _split(path: str) -> tuple[str, ...]:
-    """Split a SQL file into statements at blank lines, removing comments."""
-    parts = _read(path).split("\n\n")
+def script(name: str) -> tuple[str, ...]:
+    """Split ``<name>.sql`` into statements at blank lines, removing comments."""
+    parts = _read(f"{name}.sql").split("\n\n")
     stripped = ("\n".join(line for line in part.splitlines() if not line.startswith("--")) for part in parts)
     return tuple(text for text in stripped if text.strip())
 

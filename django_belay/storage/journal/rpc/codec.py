@@ -271,10 +271,8 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
 def _union_codec(members: tuple[Any, ...], build: Callable[[Any], Codec], where: str, trusted: bool) -> Codec:
     non_null = tuple(member for member in members if member is not type(None))
     codec = build(non_null[0]) if len(non_null) == 1 else _tagged_codec(non_null, where, trusted)
-    return _optional_codec(codec) if len(non_null) < len(members) else codec
-
-
-def _optional_codec(codec: Codec) -> Codec:
+    if len(non_null) == len(members):
+        return codec
     plain = None if codec.plain is None else (*codec.plain, type(None))
     return Codec(_unless_none(codec.encode), _unless_none(codec.decode), plain)
 

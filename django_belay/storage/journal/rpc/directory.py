@@ -117,11 +117,8 @@ class JournalDirectory:
         return self.directory / "importing"
 
     def _sync_directory(self) -> None:
-        directory = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fsync(directory)
-        finally:
-            os.close(directory)
+        with contextlib.closing(disk.open_directory(str(self.directory))) as directory:
+            fsync(directory.fd)
 
     def prepare(self) -> None:
         """Create the directory and its ``run/`` subdirectory with mode 0700 if they're missing.
@@ -407,7 +404,7 @@ class JournalDirectory:
                 self.log.replace(self.log.with_name("owner.log.1"))
         return os.open(self.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
-    def read_log_tail(self, lines: int = 3) -> str:
+    def read_log_tail(self) -> str:
         """Return the last lines of the owner's log, joined into one line for an error message."""
         try:
             with self.log.open("rb") as file:
@@ -415,7 +412,7 @@ class JournalDirectory:
                 text = file.read().decode(errors="replace")
         except OSError:
             return ""
-        last_lines = [line.strip() for line in text.splitlines() if line.strip()][-lines:]
+        last_lines = [line.strip() for line in text.splitlines() if line.strip()][-3:]
         return " / ".join(dict.fromkeys(last_lines))  # Each failed start logs the same error.
 
 

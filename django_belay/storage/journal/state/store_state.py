@@ -217,11 +217,6 @@ class StoreState:
         finally:
             self._undo_logs.pop()
 
-    def drop_open_frame(self) -> None:
-        """Discard the buffered records of an uncommitted frame."""
-        self.open_frame = None
-        self._buffered.clear()
-
     def _apply_frame(self, item: Frame) -> None:
         if item.mark == "begin":
             if self.open_frame is not None:
@@ -230,8 +225,8 @@ class StoreState:
             return
         if self.open_frame != item.operation:
             raise journal_error("consumer_rejected", "invalid_transition", "no such frame", item.operation)
-        buffered = list(self._buffered)
-        self.drop_open_frame()
+        buffered = self._buffered
+        self.open_frame, self._buffered = None, []
         if item.mark == "commit":
             try:
                 self.apply_atomically(buffered)

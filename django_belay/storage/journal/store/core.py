@@ -6,8 +6,7 @@ records. A core job is promoted to an extended job by the first change that stan
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
 from operator import itemgetter
 from typing import Any, Final
 
@@ -47,9 +46,7 @@ _STATES: Final[dict[str, State]] = {
     "discarded": "failed",
     "cancelled": "cancelled",
 }
-_DIAGNOSTIC_ERRORS: Final = {
-    1: "failure", 2: "failure", 3: "failure", 4: "lease_expired", 5: "timeout", 6: "failure", 7: "interrupted",
-}  # fmt: skip
+_DIAGNOSTIC_ERRORS: Final = {4: "lease_expired", 5: "timeout", 7: "interrupted"}
 # The values that these columns must have in a core job.
 _CORE_VALUES: Final[dict[str, Any]] = {
     "priority": 0, "meta": {}, "partition_key": None, "await_scope": None, "await_name": None,
@@ -71,11 +68,10 @@ _unchanged_by_success: Final = _all_but("state", "result", "finished_at", "lease
 _unchanged_by_cancel: Final = _all_but("state", "errors", "finished_at", "order")
 
 
-def build_row(number: int, job: CoreJob, result: Value | ResultRecorded | None = None) -> Row:
+def build_row(number: int, job: CoreJob, recorded: ResultRecorded | None = None) -> Row:
     """Build the job row for a core job."""
     definition = job.definition
     scheduled_at = definition.scheduled_at if definition.scheduled_at is not None else job.inserted_at
-    recorded = result if isinstance(result, ResultRecorded) else None
     return {
         "id": number,
         "kind": definition.worker_key,
@@ -163,39 +159,33 @@ def build_inserted(key: bytes, row: Row, definition: JobDefinition, order: int |
     )
 
 
-@dataclass(slots=True)
-class OrderCounter:
-    """A counter that assigns availability orders, which break ties between jobs due at the same time."""
-
-    next_order: int
-
-    def take(self) -> int:
-        self.next_order += 1
-        return self.next_order - 1
-
-
 def build_events(
-    job: CoreJob, before: Row, after: Row, *, at: int, orders: OrderCounter
+    job: CoreJob, before: Row, after: Row, *, at: int, orders: Iterator[int]
 ) -> list[Payload] | None:
     """Return the standard records for a change to a core job, or ``None`` if they can't represent it."""
     states = (before["state"], after["state"])
     if states == ("ready", "running") and _unchanged_by_start(before) == _unchanged_by_start(after):
-        return _build_start_events(job, after, at, orders)
+        due_at = job.eligible_at
+        if due_at is None or due_at > at or after["attempt"] != job.next_attempt or after["started_at"] != at:
+            return None
+        return build_start_events(job, at, orders)
     if states == ("running", "succeeded") and _unchanged_by_success(before) == _unchanged_by_success(after):
         return _build_success_events(job, after, at)
     if states == ("ready", "cancelled") and after["errors"] == CANCELLED:
         if _unchanged_by_cancel(before) != _unchanged_by_cancel(after):
             return None
-        cancelled = Cancelled(job_id=job.job_id, expected_revision=job.revision, at=at, execution_token=None)
-        return [cancelled]
+        return [build_cancelled(job, at)]
     return None
 
 
-def _build_start_events(job: CoreJob, after: Row, at: int, orders: OrderCounter) -> list[Payload] | None:
+def build_cancelled(job: CoreJob, at: int) -> Cancelled:
+    return Cancelled(job_id=job.job_id, expected_revision=job.revision, at=at, execution_token=job.execution)
+
+
+def build_start_events(job: CoreJob, at: int, orders: Iterator[int]) -> list[Payload] | None:
+    """Return the records that start a job's next attempt, or ``None`` if it has no attempts left."""
     due_at = job.eligible_at
-    if due_at is None or due_at > at or after["attempt"] != job.next_attempt or after["started_at"] != at:
-        return None
-    if job.next_attempt is None or job.next_attempt > job.definition.max_attempts:
+    if due_at is None or job.next_attempt is None or job.next_attempt > job.definition.max_attempts:
         return None
     events: list[Payload] = []
     revision = job.revision
@@ -206,7 +196,7 @@ def _build_start_events(job: CoreJob, after: Row, at: int, orders: OrderCounter)
                 expected_revision=revision,
                 at=at,
                 due_at=due_at,
-                availability_order=orders.take(),
+                availability_order=next(orders),
             )
         )
         revision += 1
@@ -219,27 +209,15 @@ def _build_success_events(job: CoreJob, after: Row, at: int) -> list[Payload] | 
     events: list[Payload] = [
         Finished(job.job_id, job.revision, at, None, COMPLETED, job.execution, None, None, SUCCESS)
     ]
-    if after["result"] is not None:
-        value = result_value(unpack(after["result"]))
-        if value is _UNSUPPORTED:
+    if (data := unpack(after["result"])) is not None:
+        if envelope.is_etf(data):
+            return None
+        try:
+            value: Value = loads(data)
+            encode_value(value, RESULT_LIMITS)
+        except (JsonError, JournalError, UnicodeEncodeError):  # The result is not a valid Store-v2 value.
             return None
         events.append(
-            ResultRecorded(at=at, expected_revision=job.revision + 1, job_id=job.job_id, result=value)  # type: ignore[arg-type]
+            ResultRecorded(at=at, expected_revision=job.revision + 1, job_id=job.job_id, result=value)
         )
     return events
-
-
-_UNSUPPORTED: Final = object()
-
-
-def result_value(data: bytes | None) -> Value | object:
-    """Convert a job result to a Store-v2 value, or return ``_UNSUPPORTED`` if that isn't possible."""
-    assert data is not None
-    if envelope.is_etf(data):
-        return _UNSUPPORTED
-    try:
-        value: Value = loads(data)
-        encode_value(value, RESULT_LIMITS)
-    except (JsonError, JournalError, UnicodeEncodeError):
-        return _UNSUPPORTED
-    return value

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping
 from heapq import merge
-from itertools import groupby
+from itertools import count, groupby
 from operator import itemgetter
 from typing import Any, Final, Literal, TypeAlias
 
@@ -29,16 +29,13 @@ from . import core, responses, strict
 from .finished import FinishedJob, FinishedJobs
 from .ids import IdMap
 from .indexes import Indexes
-from .row import COLUMNS, Row
+from .row import COLUMNS, JobChanges, Row, TableChanges, is_due
 from .transaction import Transaction
 
 #: Called under the journal's lock after each change, with the last record's sequence number (0 if none was
 #: written), the job rows by ID, and the table rows by table and key. Deleted rows are ``None``. An observer
 #: must be fast, must not raise, and must not modify its arguments.
-Observer: TypeAlias = Callable[
-    [int, Mapping[int, Row | None], Mapping[str, Mapping[str, dict[str, Any] | None]]], None
-]
-
+Observer: TypeAlias = Callable[[int, JobChanges, TableChanges], None]
 Profile: TypeAlias = Literal["belay", "strict"]
 
 # An operation with a larger body is split across records. The format allows up to 8 MiB per record.
@@ -225,7 +222,7 @@ class Memory:
                 after = stored.row  # type: ignore[assignment]  # Share the row to save memory.
         self.indexes.replace(before, after)
 
-    def _index_histories(self, tables: Mapping[str, Mapping[str, dict[str, Any] | None]]) -> None:
+    def _index_histories(self, tables: TableChanges) -> None:
         """Add new steps and events to the caches. Transactions never delete them."""
         for key, step in tables.get("steps", {}).items():
             if step is not None and step["job_id"] in self._step_keys:
@@ -286,7 +283,8 @@ class _RecordBuilder:
     def __init__(self, memory: Memory, txn: Transaction) -> None:
         self._memory = memory
         self._txn = txn
-        self._orders = core.OrderCounter(memory.state.next_order)
+        # Availability orders break ties between jobs that are due at the same time.
+        self._orders = count(memory.state.next_order)
         self._records: list[Payload] = []
         self._jobs: dict[str, Any] = {}
         self._promoted: dict[int, int] = {}
@@ -327,7 +325,7 @@ class _RecordBuilder:
             strict.reject_insertion(row)
         if definition is None:
             return False
-        order = self._orders.take() if _is_due(row, self._txn.now_ms) else None
+        order = next(self._orders) if is_due(row, self._txn.now_ms) else None
         row["order"] = order
         self._records.append(core.build_inserted(key, row, definition, order))
         return True
@@ -362,13 +360,13 @@ class _RecordBuilder:
         """Add an extended job's changed columns to the operation record."""
         job_id, before = row["id"], self.old_rows[row["id"]]
         if before is None:
-            row["order"] = self._orders.take() if _is_due(row, self._txn.now_ms) else None
+            row["order"] = next(self._orders) if is_due(row, self._txn.now_ms) else None
             self._jobs[self._txn.keys[job_id].hex()] = {"revision": 1, "set": dict(row)}
             return
         if row["state"] != "ready":
             row["order"] = None
         elif before["state"] != "ready" or before["ready_at"] != row["ready_at"]:
-            row["order"] = self._orders.take() if _is_due(row, self._txn.now_ms) else None
+            row["order"] = next(self._orders) if is_due(row, self._txn.now_ms) else None
         key = self.keys[job_id]
         revision = self._promoted.get(job_id)
         columns: Mapping[str, Any] = before
@@ -465,10 +463,6 @@ def _split(jobs: dict[str, Any], tables: dict[str, Any]) -> Iterator[bytes]:
             if kind != "jobs":
                 half_tables.setdefault(kind, {})[key] = value
         yield from _split(half_jobs, half_tables)
-
-
-def _is_due(row: Row, at: int) -> bool:
-    return row["state"] == "ready" and (row["ready_at"] is None or row["ready_at"] <= at)
 
 
 def _fill_columns(row: Mapping[str, Any]) -> Row:

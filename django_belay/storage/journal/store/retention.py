@@ -43,10 +43,17 @@ def prune_jobs(
     pruned = 0
     # Prune succeeded jobs last, because some are only kept for a failed job that is pruned first.
     for state, period in sorted(retention.items(), key=lambda item: item[0] == "succeeded"):
-        if period is not None and is_terminal(state):
-            pruned += _prune_state(
-                memory, state, period, now=now, limit=limit - pruned, workflow_times=workflow_times
+        if period is None or not is_terminal(state):
+            continue
+        period_ms = period // timedelta(milliseconds=1)
+        jobs = memory.finished.oldest_first(state, until_ms=floor_ms(now - period))
+        while pruned < limit and (job := next(jobs, None)) is not None:
+            is_id_reused = workflow_times is not None and _is_workflow_id_reused(
+                memory, job, job.finished_at + period_ms, workflow_times
             )
+            if not _is_needed(memory, job, now, is_id_reused=is_id_reused):
+                memory.prune(job)
+                pruned += 1
     return pruned
 
 
@@ -70,28 +77,6 @@ def prune_offline(journal: Journal, retention: Retention, *, now_ms: int) -> Mem
         states = dict.fromkeys(TERMINAL, period)
         prune_on_startup(memory, states, now=to_datetime(now_ms))
     return memory
-
-
-def _prune_state(
-    memory: Memory,
-    state: State,
-    period: timedelta,
-    *,
-    now: datetime,
-    limit: int,
-    workflow_times: dict[str, int] | None,
-) -> int:
-    period_ms = period // timedelta(milliseconds=1)
-    jobs = memory.finished.oldest_first(state, until_ms=floor_ms(now - period))
-    pruned = 0
-    while pruned < limit and (job := next(jobs, None)) is not None:
-        is_id_reused = workflow_times is not None and _is_workflow_id_reused(
-            memory, job, job.finished_at + period_ms, workflow_times
-        )
-        if not _is_needed(memory, job, now, is_id_reused=is_id_reused):
-            memory.prune(job)
-            pruned += 1
-    return pruned
 
 
 def _is_workflow_id_reused(

@@ -64,6 +64,9 @@ class Row(TypedDict):
     order: int | None
 
 
+JobChanges: TypeAlias = Mapping[int, Row | None]
+TableChanges: TypeAlias = Mapping[str, Mapping[str, dict[str, Any] | None]]
+
 COLUMNS: Final[tuple[str, ...]] = tuple(Row.__annotations__)
 
 
@@ -73,6 +76,10 @@ _MAX_VALUES: Final[Mapping[str, int]] = {
         ("parent_id", "budget_usd_micros", "budget_tokens", "spent_usd_micros", "spent_tokens"), 2**63 - 1
     ),
 }
+
+
+def is_due(row: Row, at: int) -> bool:
+    return row["state"] == "ready" and (row["ready_at"] is None or row["ready_at"] <= at)
 
 
 def check_numbers(row: Row) -> None:

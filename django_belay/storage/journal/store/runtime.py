@@ -13,6 +13,8 @@ from .operations import Operations, atomic, locked
 from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
 
+_CRON_COLUMNS = ("expression", "kind", "input", "opts", "paused", "timezone", "catch_up")
+
 
 class RuntimeOperations(Operations):
     _nodes: dict[str, NodeRow]  # Heartbeats are not persisted.
@@ -62,20 +64,8 @@ class RuntimeOperations(Operations):
     @atomic("put_cron")
     def put_cron(self, txn: Transaction, cron: CronRow, *, now: datetime) -> None:
         """Create or replace a schedule."""
-        txn.put(
-            "crons",
-            cron.name,
-            {
-                "expression": cron.expression,
-                "kind": cron.kind,
-                "input": cron.input,
-                "opts": cron.opts,
-                "paused": cron.paused,
-                "timezone": cron.timezone,
-                "catch_up": cron.catch_up,
-                "updated_at": txn.now_ms,
-            },
-        )
+        row = {column: getattr(cron, column) for column in _CRON_COLUMNS}
+        txn.put("crons", cron.name, {**row, "updated_at": txn.now_ms})
 
     @atomic("delete_cron")
     def delete_cron(self, txn: Transaction, name: str) -> bool:
@@ -91,13 +81,7 @@ class RuntimeOperations(Operations):
         return [
             CronRow(
                 name=name,
-                expression=row["expression"],
-                kind=row["kind"],
-                input=row["input"],
-                opts=row["opts"],
-                paused=row["paused"],
-                timezone=row["timezone"],
-                catch_up=row["catch_up"],
+                **{column: row[column] for column in _CRON_COLUMNS},
                 updated_at=to_datetime(row["updated_at"]),
             )
             for name, row in txn.table("crons")

@@ -6,7 +6,7 @@ of its error message, and the store's retry policy determines when the job runs 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn
 
 from django_belay.contract.state import is_terminal
@@ -17,11 +17,8 @@ from django_belay.storage.journal.format.event_v1 import (
     INTERRUPTED,
     RETRYABLE,
     TIMEOUT,
-    Available,
-    Cancelled,
     Finished,
     Retried,
-    Started,
 )
 from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job as CoreJob
@@ -29,7 +26,7 @@ from django_belay.storage.journal.state.retry import due_window
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import core
-from .row import Row
+from .row import Row, is_due
 
 #: The unsupported feature that each column represents, for error messages.
 _FEATURES: Final[Mapping[str, str]] = {
@@ -96,13 +93,11 @@ def _describe_unsupported(row: Row) -> str:
     )
 
 
-def build_events(
-    job: CoreJob, before: Row, after: Row, *, at: int, orders: core.OrderCounter
-) -> list[Payload]:
+def build_events(job: CoreJob, before: Row, after: Row, *, at: int, orders: Iterator[int]) -> list[Payload]:
     """Return the standard records for a change to a job, or raise ``NotSupportedByProfile``."""
     match before["state"], after["state"]:
         case "ready", "running":
-            return _build_start_events(job, at, orders)
+            return core.build_start_events(job, at, orders) or reject("running a job beyond its max attempts")
         case "running", "succeeded":
             reject("results that are too large, too deeply nested or not JSON")
         case "running", "ready" if after["errors"] != before["errors"]:
@@ -116,12 +111,12 @@ def build_events(
         case "running", "awaiting":
             reject("waiting for a signal")
         case (("ready" | "running"), "cancelled"):
-            return [_build_cancelled(job, at)]
+            return [core.build_cancelled(job, at)]
         case "failed", "ready":
             return [_build_retried(job, at, orders, mode=1)]
         case "cancelled", "ready":
             reject("retrying a cancelled job")
-        case "ready", "ready" if job.state == "retryable" and _is_due(after, at):
+        case "ready", "ready" if job.state == "retryable" and is_due(after, at):
             return [_build_retried(job, at, orders, mode=0)]
         case "failed", "failed" if after["input"] == before["input"]:
             reject("dismissing a job")
@@ -142,29 +137,6 @@ def reload_row(state: StoreState, key: bytes, row: Row) -> Row:
     return stored
 
 
-def _build_start_events(job: CoreJob, at: int, orders: core.OrderCounter) -> list[Payload]:
-    due_at, attempt = job.eligible_at, job.next_attempt
-    if due_at is None or attempt is None or attempt > job.definition.max_attempts:
-        reject("running a job beyond its max attempts")
-    events: list[Payload] = []
-    revision = job.revision
-    if job.state != "available":
-        events.append(
-            Available(
-                job_id=job.job_id,
-                expected_revision=revision,
-                at=at,
-                due_at=due_at,
-                availability_order=orders.take(),
-            )
-        )
-        revision += 1
-    started = Started(
-        job_id=job.job_id, expected_revision=revision, at=at, attempt=attempt, cycle_token=job.cycle
-    )
-    return [*events, started]
-
-
 def _build_failed(job: CoreJob, after: Row, at: int, *, final: bool) -> Finished:
     """Build the record for a failed attempt. Store-v2 retries if and only if attempts remain."""
     is_last = job.attempt >= job.definition.max_attempts
@@ -175,21 +147,19 @@ def _build_failed(job: CoreJob, after: Row, at: int, *, final: bool) -> Finished
     errors = after["errors"]
     outcome, code = _classify_error(errors[-1] if isinstance(errors, list) and errors else None)
     if final:
-        return _build_finished(job, at, outcome, code, DISCARDED, None, None)
+        return _build_finished(job, at, outcome, code, None, None)
     return _build_finished(
-        job, at, outcome, code, RETRYABLE, job.attempt + 1, _clamp_retry_time(job, after["ready_at"], at)
+        job, at, outcome, code, job.attempt + 1, _clamp_retry_time(job, after["ready_at"], at)
     )
 
 
 def _build_interrupted(job: CoreJob, at: int) -> Finished:
     """Build the record for a job that a stopping worker released. This doesn't consume an attempt."""
-    return _build_finished(
-        job, at, INTERRUPTED, _INTERRUPTED, RETRYABLE, job.attempt, _clamp_retry_time(job, at, at)
-    )
+    return _build_finished(job, at, INTERRUPTED, _INTERRUPTED, job.attempt, _clamp_retry_time(job, at, at))
 
 
 def _build_finished(
-    job: CoreJob, at: int, outcome: int, code: int, disposition: int, attempt: int | None, due_at: int | None
+    job: CoreJob, at: int, outcome: int, code: int, attempt: int | None, due_at: int | None
 ) -> Finished:
     assert job.execution is not None
     return Finished(
@@ -197,7 +167,7 @@ def _build_finished(
         expected_revision=job.revision,
         at=at,
         diagnostic=code,
-        disposition=disposition,
+        disposition=DISCARDED if attempt is None else RETRYABLE,
         execution_token=job.execution,
         next_attempt=attempt,
         next_due_at=due_at,
@@ -205,18 +175,14 @@ def _build_finished(
     )
 
 
-def _build_cancelled(job: CoreJob, at: int) -> Cancelled:
-    return Cancelled(job_id=job.job_id, expected_revision=job.revision, at=at, execution_token=job.execution)
-
-
-def _build_retried(job: CoreJob, at: int, orders: core.OrderCounter, *, mode: int) -> Retried:
+def _build_retried(job: CoreJob, at: int, orders: Iterator[int], *, mode: int) -> Retried:
     return Retried(
         job_id=job.job_id,
         expected_revision=job.revision,
         at=at,
         mode=mode,
         new_due_at=at,
-        availability_order=orders.take(),
+        availability_order=next(orders),
     )
 
 
@@ -234,10 +200,6 @@ def _clamp_retry_time(job: CoreJob, requested: int | None, at: int) -> int:
     """Return the requested retry time, clamped to the range that the store's retry policy allows."""
     first, last = due_window(job.attempt, at)
     return min(max(first if requested is None else requested, first), last)
-
-
-def _is_due(row: Row, at: int) -> bool:
-    return row["ready_at"] is None or row["ready_at"] <= at
 
 
 def _is_released(after: Row, at: int) -> bool:

@@ -17,13 +17,9 @@ def floor_ms(value: datetime) -> int:
     return (value - _EPOCH) // _MS
 
 
-@overload
-def ceil_ms(value: datetime) -> int: ...
-@overload
-def ceil_ms(value: None) -> None: ...
-def ceil_ms(value: datetime | None) -> int | None:
+def ceil_ms(value: datetime) -> int:
     """Convert a datetime to milliseconds, rounding up. Use this for due times, so that nothing is early."""
-    return None if value is None else -((_EPOCH - value) // _MS)
+    return -((_EPOCH - value) // _MS)
 
 
 @overload

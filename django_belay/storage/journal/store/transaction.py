@@ -62,8 +62,10 @@ class Transaction:
 
         Otherwise a job that is due now would wait for the next millisecond, and no worker would be notified.
         """
+        if value is None:
+            return None
         due = ceil_ms(value)
-        return min(due, self.now_ms) if due is not None and value is not None and value <= self.now else due
+        return min(due, self.now_ms) if value <= self.now else due
 
     def find(self, job_id: int) -> Row | None:
         """Return a job's row with any uncommitted changes, or ``None`` if the job doesn't exist."""

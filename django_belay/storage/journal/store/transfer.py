@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
@@ -61,7 +62,9 @@ class JournalRows:
             return self._jobs()
         if table in ("steps", "events"):
             return (_to_exported(table, row) for row in self._job_rows(table))
-        return (_to_exported(table, _add_name(table, key, row)) for key, row in self._rows(table))
+        if table in _KEYED_BY_NAME:
+            return (_to_exported(table, {"name": key, **row}) for key, row in self._rows(table))
+        return (_to_exported(table, row) for _, row in self._rows(table))
 
     def _jobs(self) -> Iterator[Row]:
         for job_id in sorted(self._memory.list_ids()):
@@ -85,7 +88,7 @@ class JournalRows:
         return ((key, row) for key, row in rows if table != "queues" or key in queue_names)
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
-        import_row = self._import_job if table == "jobs" else _make_importer(table)
+        import_row = self._import_job if table == "jobs" else partial(_import_row, table)
 
         def import_rows(txn: Transaction) -> None:
             txn.force_extended = True
@@ -115,32 +118,24 @@ class JournalRows:
         """Do nothing, because new job IDs are always allocated above the highest imported ID."""
 
 
-def _make_importer(table: str) -> Callable[[Transaction, Row], None]:
-    """Return a function that imports one row into an extension table."""
-
-    def put(txn: Transaction, row: Row) -> None:
-        if table == "crons" and row.get("foreign") and not row["paused"]:
-            get_logger("django_belay.journal").warning(
-                "Schedule %r was stored by another SDK. Pause or delete it unless this project registers "
-                "kind %r, or workers will enqueue it without that SDK's options and encryption.",
-                row["name"],
-                row["kind"],
-            )
-        stored = _to_stored(table, row)
-        key = _key(table, stored)
-        for name in _KEY_COLUMNS.get(table, ()):
-            del stored[name]
-        txn.put(table, key, stored)
-
-    return put
+def _import_row(table: str, txn: Transaction, row: Row) -> None:
+    """Import one row into an extension table."""
+    if table == "crons" and row.get("foreign") and not row["paused"]:
+        get_logger("django_belay.journal").warning(
+            "Schedule %r was stored by another SDK. Pause or delete it unless this project registers "
+            "kind %r, or workers will enqueue it without that SDK's options and encryption.",
+            row["name"],
+            row["kind"],
+        )
+    stored = _to_stored(table, row)
+    key = _key(table, stored)
+    if table in _KEYED_BY_NAME:
+        del stored["name"]
+    txn.put(table, key, stored)
 
 
-#: Columns that are stored only in the row's key.
-_KEY_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
-    "queues": ("name",),
-    "crons": ("name",),
-    "slots": ("name",),
-}
+#: The tables whose ``name`` column is stored only as the row's key.
+_KEYED_BY_NAME: Final = ("queues", "crons", "slots")
 
 
 def _key(table: str, row: Mapping[str, Any]) -> str:
@@ -152,10 +147,6 @@ def _key(table: str, row: Mapping[str, Any]) -> str:
         return rate_key(row["bucket"], row["window_start"])
     name: str = row["name"]
     return name
-
-
-def _add_name(table: str, key: str, row: dict[str, Any]) -> dict[str, Any]:
-    return {"name": key, **row} if table in _KEY_COLUMNS else row
 
 
 def _to_exported(table: str, row: Mapping[str, Any]) -> Row:

@@ -7,7 +7,7 @@ because the journal owner runs one transaction at a time.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Sequence, Set
 from dataclasses import replace
 from datetime import datetime
 
@@ -181,8 +181,9 @@ def _settle_changed(txn: Transaction) -> None:
 
 def settle_workflow(txn: Transaction, workflow_id: str) -> int:
     """Release or doom every eligible held job in a workflow, and return how many jobs changed."""
-    members = dict(_members(txn, workflow_id))
-    settlement = settle(members.values())
+    workflow = txn.indexes.load_workflow(workflow_id)
+    changed = (job_id for job_id, row in txn.rows.items() if row["workflow_id"] == workflow_id)
+    settlement = settle([_member(txn, workflow, job_id) for job_id in {*workflow.states, *changed}])
     _apply(txn, settlement)
     return len(settlement.releases) + len(settlement.dooms)
 
@@ -192,15 +193,6 @@ def resettle(txn: Transaction, workflow_id: str) -> int:
     changed = settle_workflow(txn, workflow_id)
     propagate(txn)
     return changed
-
-
-def _members(txn: Transaction, workflow_id: str) -> Iterable[tuple[int, Member]]:
-    workflow = txn.indexes.load_workflow(workflow_id)
-    ids = {
-        *workflow.states,
-        *(job_id for job_id, row in txn.rows.items() if row["workflow_id"] == workflow_id),
-    }
-    return ((job_id, _member(txn, workflow, job_id)) for job_id in ids)
 
 
 def _member(txn: Transaction, workflow: Workflow, job_id: int) -> Member:
