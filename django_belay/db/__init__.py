@@ -93,7 +93,7 @@ class Provider(Protocol):
 
     storage_for_client: Callable[[], ClientStorage]
     storage_for_worker: Callable[..., Storage]
-    storage_for_supervisor: Callable[..., AbstractContextManager[Storage]]
+    storage_for_supervisor: Callable[[], AbstractContextManager[Storage]]
     rollup_store: Callable[[Storage], RollupStore]
 
 
@@ -120,11 +120,9 @@ def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -
     return provider().storage_for_worker(pool_size=pool_size, application_name=application_name)
 
 
-def storage_for_supervisor(
-    *, pool_size: int = 6, application_name: str = "belay-supervisor"
-) -> AbstractContextManager[Storage]:
+def storage_for_supervisor() -> AbstractContextManager[Storage]:
     """Open a supervisor's storage. On the journal backend, become the journal owner if there is none."""
-    return provider().storage_for_supervisor(pool_size=pool_size, application_name=application_name)
+    return provider().storage_for_supervisor()
 
 
 def rollup_store(storage: Storage) -> RollupStore:

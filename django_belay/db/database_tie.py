@@ -104,13 +104,10 @@ class TiedStore:
         return getattr(self._storage, name)
 
     def ack_and_claim(self, *args: Any, **kwargs: Any) -> Any:
-        self._restart_if_replaced()
-        return self._storage.ack_and_claim(*args, **kwargs)
-
-    def _restart_if_replaced(self) -> None:
         if self._is_replaced():
             os.kill(os.getpid(), signal.SIGTERM)  # Its connections and running jobs belong to the old file.
             raise Unavailable("The database was replaced, so this worker process is restarting.")
+        return self._storage.ack_and_claim(*args, **kwargs)
 
     def _is_replaced(self) -> bool:
         identity = self._tie.check(self._storage)

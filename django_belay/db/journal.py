@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from datetime import datetime
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Protocol, Self, cast
+from typing import Any, Self, cast
 
 from django.core.signals import setting_changed
 
@@ -29,28 +29,7 @@ from django_belay.records.debounce import is_next
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.rpc.client import check_fork_size, check_workflow_size
-
-
-class JournalStorage(Storage, Protocol):
-    """The ``Storage`` protocol, extended with inserts that use reserved ids."""
-
-    def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
-        """Reserve ``count`` job ids for a later insert."""
-        ...
-
-    def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
-        """Insert jobs atomically under reserved ids. Repeating the call creates no duplicates."""
-        ...
-
-    def insert_members(
-        self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str, now: datetime
-    ) -> list[Inserted]:
-        """Insert a new workflow under reserved ids, or raise ``InvalidWorkflow``."""
-        ...
-
-    def insert_fork(self, job: NewJob, job_id: int, steps: Sequence[NewStep], *, now: datetime) -> Inserted:
-        """Insert a job with a reserved ID, and its steps. Repeating the call has no effect."""
-        ...
+from django_belay.storage.journal.store.store import JournalOperations
 
 
 class _DeferredInsert(JoiningDeferred[list[Inserted]]):
@@ -66,7 +45,7 @@ class JournalClient:
         self.session = CallersTransaction(_options().transaction_alias)
 
     @property
-    def storage(self) -> JournalStorage:
+    def storage(self) -> JournalOperations:
         return _shared_store()
 
     def insert(
@@ -159,7 +138,7 @@ def storage_for_worker(*, pool_size: int, application_name: str) -> Storage:
 
 
 @contextmanager
-def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
+def storage_for_supervisor() -> Iterator[Storage]:
     """Yield a storage that owns the journal, or that connects to the current owner if there is one."""
     with closing(journal_connection.SupervisedStore(_options())) as store:
         if tie := database_tie():
@@ -201,12 +180,12 @@ def index_path(configured: Path) -> Path:
 
 
 @lru_cache(maxsize=1)
-def _shared_store() -> JournalStorage:
+def _shared_store() -> JournalOperations:
     """Return the store that all threads of this process share."""
     options = _options()
     if journal_connection.auto_serve_blocker(options) is None:
         return journal_connection.remote_store(options)
-    return cast(JournalStorage, journal_connection.OnDemandStore(options))
+    return cast(JournalOperations, journal_connection.OnDemandStore(options))
 
 
 def _options() -> conf.JournalOptions:

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ from django_belay import conf
 from django_belay.engine.disk_space import wait_for_disk_space
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, child_environment
 from django_belay.exceptions import JournalError, JournalLocked, Unavailable
+from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
@@ -53,9 +54,6 @@ def journal_directory(options: conf.JournalOptions) -> JournalDirectory:
 def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = None) -> OwnerOptions:
     """Build the journal owner's options from the settings."""
     config = conf.get()
-    overrides: dict[str, Any] = (
-        {} if options.segment_bytes is None else {"segment_bytes": options.segment_bytes}
-    )
     return OwnerOptions(
         durability=options.durability,
         validated_filesystem=options.validated_filesystem,
@@ -67,7 +65,7 @@ def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = N
         max_state_bytes=options.max_state_bytes,
         max_history_bytes=options.max_history_bytes,
         read_budgets=options.read_budgets,
-        **overrides,
+        segment_bytes=ROTATION_TARGET_BYTES if options.segment_bytes is None else options.segment_bytes,
     )
 
 
@@ -246,10 +244,8 @@ def store_bytes(journal: JournalDirectory) -> int:
     total = 0
     for folder, _, names in os.walk(journal.store):
         for name in names:
-            try:
+            with suppress(FileNotFoundError):  # a compaction has just removed it
                 total += os.stat(os.path.join(folder, name)).st_size
-            except FileNotFoundError:  # a compaction has just removed it
-                continue
     return total
 
 

@@ -413,9 +413,9 @@ def storage_for_worker(*, pool_size: int = 4, min_size: int = 0, application_nam
     return _postgres_store(session, coalesce=True)
 
 
-def storage_for_supervisor(*, pool_size: int, application_name: str) -> closing[Storage]:
+def storage_for_supervisor() -> closing[Storage]:
     """Open a pooled storage that keeps one connection open, to renew leases on a full server."""
-    return closing(storage_for_worker(pool_size=pool_size, min_size=1, application_name=application_name))
+    return closing(storage_for_worker(pool_size=6, min_size=1, application_name="belay-supervisor"))
 
 
 def worker_session(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> PoolSession:

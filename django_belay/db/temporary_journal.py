@@ -204,7 +204,7 @@ def storage_for_worker(**_: Any) -> Any:
     return _BorrowedStore()
 
 
-def storage_for_supervisor(**_: Any) -> NoReturn:
+def storage_for_supervisor() -> NoReturn:
     raise ConfigurationError(
         "Cannot start a worker in this test, because other processes cannot access the test's temporary "
         "journal. Run the jobs with django_belay.testing.drain() instead."

@@ -21,7 +21,7 @@ from django_belay.storage.postgres.bookmark import Bookmark, BookmarkMixin, Posi
 from django_belay.storage.postgres.debounce import merge_keys
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
-from django_belay.storage.postgres.rows import EARLIEST, job_from_row
+from django_belay.storage.postgres.rows import EARLIEST
 from django_belay.storage.postgres.session import Params, Reply, Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.statements import JOB_COLUMNS
 
@@ -262,7 +262,7 @@ def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
 def _split(rows: Rows) -> tuple[list[Job], tuple[Any, ...]]:
     """Return the claimed jobs in claim order, and the other columns of the row without a job."""
     width = len(JOB_COLUMNS)
-    jobs = [job_from_row(row[:width]) for row in rows if row[0] is not None]
+    jobs = [Job(*row[:width]) for row in rows if row[0] is not None]
     jobs.sort(key=lambda job: (job.priority, job.ready_at or EARLIEST, job.id))
     [summary] = [row[width:] for row in rows if row[0] is None]
     return jobs, summary

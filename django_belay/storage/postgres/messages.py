@@ -14,7 +14,7 @@ from django_belay.records.reserved import MESSAGE_SIGNAL
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
 from django_belay.storage.postgres.locks import lock
-from django_belay.storage.postgres.rows import from_row, json_text
+from django_belay.storage.postgres.rows import from_row, holder_params, json_text
 from django_belay.storage.postgres.session import Run, Transaction, atomically
 from django_belay.storage.postgres.signals import SignalMixin
 
@@ -65,16 +65,11 @@ class MessageMixin(SignalMixin):
         return from_row(Signal, rows[0]) if rows else None
 
     def take_message(self, lease: Lease, name: str, step: NewStep, *, now: datetime) -> bool:
-        params = {"job_id": lease.job_id, "leased_by": lease.leased_by, "name": name, "now": now}
+        params = {**holder_params(lease), "name": name, "now": now}
         return bool(self.session.run("take_message", {**params, "step": step.name, "value": step.value}))
 
     def return_message(self, lease: Lease, name: str, record: JSON, step: NewStep, *, now: datetime) -> None:
-        params = {
-            "job_id": lease.job_id,
-            "leased_by": lease.leased_by,
-            "step": step.name,
-            "value": step.value,
-        }
+        params = {**holder_params(lease), "step": step.name, "value": step.value}
         self.session.run("return_message", {**params, "name": name, "record": json_text(record), "now": now})
 
     def find_last_job(self, inbox: Inbox) -> Job | None:

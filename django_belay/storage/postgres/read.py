@@ -11,7 +11,7 @@ from django_belay.contract.names import spawn_key_prefix
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.postgres.pins import PinMixin
-from django_belay.storage.postgres.rows import from_row, job_from_row, to_params
+from django_belay.storage.postgres.rows import from_row, to_params
 from django_belay.storage.postgres.session import Session, Transaction
 
 # The limit on each count per queue, so that a dashboard does not scan a long backlog.
@@ -32,14 +32,14 @@ class ReadMixin(PinMixin):
         rows = self.session.run(
             "list_jobs", {**to_params(jobs), "ids": ids, "states": states, "limit": limit}
         )
-        return [job_from_row(row) for row in rows]
+        return [Job(*row) for row in rows]
 
     def find_by_unique_key(self, key: str) -> Job | None:
         rows = self.session.run("find_by_unique_key", {"key": key})
-        return job_from_row(rows[0]) if rows else None
+        return Job(*rows[0]) if rows else None
 
     def children(self, parent_id: int) -> list[Job]:
-        return [job_from_row(row) for row in self.session.run("children", {"parent_id": parent_id})]
+        return [Job(*row) for row in self.session.run("children", {"parent_id": parent_id})]
 
     def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
         stems = None if spawns is None else [spawn_key_prefix(parent_id, name) for name in spawns]
@@ -57,14 +57,14 @@ class ReadMixin(PinMixin):
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
         rows = self.session.run("find_needing_cleanup", {"since": since, "limit": limit})
-        return [job_from_row(row) for row in rows]
+        return [Job(*row) for row in rows]
 
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
         [(exists,)] = self.session.run("has_retry_ahead", {"queues": list(queues), "now": now})
         return bool(exists)
 
     def workflow_jobs(self, workflow_id: str) -> list[Job]:
-        return [job_from_row(row) for row in self.session.run("workflow_jobs", {"workflow_id": workflow_id})]
+        return [Job(*row) for row in self.session.run("workflow_jobs", {"workflow_id": workflow_id})]
 
     def workflow_states(self, workflow_id: str) -> list[MemberState]:
         rows = self.session.run("workflow_states", {"workflow_id": workflow_id})
@@ -83,7 +83,7 @@ def read_job(session: Session | Transaction, job_id: int) -> Job:
     rows = session.run("get_job", {"id": job_id})
     if not rows:
         raise JobNotFound(job_id)
-    return job_from_row(rows[0])
+    return Job(*rows[0])
 
 
 def _check_cap(stats: QueueStats) -> QueueStats:

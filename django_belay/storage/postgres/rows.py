@@ -20,7 +20,7 @@ from psycopg.pq import Format
 from psycopg.types.datetime import TimestamptzLoader
 
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.job import Job, flatten_text_array
+from django_belay.contract.job import Lease, flatten_text_array
 from django_belay.contract.json_value import loads
 
 T = TypeVar("T")
@@ -91,9 +91,8 @@ def register_adapters(context: AdaptContext) -> None:
     context.adapters.register_loader(_TEXT_ARRAY_OID, _TextArrayLoader)
 
 
-def job_from_row(row: tuple[Any, ...]) -> Job:
-    """Build a job from a row selected with the ``{job}`` placeholder."""
-    return Job(*row)
+def holder_params(lease: Lease) -> dict[str, Any]:
+    return {"job_id": lease.job_id, "leased_by": lease.leased_by}
 
 
 def from_row(cls: type[T], row: Sequence[Any]) -> T:

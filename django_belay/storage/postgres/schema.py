@@ -10,7 +10,6 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
-from importlib.resources.abc import Traversable
 from typing import Any, Final, TypeAlias
 
 import psycopg
@@ -174,10 +173,8 @@ def _pending_local(connection: Connection) -> list[Step]:
             if not _exists(connection, table := name.removeprefix("table_")):
                 steps.append(Step(title=f"own table {table}", script=text))
         elif name.startswith("storage_"):
-            if not _has_options(connection, name.removeprefix("storage_"), text):
-                steps.append(
-                    Step(title=f"storage parameters of {name.removeprefix('storage_')}", script=text)
-                )
+            if not _has_options(connection, table := name.removeprefix("storage_"), text):
+                steps.append(Step(title=f"storage parameters of {table}", script=text))
         else:
             steps += _pending_index(connection, name, text)
     return steps
@@ -342,10 +339,7 @@ def _fetch_one(connection: Connection, query: str, **params: object) -> tuple[An
 def _load_scripts(folder: str) -> dict[str, str]:
     """Return a folder's SQL scripts by name, in execution order: ``tables`` first, then alphabetically."""
     root = files("django_belay.storage.postgres").joinpath("schema", folder)
-    named = {_stem(entry): entry for entry in root.iterdir() if entry.name.endswith(".sql")}
+    scripts = (entry for entry in root.iterdir() if entry.name.endswith(".sql"))
+    named = {entry.name.removesuffix(".sql"): entry for entry in scripts}
     ordered = sorted(named, key=lambda name: (name != "tables", name))
     return {name: named[name].read_text(encoding="utf-8") for name in ordered}
-
-
-def _stem(entry: Traversable) -> str:
-    return entry.name.removesuffix(".sql")

@@ -15,7 +15,7 @@ from django_belay.exceptions import JobNotFound
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
-from django_belay.storage.postgres.rows import from_row, json_text
+from django_belay.storage.postgres.rows import from_row, holder_params, json_text
 from django_belay.storage.postgres.session import Run, Session, Transaction, atomically
 
 
@@ -79,7 +79,7 @@ class SignalMixin(PinMixin):
         return atomically(self.session, operation)
 
     def put_state(self, lease: Lease, payload: JSON, *, now: datetime) -> bool:
-        params = {"job_id": lease.job_id, "leased_by": lease.leased_by, "payload": json_text(payload)}
+        params = {**holder_params(lease), "payload": json_text(payload)}
         return bool(self.session.run("put_state", {**params, "now": now}))
 
     def clear_signal(self, scope: str, name: str) -> bool:
@@ -95,16 +95,8 @@ class SignalMixin(PinMixin):
         step: str | None = None,
         now: datetime,
     ) -> bool | None:
-        params = {
-            "job_id": lease.job_id,
-            "leased_by": lease.leased_by,
-            "scope": scope,
-            "name": name,
-            "sent_at": sent_at,
-            "step": step,
-            "now": now,
-        }
-        [(applied, existed)] = self.session.run("clear_signal_in_run", params)
+        params = {**holder_params(lease), "scope": scope, "name": name, "sent_at": sent_at, "step": step}
+        [(applied, existed)] = self.session.run("clear_signal_in_run", {**params, "now": now})
         return bool(existed) if applied else None
 
 

@@ -8,10 +8,10 @@ from datetime import datetime
 from typing import Any, Final
 
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, Job
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import ForeignCronRow
-from django_belay.storage.postgres.rows import job_from_row, to_params
+from django_belay.storage.postgres.rows import to_params
 from django_belay.storage.postgres.session import Params, Rows, Session, Transaction
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.storage.transfer import (
@@ -68,7 +68,7 @@ class PostgresRows:
     def _dump_jobs(self) -> Iterator[Row]:
         after = _MIN_ID
         while rows := self._run("dump_jobs", {"after": after, "limit": PAGE_SIZE}):
-            jobs = [job_from_row(row) for row in rows]
+            jobs = [Job(*row) for row in rows]
             yield from (job_to_row(job) for job in jobs)
             after = jobs[-1].id
 
