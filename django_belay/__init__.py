@@ -79,43 +79,28 @@ __all__ = [
 ]
 
 # Imported on first use, so that importing the version or an exception does not load a database driver.
+# The remaining names in __all__ come from the client.
 _LAZY = {
-    "AsyncJobContext": ("django_belay.engine.durable.context.async_context", "AsyncJobContext"),
-    "Batch": ("django_belay.batches", "Batch"),
-    "ChunkContext": ("django_belay.engine.durable.context.chunk_context", "ChunkContext"),
-    "Deferred": ("django_belay.deferred", "Deferred"),
-    "JobContext": ("django_belay.engine.durable.context.sync_context", "JobContext"),
-    "JobFunction": ("django_belay.jobs", "JobFunction"),
-    "JobHandle": ("django_belay.client", "JobHandle"),
-    "Message": ("django_belay.engine.durable.waits.messages", "Message"),
-    "Workflow": ("django_belay.workflows", "Workflow"),
-    "aenqueue_job": ("django_belay.client", "aenqueue_job"),
-    "aget_job": ("django_belay.client", "aget"),
-    "alist_jobs": ("django_belay.client", "alist_jobs"),
-    "areplay": ("django_belay.client", "areplay"),
-    "astats": ("django_belay.client", "astats"),
-    "enqueue_job": ("django_belay.client", "enqueue_job"),
-    "get_job": ("django_belay.client", "get"),
-    "job": ("django_belay.jobs", "job"),
-    "list_jobs": ("django_belay.client", "list_jobs"),
-    "replay": ("django_belay.client", "replay"),
-    "stats": ("django_belay.client", "stats"),
-    "apatched": ("django_belay.steps", "apatched"),
-    "current_async_context": ("django_belay.steps", "current_async_context"),
-    "current_context": ("django_belay.steps", "current_context"),
-    "current_step": ("django_belay.steps", "current_step"),
-    "patched": ("django_belay.steps", "patched"),
-    "step": ("django_belay.steps", "step"),
+    "batches": ["Batch"],
+    "deferred": ["Deferred"],
+    "engine.durable.context.async_context": ["AsyncJobContext"],
+    "engine.durable.context.chunk_context": ["ChunkContext"],
+    "engine.durable.context.sync_context": ["JobContext"],
+    "engine.durable.waits.messages": ["Message"],
+    "jobs": ["JobFunction", "job"],
+    "steps": ["apatched", "current_async_context", "current_context", "current_step", "patched", "step"],
+    "workflows": ["Workflow"],
 }
+_RENAMED = {"aget_job": "aget", "get_job": "get"}
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _LAZY:
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    module, attribute = _LAZY[name]
-    return getattr(import_module(module), attribute)
+    module = next((module for module, names in _LAZY.items() if name in names), "client")
+    return getattr(import_module(f"{__name__}.{module}"), _RENAMED.get(name, name))
 
 
 def __dir__() -> list[str]:

@@ -145,7 +145,7 @@ def enqueue_job(
     else:
         merged = merge_options(JobOptions(), options, where=where, allowed=OF_THE_ROW)
         job = enqueue.build_foreign_job(kind, enqueue.check_mapping(arguments), merged, now)
-    return JobHandle.of_insertion(enqueue.insert_one(job, now))
+    return JobHandle.of_insertion(enqueue.insert_many([job], now))
 
 
 def fork(job_id: int, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle:

@@ -17,7 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async_method
-from django_belay._api.enqueue import JobBuilder, check_mapping, insert_many, insert_one
+from django_belay._api.enqueue import JobBuilder, check_mapping, insert_many
 from django_belay._api.messages import Receipt, send_message
 from django_belay._options import OF_THE_CODE, OF_THE_ROW, merge_options
 from django_belay.contract.job import JSON
@@ -132,7 +132,7 @@ class JobFunction(Generic[P, R_co]):
             PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
         """
         now = conf.clock().now()
-        return JobHandle.of_insertion(insert_one(self._builder(now).make(args, kwargs), now))
+        return JobHandle.of_insertion(insert_many([self._builder(now).make(args, kwargs)], now))
 
     def enqueue_many(self, inputs: Iterable[Mapping[str, Any]]) -> EnqueueReport:
         """Enqueue one job for each dictionary of keyword arguments, and report their IDs and duplicates.
@@ -161,7 +161,7 @@ class JobFunction(Generic[P, R_co]):
         job = self._builder(now).make(args, kwargs)
 
         def insert() -> JobHandle:
-            return JobHandle.of_insertion(insert_one(job, now))
+            return JobHandle.of_insertion(insert_many([job], now))
 
         return Deferred.until_commit(
             insert, using=_transaction_alias(), description=f"enqueueing {self.kind}"

@@ -243,7 +243,7 @@ def run_now(name: str) -> JobHandle:
             entry.problem or f"Only {entry.scheduler}'s scheduler can build this schedule's job."
         )
     job = build_job(entry, now)
-    return JobHandle.of_insertion(enqueue.insert_one(replace(job, cron_name=name), now))
+    return JobHandle.of_insertion(enqueue.insert_many([replace(job, cron_name=name)], now))
 
 
 def make_scheduler(storage: Storage, *, clock: Clock | None = None, fires_hosted: bool = True) -> Scheduler:

@@ -41,16 +41,12 @@ def make_async_iterator(function: Callable[P, Iterator[T]], *, batch: int) -> Ca
     @wraps(function)
     async def call(*args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
         iterator = function(*args, **kwargs)
-        while items := await sync_to_async(_take)(iterator, batch):
+        while items := await sync_to_async(lambda: list(islice(iterator, batch)))():
             for item in items:
                 yield item
 
     _set_name_and_doc(call, function)
     return call
-
-
-def _take(iterator: Iterator[T], count: int) -> list[T]:
-    return list(islice(iterator, count))
 
 
 def _set_name_and_doc(call: Callable[..., Any], function: Callable[..., Any]) -> None:

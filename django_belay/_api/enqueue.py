@@ -116,10 +116,6 @@ class JobBuilder:
             yield self.make((), check_mapping(kwargs, path), path)
 
 
-def insert_one(job: NewJob, now: datetime) -> Insertion:
-    return insert_many([job], now)
-
-
 def insert_many(
     jobs: Sequence[NewJob], now: datetime, *, is_random_id: bool = False, **options: Any
 ) -> Insertion:

@@ -23,8 +23,7 @@ class Histogram:
 
     def bucket(self, seconds: float) -> str:
         """Return the name of the counter for a duration."""
-        [name] = self.count_seconds([seconds])
-        return name
+        return self._names[bisect(_LOWER_BOUNDS, seconds)]
 
     def count_seconds(self, durations: list[float]) -> dict[str, int]:
         """Return the counters for many durations."""

@@ -56,7 +56,7 @@ class Channel:
 
     def __init__(self, sock: socket.socket) -> None:
         sock.setblocking(True)  # gevent creates non-blocking sockets.
-        self._socket = sock
+        self.sock = sock  # Public for callers that use their own protocol.
         self._send_lock = threading.Lock()
         self._buffer = bytearray()
         self.set_send_timeout(SEND_TIMEOUT_S)
@@ -65,15 +65,10 @@ class Channel:
         """Set how long a send may block before the channel is treated as closed."""
         whole, part = divmod(seconds, 1.0)
         limit = struct.pack("@ll", int(whole), int(part * 1_000_000))
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
-
-    @property
-    def sock(self) -> socket.socket:
-        """The underlying socket, for callers that use their own protocol."""
-        return self._socket
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
 
     def fileno(self) -> int:
-        return self._socket.fileno()
+        return self.sock.fileno()
 
     def send(self, message: Message) -> None:
         """Send a message. Raise ``ChannelClosed`` if the peer is gone or the send times out."""
@@ -86,7 +81,7 @@ class Channel:
         if not self._send_lock.acquire(timeout=_LOCK_TIMEOUT_S):
             return False
         try:
-            sent = self._socket.send(data, socket.MSG_DONTWAIT)
+            sent = self.sock.send(data, socket.MSG_DONTWAIT)
             if sent < len(data):
                 self._send(data[sent:])
             return True
@@ -99,11 +94,11 @@ class Channel:
 
     def _send(self, data: bytes) -> None:
         try:
-            self._socket.sendall(data)
+            self.sock.sendall(data)
         except OSError as error:
             # A partly sent message would corrupt the following ones.
             with contextlib.suppress(OSError):
-                self._socket.shutdown(socket.SHUT_RDWR)
+                self.sock.shutdown(socket.SHUT_RDWR)
             raise ChannelClosed(str(error)) from error
 
     def receive(self) -> list[Message]:
@@ -115,7 +110,7 @@ class Channel:
     def receive_some(self) -> list[Message]:
         """Read once from a readable socket and return the complete messages, if any."""
         try:
-            data = self._socket.recv(_READ_BYTES)
+            data = self.sock.recv(_READ_BYTES)
         except OSError as error:
             raise ChannelClosed(str(error)) from error
         if not data:
@@ -133,4 +128,4 @@ class Channel:
         return messages
 
     def close(self) -> None:
-        self._socket.close()
+        self.sock.close()

@@ -114,10 +114,8 @@ class Watcher:
         if metrics is None:
             return problems
         if self.role.renew():
-            tracker, stored = (
-                Tracker(self._options.delay_s),
-                self._storage.find_signal([ALERTS_SCOPE], "seen"),
-            )
+            tracker = Tracker(self._options.delay_s)
+            stored = self._storage.find_signal([ALERTS_SCOPE], "seen")
             tracker.load(before := stored.payload if stored else [])
             if self._announce(tracker, problems):
                 self._unsaved = tracker  # If saving fails, the next check must not repeat the message.

@@ -158,7 +158,7 @@ class History:
             if not won:
                 won.append(self._fire(entry.name, job))
             elif won[0]:  # A scheduler can send a task for each tenant, for example.
-                enqueue.insert_one(replace(job, cron_name=entry.name), conf.clock().now())
+                enqueue.insert_many([replace(job, cron_name=entry.name)], conf.clock().now())
 
         token = scheduled_enqueue.set(enqueue_job)
         try:

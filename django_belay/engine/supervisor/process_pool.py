@@ -105,11 +105,8 @@ class ProcessPool:
         old = member.replaces
         member.replaces = None
         if old is not None and old in self.members:
-            self.drain(old)
-
-    def drain(self, member: PoolMember) -> None:
-        member.state = "draining"
-        member.send({"t": "drain"})
+            old.state = "draining"
+            old.send({"t": "drain"})
 
     def stop(self, member: PoolMember, grace_s: float) -> None:
         """Stop a process gracefully, or kill it if it is still starting and therefore has no jobs."""
@@ -134,9 +131,6 @@ class ProcessPool:
         for member in self.members:
             if member.process.poll() is None:
                 member.process.kill()
-
-    def has_ready(self) -> bool:
-        return any(member.state == "ready" for member in self.members)
 
     def _is_pending_replacement(self, member: PoolMember) -> bool:
         """Return whether this process replaces another that is still claiming jobs."""
@@ -181,7 +175,7 @@ class ProcessPool:
         if member.replaces is not None:
             member.replaces.is_replaced = False  # Keep the old process and try to replace it again later.
         is_fatal = code == EXIT_CONFIG or self._failed_starts >= MAX_FAILED_STARTS
-        if is_fatal and not self.has_ready():
+        if is_fatal and not any(other.state == "ready" for other in self.members):
             if code == EXIT_CONFIG:
                 raise CannotStart("The settings are invalid. See the errors above.")
             raise CannotStart(f"Startup failed {self._failed_starts} times in a row. See the errors above.")

@@ -53,13 +53,10 @@ def merge_entries(settings: Mapping[str, CronRow], rows: Iterable[CronRow]) -> d
     """
     merged = dict(settings)
     for row in rows:
-        base = settings.get(row.name)
-        merged[row.name] = row if base is None else _apply_override(base, row)
+        if base := settings.get(row.name):
+            row = replace(row, timezone=row.timezone or base.timezone, catch_up=row.catch_up or base.catch_up)
+        merged[row.name] = row
     return merged
-
-
-def _apply_override(base: CronRow, row: CronRow) -> CronRow:
-    return replace(row, timezone=row.timezone or base.timezone, catch_up=row.catch_up or base.catch_up)
 
 
 class Scheduler:

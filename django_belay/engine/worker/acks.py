@@ -298,7 +298,7 @@ class AckWriter:
             return
         job_id = entry.ack.lease.job_id
         if entry.is_simplified and entry.ack.enqueue:
-            self._replace(entry, replace(entry.ack, enqueue=()))
+            self._replace(replace(entry.ack, enqueue=()))
             return
         if entry.is_simplified:
             worker_log.error(
@@ -320,9 +320,9 @@ class AckWriter:
             type(error).__name__,
             error,
         )
-        self._replace(entry, fallback)
+        self._replace(fallback)
 
-    def _replace(self, entry: _Delayed, fallback: Ack) -> None:
+    def _replace(self, fallback: Ack) -> None:
         with self._unwritten_lock:
             self._unwritten[fallback.lease.key] = fallback
         self._delay([_Delayed(fallback, self._give_up_at(MIN_RETRY_S), is_simplified=True)])

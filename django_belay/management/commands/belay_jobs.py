@@ -75,10 +75,7 @@ class Command(PrintingCommand):
             metavar="NAME",
             help="The first step or wait to run again. Defaults to where the job stopped.",
         )
-        fork_parser.add_argument("--budget-usd", metavar="USD", help="The dollar limit for new steps.")
-        fork_parser.add_argument(
-            "--budget-tokens", type=arguments.integer, metavar="N", help="The token limit for new steps."
-        )
+        _add_budget(fork_parser, "The {unit} limit for new steps.")
         output.add_format(fork_parser, jsonl=False)
         for name, action in SUBCOMMANDS.items():
             subparser = actions.add_parser(name, help=action.summary)
@@ -177,15 +174,7 @@ class Command(PrintingCommand):
 def _add_parameters(parser: CommandParser, action: type[Action]) -> None:
     """Add the flags for an action's parameters. Unless it is listed here, each field becomes a flag."""
     if action is Retry:
-        parser.add_argument(
-            "--budget-usd", metavar="USD", help="The new dollar limit, including past spending."
-        )
-        parser.add_argument(
-            "--budget-tokens",
-            type=arguments.integer,
-            metavar="N",
-            help="The new token limit, including past spending.",
-        )
+        _add_budget(parser, "The new {unit} limit, including past spending.")
     elif action is Reschedule:
         parser.add_argument(
             "--at",
@@ -220,6 +209,13 @@ def _build_action(err: OutputWrapper, options: Mapping[str, Any]) -> Action:
         queue = arguments.get_target_queue(err, "--to-queue", options["to_queue"])
         return Move(queue=queue, priority=options["to_priority"]).clean()
     return action(**{field.name: options[field.name] for field in fields(action)})
+
+
+def _add_budget(parser: CommandParser, text: str) -> None:
+    parser.add_argument("--budget-usd", metavar="USD", help=text.format(unit="dollar"))
+    parser.add_argument(
+        "--budget-tokens", type=arguments.integer, metavar="N", help=text.format(unit="token")
+    )
 
 
 def _parse_budget(options: Mapping[str, Any]) -> Budget | None:
