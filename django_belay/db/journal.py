@@ -31,6 +31,8 @@ from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.rpc.client import check_fork_size, check_workflow_size
 from django_belay.storage.journal.store.store import JournalOperations
 
+_stores: list[JournalOperations] = []
+
 
 class _DeferredInsert(JoiningDeferred[list[Inserted]]):
     """An insert that runs after the commit, and the job ids reserved for it."""
@@ -179,9 +181,14 @@ def index_path(configured: Path) -> Path:
     return configured
 
 
-@lru_cache(maxsize=1)
 def _shared_store() -> JournalOperations:
     """Return the store that all threads of this process share."""
+    if not _stores:  # If threads race to create it, they all use the first, and the others never connect.
+        _stores.append(_create_store())
+    return _stores[0]
+
+
+def _create_store() -> JournalOperations:
     options = _options()
     if journal_connection.auto_serve_blocker(options) is None:
         return journal_connection.remote_store(options)
@@ -198,9 +205,8 @@ def _clear_caches(*, setting: str, **_: Any) -> None:
     if setting not in ("BELAY", "DATABASES"):
         return
     database_tie.cache_clear()
-    if _shared_store.cache_info().currsize:
-        _shared_store().close()
-        _shared_store.cache_clear()
+    while _stores:
+        _stores.pop().close()
 
 
 setting_changed.connect(_clear_caches, dispatch_uid="django_belay.db.journal")

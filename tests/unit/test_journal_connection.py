@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 from django_belay import conf
 from django_belay.contract.job import NewJob
+from django_belay.db import journal, journal_connection
 from django_belay.db.journal_connection import OnDemandStore, SupervisedStore, journal_directory
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter
@@ -111,3 +113,12 @@ def test_pinned_view_of_a_supervisor_outlives_its_owner(options: conf.JournalOpt
         assert owner.stopped.wait(10.0)
         [inserted] = store.insert_jobs([NewJob(kind="k")], now=NOW)
         assert view.get_job(inserted.job_id).kind == "k"
+
+
+def test_threads_that_connect_at_once_share_one_store(settings, options, monkeypatch) -> None:
+    settings.BELAY = {"STORAGE": {"BACKEND": conf.JOURNAL, "OPTIONS": {"directory": options.directory}}}
+    both = threading.Barrier(2, timeout=20)
+    monkeypatch.setattr(journal_connection, "auto_serve_blocker", lambda _: str(both.wait()))
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(lambda _: journal.JournalClient().storage, range(2))
+    assert first is second
