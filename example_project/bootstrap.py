@@ -34,6 +34,7 @@ ROOT = Path(__file__).resolve().parent.parent
 CONSTRAINTS = ROOT / "constraints.txt"  # The locked version of every dependency.
 NO_VENV_OPTION = "--no-venv"
 NO_VENV_VARIABLE = "BELAY_NO_VENV"  # Equivalent to --no-venv, and inherited by subprocesses.
+UV_VARIABLE = "BELAY_UV"  # The path of uv, to use it instead of pip.
 REPORT_INTERVAL_S = 10
 NETWORK_ERRORS = re.compile(
     r"NewConnectionError|ConnectTimeout|ReadTimeout|ConnectionError|Connection refused|Network is unreachable"
@@ -245,7 +246,10 @@ def install(environment: Environment, extras: list[str]) -> None:
     _report(f"Installing django-belay[{','.join(extras)}]. The first installation takes a minute or two.")
     start = time.monotonic()
     pip = [str(environment.python), "-m", "pip", "install", "--no-input", "--disable-pip-version-check"]
-    options = ["--root-user-action=ignore", "--progress-bar=off", "--editable", f".[{','.join(extras)}]"]
+    pip += ["--root-user-action=ignore", "--progress-bar=off"]
+    if uv := os.environ.get(UV_VARIABLE):
+        pip = [uv, "pip", "install", "--python", str(environment.python)]
+    options = ["--editable", f".[{','.join(extras)}]"]
     code, output = _run_logged([*pip, *options, "--constraint", CONSTRAINTS.name], environment)
     if code != 0:
         hint = ""

@@ -21,16 +21,29 @@ from hypothesis import HealthCheck, Phase, settings
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
 
-#: Every test under these paths is marked as slow.
+#: The tests under these paths are marked as slow, except for those in ``QUICK_MODULES``.
 SLOW_PATHS = (
+    "tests/admin/",
+    "tests/behaviour/journal/",
+    "tests/behaviour/postgres/",
     "tests/compat/test_stored_data.py",
     "tests/crash/",
-    "tests/integration/contrib/test_pydantic_ai.py",
-    "tests/integration/repository/",
-    "tests/integration/worker/",
+    "tests/integration/",
 )
-#: The quick suite runs storage tests on PostgreSQL and the in-process journal, but not on these variants.
-SLOW_STORES = ("remote", "recovering")
+QUICK_MODULES = (
+    "tests/admin/test_overview.py",
+    "tests/integration/api/test_control.py",
+    "tests/integration/api/test_enqueue.py",
+    "tests/integration/api/test_handles.py",
+    "tests/integration/api/test_waits.py",
+    "tests/integration/api/test_workflows.py",
+    "tests/integration/commands/test_jobs.py",
+)
+#: The markers that the tests under a path get on each kind of ``store``. The first matching path applies.
+STORE_MARKERS = {
+    "tests/behaviour/engine/": {"postgres": "slow", "remote": "full", "recovering": "full"},
+    "tests/": {"remote": "slow", "recovering": "full"},
+}
 SERVER_KEY = pytest.StashKey[PostgresServer]()
 
 settings.register_profile(
@@ -53,6 +66,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("belay", "django_belay").addoption
     add("--postgres", choices=SOURCES, help="the PostgreSQL server to use (default: the first available)")
     add("--stress", "--run-slow", action="store_true", help="also run the stress tests, which take minutes")
+    add("--no-full", action="store_true", help="leave out the tests that only .ci/run --full runs")
     add("--require-vectors", action="store_true", help="fail if the contracts' test vectors are missing")
     add("--require-tools", action="store_true", help="fail tests that need a missing program or package")
     add(
@@ -76,13 +90,18 @@ def pytest_configure(config: pytest.Config) -> None:
                 raise pytest.UsageError(f"No test vectors at {VECTORS / name}. Set BELAY_SHARED_FIXTURES.")
 
 
+def is_slow_module(path: str) -> bool:
+    return path.startswith(SLOW_PATHS) and not path.startswith(QUICK_MODULES)
+
+
 def is_quick_run(config: pytest.Config) -> bool:
     return config.args_source != config.ArgsSource.ARGS and not config.getoption("markexpr")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Don't import the slow modules for the quick suite."""
-    return (is_quick_run(config) and os.path.relpath(collection_path, ROOT).startswith(SLOW_PATHS)) or None
+    is_slow = collection_path.match("test_*.py") and is_slow_module(os.path.relpath(collection_path, ROOT))
+    return (is_slow and is_quick_run(config)) or None
 
 
 @pytest.hookimpl(tryfirst=True)  # add the markers before -m is applied
@@ -90,11 +109,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected, deselected = [], []
     for item in items:
         store = item.callspec.params.get("store") if hasattr(item, "callspec") else None
-        if item.nodeid.startswith(SLOW_PATHS) or store in SLOW_STORES:
+        markers = next((one for path, one in STORE_MARKERS.items() if item.nodeid.startswith(path)), {})
+        if store in markers:
+            item.add_marker(markers[store])
+        if is_slow_module(item.nodeid) or item.get_closest_marker("full"):
             item.add_marker(pytest.mark.slow)
         needs_postgres = item.get_closest_marker("postgres") or "postgres_server" in item.fixturenames
         is_excluded = (
             (is_quick_run(config) and item.get_closest_marker("slow"))
+            or (item.get_closest_marker("full") and config.getoption("--no-full"))
             or (item.get_closest_marker("stress") and not config.getoption("--stress"))
             or (needs_postgres and config.getoption("--belay-storage") == "journal")
         )

@@ -18,6 +18,7 @@ SUITES = {
         --ignore=tests/integration/repository
         --ignore=tests/integration/testing/test_embedded_postgres.py
         --ignore=tests/integration/commands/test_migrate.py""",
+    "ownerless": "--belay-storage=journal --belay-owner=off tests/integration/api -n 3",
     "polling": """--belay-wakeups=off
         tests/integration/api/test_streams.py
         tests/integration/api/test_waits.py

@@ -1,11 +1,14 @@
 """Settings for the workers that tests start. Each test passes its options in the environment."""
 
+import atexit
+import gc
 import json
 import os
 
 from django_belay.databases import with_belay_index
 from tests.settings import *  # noqa: F403
 
+atexit.register(gc.freeze)  # Skips the final collection, so that processes exit sooner.
 # Workers start faster without the admin.
 INSTALLED_APPS = [app for app in INSTALLED_APPS if app != "django.contrib.admin"]  # noqa: F405
 

@@ -14,7 +14,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.storage.base import NewStep
 from django_belay.testing import simulated_time
 from tests.app import jobs, timeline_jobs
-from tests.browser.conftest import DISPLAYS, AdminTab, drain_in_thread
+from tests.browser.conftest import AdminTab, drain_in_thread, each_display
 from tests.integration.manual_worker import ack, claim, run, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -44,6 +44,7 @@ def test_job_page_works_without_javascript(open_tab: Any) -> None:
 
 
 @pytest.mark.parametrize("width", [1280, 390])
+@pytest.mark.full
 def test_long_names_do_not_overflow(open_tab: Any, width: int) -> None:
     name, now = "import" * 20, conf.clock().now()
     storage().insert_jobs([NewJob(kind=name, queue=name, workflow_id=name, wf_name=name)], now=now)
@@ -57,6 +58,7 @@ def test_long_names_do_not_overflow(open_tab: Any, width: int) -> None:
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
 
 
+@pytest.mark.full
 def test_root_job_is_visible_in_tall_graph(tab: AdminTab) -> None:
     parent = jobs.echo.enqueue(1)
     children = [NewJob(kind="k", parent_id=parent.id) for _ in range(40)]
@@ -69,6 +71,7 @@ def test_root_job_is_visible_in_tall_graph(tab: AdminTab) -> None:
     assert first.evaluate(below) < 0
 
 
+@pytest.mark.full
 def test_graph_labels_stay_inside_nodes_in_rtl_layout(tab: AdminTab, settings: Any) -> None:
     settings.LANGUAGE_CODE = "he"
     job = jobs.echo.enqueue(1)
@@ -78,6 +81,7 @@ def test_graph_labels_stay_inside_nodes_in_rtl_layout(tab: AdminTab, settings: A
     assert box.evaluate(inside) > 0
 
 
+@pytest.mark.full
 def test_bidirectional_name_is_not_split(tab: AdminTab) -> None:
     name, now = "world שלום", conf.clock().now()
     (job,) = storage().insert_jobs([NewJob(kind="k", workflow_id=name, wf_name="שלום a")], now=now)
@@ -88,7 +92,7 @@ def test_bidirectional_name_is_not_split(tab: AdminTab) -> None:
     assert page.get_by_role("link", name=name).evaluate(gap) < 1
 
 
-@pytest.mark.parametrize("display", DISPLAYS)
+@each_display
 def test_detail_pages_are_accessible(open_tab: Any, display: dict[str, Any]) -> None:
     job = timeline_jobs.story.enqueue(title="night")
     flow = Workflow("release")

@@ -80,6 +80,7 @@ def test_overview_works_without_javascript(open_tab: Callable[..., AdminTab]) ->
     page.get_by_text("belay_testapp.echo").first.wait_for()
 
 
+@pytest.mark.full
 def test_overview_is_accessible(belay_clock: SimClock, open_tab: Callable[..., AdminTab]) -> None:
     # The clock is frozen so that heartbeats and leases don't expire on a slow machine.
     create_activity(belay_clock.now())

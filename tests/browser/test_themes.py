@@ -17,6 +17,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.parametrize("theme", ["unfold", "jazzmin"])
+@pytest.mark.full
 def test_find_and_cancel_jobs(
     open_tab: Callable[..., AdminTab], monkeypatch: pytest.MonkeyPatch, theme: str
 ) -> None:

@@ -11,6 +11,7 @@ from textwrap import dedent
 import pytest
 
 from django_belay.parsing.cron import parse_schedule
+from tests.projects.project import both_storages
 
 celery = pytest.importorskip("celery")
 
@@ -177,7 +178,8 @@ def test_entries_are_listed_and_problems_are_reported(project):
         assert reason in problem
 
 
-@pytest.mark.parametrize("storage", ["postgres", "journal"])
+@both_storages
+@pytest.mark.full
 def test_two_workers_fire_each_slot_once_across_a_kill(project):
     create(project, 'app.add_periodic_task(0.5, record.s(date(2030, 1, 2)), name="tick")', LEASE_TTL=15)
     first = project.start_worker("-v2")
@@ -226,7 +228,7 @@ HOST = """
 """
 
 
-@pytest.mark.parametrize("storage", ["postgres", "journal"])
+@both_storages
 def test_runs_are_neither_lost_nor_repeated_when_the_host_changes(project):
     code = """
         from datetime import UTC, datetime
@@ -323,7 +325,7 @@ def test_sentry_gets_check_ins(project):
                         note(item.payload.json["status"])
 
         integrations = [CeleryIntegration(monitor_beat_tasks=True)]
-        sentry_sdk.init("http://key@127.0.0.1/1", transport=ToNotes, integrations=integrations)
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=ToNotes, integrations=integrations, auto_enabling_integrations=False)
         last = datetime.now(UTC) - timedelta(days=2)
         app.conf.beat_schedule = {"tick": {"task": "record", "schedule": crontab(0, 8), "last_run_at": last}}
     """

@@ -352,7 +352,9 @@ def expected(target, name):
 
 def on(*targets):
     """Parametrize a test by target. With --dist=loadgroup, a target's tests share one process and worker."""
-    params = [pytest.param(target, marks=pytest.mark.xdist_group(target)) for target in targets]
+    # The run on Celery itself checks only the expected values.
+    marks = {"celery": [pytest.mark.full], "postgres": [], "journal": []}
+    params = [pytest.param(one, marks=[pytest.mark.xdist_group(one), *marks[one]]) for one in targets]
     return pytest.mark.parametrize("target", params, indirect=True, scope="module")
 
 

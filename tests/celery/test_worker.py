@@ -59,6 +59,7 @@ def test_startup_signals_and_bootsteps(project, isolation):
     ]
 
 
+@pytest.mark.full
 def test_slow_fork_server_costs_no_attempt(project):
     tasks = """
         import sys
@@ -80,6 +81,7 @@ def test_slow_fork_server_costs_no_attempt(project):
     assert project.notes().count("plain") == 1
 
 
+@pytest.mark.full
 def test_process_that_never_finishes_starting_is_replaced(project):
     tasks = """
         from celery import signals
@@ -99,16 +101,20 @@ def test_process_that_never_finishes_starting_is_replaced(project):
     assert summary(project) == [("add", "succeeded", 1)]
 
 
+@pytest.mark.full
 def test_retries_and_declared_errors_are_expected(project):
     settings = """
         import sentry_sdk
+        from sentry_sdk.integrations.celery import CeleryIntegration
 
         class Print(sentry_sdk.Transport):
             def capture_envelope(self, envelope):
                 if event := envelope.get_event():
                     print("Sentry got", event["exception"]["values"][-1]["type"], flush=True)
 
-        sentry_sdk.init("http://key@127.0.0.1/1", transport=Print)
+        # The other integrations would import every model client that is installed.
+        options = {"integrations": [CeleryIntegration()], "auto_enabling_integrations": False}
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=Print, **options)
     """
     tasks = """
         @app.task(bind=True, autoretry_for=(OSError,), default_retry_delay=0, throws=(KeyError,))
@@ -183,6 +189,7 @@ def test_task_claimed_ahead_is_released_if_no_slot_becomes_free(project):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_task_claimed_ahead_is_not_overtaken_while_it_is_released(project):
     free_the_slot_during_the_release = """
         from pathlib import Path
@@ -203,6 +210,7 @@ def test_task_claimed_ahead_is_not_overtaken_while_it_is_released(project):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_task_claimed_ahead_runs_once_after_a_crash(project):
     worker = start_backlog(project, short_s=600)
     project.until(

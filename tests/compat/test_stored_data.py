@@ -117,7 +117,7 @@ REPORT_MARKET = """
         ("postgres.sql", "postgres"),
         ("journal.tar.gz", "journal"),
         ("export.belay", "postgres"),
-        ("export.belay", "journal"),
+        pytest.param("export.belay", "journal", marks=pytest.mark.full),
     ],
 )
 def test_unfinished_jobs_resume(project, release, name):

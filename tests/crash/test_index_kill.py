@@ -37,6 +37,7 @@ def run_and_kill(directory: Path, rounds: int) -> None:
 
 
 @pytest.mark.parametrize("kills", [KILLS, pytest.param(MANY_KILLS, marks=pytest.mark.stress)])
+@pytest.mark.full
 def test_index_matches_the_store_after_each_kill(tmp_path: Path, kills: int) -> None:
     store_path, index_path = tmp_path / "store", tmp_path / "index.sqlite3"
     create_store(

@@ -197,6 +197,7 @@ def kill_inside_a_large_write(base: str, rng: random.Random, size: int) -> bool:
     return isinstance(result, JournalError)
 
 
+@pytest.mark.full
 def test_torn_large_write_loses_no_confirmed_records(base: str) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")

@@ -304,6 +304,7 @@ def scenario_cancel_compaction(path: str, history: History, record: Callable[[Jo
     ],
     ids=lambda value: errno.errorcode.get(value, "") if isinstance(value, int) else value.__name__,
 )
+@pytest.mark.full
 def test_failing_system_calls_lose_nothing(base: str, scenario: Any, code: int) -> None:
     """Confirmed writes survive an error at any failpoint, whether or not the error stops the journal."""
     path, _ = new_store(base, records=30)

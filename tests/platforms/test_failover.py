@@ -32,6 +32,7 @@ def pair() -> Iterator[tuple[Cluster, Cluster]]:
     primary.stop()
 
 
+@pytest.mark.full
 def test_workers_switch_to_promoted_standby(
     pgbouncer_path: str, pair: tuple[Cluster, Cluster], tmp_path: Path
 ) -> None:

@@ -43,6 +43,7 @@ def test_listen_dsn_bypasses_pooler(scenario: Scenario, bouncer: Bouncer) -> Non
     assert NOT_LISTENING not in worker.log
 
 
+@pytest.mark.full
 def test_prepared_statements_work_through_pooler(
     pgbouncer_path: str, scenario: Scenario, bouncer: Bouncer
 ) -> None:

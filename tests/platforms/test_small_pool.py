@@ -85,6 +85,7 @@ def test_storage_calls_in_a_transaction_survive_its_rollback(
     assert query(scenario, "SELECT sum(count) FROM belay_rate") == [(3 * 5 + 2,)]
 
 
+@pytest.mark.full
 def test_transactions_of_several_workers_leave_a_connection_for_renewals(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:
@@ -103,6 +104,7 @@ def test_transactions_of_several_workers_leave_a_connection_for_renewals(
     assert_first_attempts_succeed(scenario)
 
 
+@pytest.mark.full
 def test_transaction_waits_while_other_clients_hold_the_rest_of_the_pool(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:
@@ -122,6 +124,7 @@ def test_transaction_waits_while_other_clients_hold_the_rest_of_the_pool(
     assert_first_attempts_succeed(scenario)
 
 
+@pytest.mark.full
 def test_job_continues_when_clients_that_wait_for_its_lock_fill_the_pool(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:
@@ -160,6 +163,7 @@ def test_migrations_do_not_exhaust_the_pool(
     assert applied == ["own index belay_x_jobs_retrying_idx"]
 
 
+@pytest.mark.full
 def test_async_job_with_the_only_connection_does_not_queue_behind_other_jobs(
     scenario: Scenario, start: Start, tmp_path: Path
 ) -> None:

@@ -10,12 +10,19 @@ from contextlib import contextmanager, suppress
 from textwrap import dedent
 
 import psycopg
+import pytest
 
 from tests.integration.workers import eventually, stop_owner
 from tests.prerequisites import ROOT
 from tests.projects import forking
 
+both_storages = pytest.mark.parametrize(
+    "storage", ["postgres", pytest.param("journal", marks=pytest.mark.full)]
+)
+
 SETTINGS = """\
+import atexit, gc
+atexit.register(gc.freeze)  # Skips the final collection, so that processes exit sooner.
 from pathlib import Path
 BASE_DIR = Path(__file__).resolve().parent
 SECRET_KEY = "test"

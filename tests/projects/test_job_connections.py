@@ -61,6 +61,7 @@ def test_jobs_reuse_a_connection_and_find_it_clean(project, settings):
     assert [job["result"] for job in jobs] == [[backend, "north", "0", "Asia/Tokyo", "none", 0]] * 12
 
 
+@pytest.mark.full
 def test_connections_that_cannot_be_reset_or_are_idle_are_closed(project):
     project.create(
         """
@@ -90,6 +91,7 @@ def test_connections_that_cannot_be_reset_or_are_idle_are_closed(project):
 
 
 @pytest.mark.parametrize("settings", ['BELAY["JOB_CONNECTIONS"] = 1', POOL], ids=["budget", "pool"])
+@pytest.mark.full
 def test_waiting_for_a_connection_consumes_no_attempt_and_no_timeout(project, settings):
     project.create(
         """
@@ -147,6 +149,7 @@ def test_jobs_leave_connections_for_other_clients(project, others, most):
     assert 2 < max(map(int, project.notes())) <= most
 
 
+@pytest.mark.full
 def test_a_job_waits_while_the_server_refuses_connections(project):
     role = project.database["NAME"]
     project.sql(f"CREATE ROLE {role} LOGIN PASSWORD 'test' CONNECTION LIMIT 0")
@@ -169,6 +172,7 @@ def test_a_job_waits_while_the_server_refuses_connections(project):
     project.sql(f"DROP ROLE {role}")
 
 
+@pytest.mark.full
 def test_isolated_jobs_do_not_share_a_pooled_connection(project):
     project.create(
         """

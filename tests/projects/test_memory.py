@@ -241,6 +241,7 @@ def test_local_variables_are_freed(project, settings, middleware):
     eventually(lambda: not held(), timeout_s=90, what=lambda: f"{held()}\n{project.log()[-1500:]}")
 
 
+@pytest.mark.full
 def test_tracebacks_stay_intact_for_code_that_needs_them(project):
     project.create("""
         import asyncio, logging, threading, traceback

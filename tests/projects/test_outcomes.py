@@ -2,8 +2,11 @@
 
 import pytest
 
+from tests.projects.project import both_storages
 
-@pytest.mark.parametrize("storage", ["postgres", "journal"])
+
+@both_storages
+@pytest.mark.full
 def test_job_finished_reports_the_stored_state(project):
     project.create(
         """

@@ -8,7 +8,7 @@ from tests.projects.project import temporary_project
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module", params=["postgres", "journal"])
+@pytest.fixture(scope="module", params=["postgres", pytest.param("journal", marks=pytest.mark.full)])
 def shared_site(request, tmp_path_factory, postgres_server):
     with temporary_project(tmp_path_factory.mktemp("patterns"), postgres_server, request.param) as project:
         site = Site(project)

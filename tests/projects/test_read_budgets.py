@@ -9,6 +9,7 @@ from tests.behaviour.journal.test_read_budgets import WIDE, write_foreign_store
 
 
 @pytest.mark.parametrize("storage", ["journal"])
+@pytest.mark.full
 def test_store_with_a_large_value_is_usable_once_the_option_is_raised(project):
     write_foreign_store(JournalDirectory(project.path / "journal"), WIDE)
     project.create(migrate=False)

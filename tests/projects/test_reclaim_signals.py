@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.projects.project import both_storages
+
 JOBS = """
     from django.dispatch import receiver
     from django_belay import Workflow
@@ -23,7 +25,8 @@ JOBS = """
 """
 
 
-@pytest.mark.parametrize("storage", ["postgres", "journal"])
+@both_storages
+@pytest.mark.full
 def test_supervisor_reports_a_reclaimed_job_and_its_dependent(project):
     project.create(JOBS, LEASE_TTL=3, SWEEP_INTERVAL=0.5)
     project.python(

@@ -3,10 +3,12 @@
 import json
 
 import django
+import pytest
 
 TASKS = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 SETTINGS = """
     import json, logging, sentry_sdk
+    from sentry_sdk.integrations.django import DjangoIntegration
     from sentry_sdk.integrations.logging import LoggingIntegration
 
     TASKS = {"default": {"BACKEND": "django_belay.tasks_backend.BelayBackend"}}
@@ -23,7 +25,7 @@ SETTINGS = """
                 with open("events", "ab", buffering=0) as file:
                     file.write(json.dumps(self.pending.pop(0)).encode() + b"\\n")
 
-    sentry_sdk.init(transport=ToFile(), integrations=[%s])
+    sentry_sdk.init(transport=ToFile(), %s)
     sentry_sdk.set_tag("site", "shop")
 """
 # The default of sentry-sdk 2, and the source of duplicates.
@@ -120,7 +122,7 @@ def test_each_failure_is_one_event_with_the_scope_of_its_job(project):
     )
     project.create(
         JOBS,
-        SETTINGS % LOG_EVENTS,
+        SETTINGS % f"auto_enabling_integrations=False, integrations=[DjangoIntegration(), {LOG_EVENTS}]",
         MAX_ATTEMPTS=1,
         SHUTDOWN_GRACE=2,
         ENCRYPTION_KEYS=[b"k" * 32],
@@ -167,6 +169,7 @@ def test_each_failure_is_one_event_with_the_scope_of_its_job(project):
     assert len({event["contexts"]["trace"]["trace_id"] for event in found}) == len(found)
 
 
+@pytest.mark.full
 def test_failures_and_crashes_are_reported_with_the_default_integrations(project):
     project.create(
         """

@@ -1,6 +1,6 @@
 """django-tenants, set up as in docs/how-to/middleware.md."""
 
-import pytest
+from tests.projects.project import both_storages
 
 SETTINGS = """
     DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
@@ -55,7 +55,7 @@ JOBS = """
 """
 
 
-@pytest.mark.parametrize("storage", ["postgres", "journal"])
+@both_storages
 def test_jobs_run_in_the_schema_of_their_tenant(project):
     project.write("shop/models.py", MODELS)
     hooks = {"META": ["shop.jobs.current_tenant"], "MIDDLEWARE": ["shop.jobs.tenant"]}

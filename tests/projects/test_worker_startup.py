@@ -4,6 +4,8 @@ from textwrap import indent
 
 import pytest
 
+from tests.projects.project import both_storages
+
 JOBS = """
     @job(max_attempts=1)
     def greet(ctx):
@@ -28,6 +30,7 @@ ENQUEUE = "greet.enqueue(); isolated.enqueue(); awaited.enqueue()"
 
 
 @pytest.mark.parametrize(("debug", "verbosity", "lines"), [(False, 1, 0), (True, 1, 3), (False, 2, 3)])
+@pytest.mark.full
 def test_output_under_default_logging(project, debug, verbosity, lines):
     project.create(JOBS, f"DEBUG = {debug}")
     project.python(ENQUEUE)
@@ -38,6 +41,7 @@ def test_output_under_default_logging(project, debug, verbosity, lines):
 
 
 @pytest.mark.parametrize("storage", ["journal"])  # Its server is one more process that loads the settings.
+@pytest.mark.full
 def test_django_configurations(project):
     project.create(JOBS, migrate=False)
     body = indent((project.path / "settings.py").read_text(), "    ")
@@ -58,7 +62,7 @@ def test_django_configurations(project):
     assert project.notes() == ["1"] * 3
 
 
-@pytest.mark.parametrize("storage", ["postgres", "journal"])
+@both_storages
 def test_gevent_monkey_patching(project):
     project.create(JOBS, SHUTDOWN_GRACE=600)
     for name in "manage.py", "settings.py":

@@ -91,6 +91,7 @@ def find_violations(sources: dict[str, str]) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_only_compat_modules_use_internals() -> None:
     files = {path.relative_to(PACKAGE).as_posix(): path for path in PACKAGE.rglob("*.py")}
     sources = {

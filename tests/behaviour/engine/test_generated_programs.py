@@ -28,7 +28,10 @@ from django_belay.storage.base import JobFilter
 from tests.behaviour.workbench import Workbench
 
 # The default programs contain every kind of leaf and block. Set BELAY_TEST_PROGRAMS to a number to run more.
-SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (0, 2, 22, 29)
+SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (
+    22,
+    *(pytest.param(seed, marks=pytest.mark.full) for seed in (0, 2, 29)),
+)
 LEAVES = [
     "work",
     "caught",
@@ -363,7 +366,12 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize(
     ("backend", "interruption"),
-    [("postgres", "crash"), ("journal", "crash"), ("journal", "cancel"), ("journal", "crash and cancel")],
+    [
+        pytest.param("postgres", "crash", marks=pytest.mark.full),
+        ("journal", "crash"),
+        ("journal", "cancel"),
+        ("journal", "crash and cancel"),
+    ],
 )
 @pytest.mark.parametrize("seed", SEEDS)
 def test_interrupted_program_returns_the_uninterrupted_result(

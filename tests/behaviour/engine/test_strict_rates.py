@@ -115,7 +115,7 @@ def align(clock, period_s, offset_s):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))]
+    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 12))]
 )
 def test_no_interval_exceeds_a_strict_limit(backend, clock, seed):
     """Workers with skewed clocks claim in bursts from two queues, start jobs late, report usage and prune."""

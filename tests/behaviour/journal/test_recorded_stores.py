@@ -38,6 +38,7 @@ def test_recorded_store_opens_to_the_recorded_state(name: str, tmp_path: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_recorded_stores_cover_the_record_types(tmp_path: Path) -> None:
     pairs = {}
     for name in golden.HISTORIES:

@@ -154,7 +154,7 @@ def expect(connection, take, limits, finished, now):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(42))
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=pytest.mark.full) if n % 7 else n for n in range(42)])
 def test_claims_follow_the_rules_of_the_contract(request, worker, connection, clock, monkeypatch, seed):
     """Without late commits, neither a bookmark nor the index changes which jobs are claimed."""
     rng = random.Random(seed)
@@ -231,6 +231,7 @@ def test_backlog_of_full_partition_is_not_read(worker, stale_statistics, key_ind
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_index", [True, False])
+@pytest.mark.full
 def test_claim_behind_a_noisy_tenant_visits_neither_its_backlog_nor_every_key(
     request, worker, stale_statistics, clock, monkeypatch, has_index
 ):
@@ -304,6 +305,7 @@ def test_key_longer_than_index_entry_limit(worker, key_index):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tenants", [1, 300])
+@pytest.mark.full
 def test_claim_behind_tenants_at_their_rate_limit_does_not_read_their_backlog(
     worker, key_index, stale_statistics, clock, monkeypatch, tenants
 ):

@@ -27,7 +27,7 @@ def without_owner(request, monkeypatch):
         yield
         return
     if request.node.get_closest_marker("needs_owner"):
-        pytest.skip("depends on what a journal owner keeps in memory")
+        pytest.skip("needs a journal that stays open")
     # Don't start a writer process for every call.
     monkeypatch.setattr(owner, "JournalOptions", partial(owner.JournalOptions, writer="inline"))
     monkeypatch.setattr(journal, "index_path", build_index)

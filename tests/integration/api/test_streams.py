@@ -75,6 +75,7 @@ def test_full_pages_are_read_without_waiting(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize(
     "read_payloads", [lambda job: payloads(stream_events(job)), lambda job: async_to_sync(collect)(job)]
 )
+@pytest.mark.needs_owner
 def test_event_emitted_just_before_finish_is_not_lost(
     monkeypatch: pytest.MonkeyPatch, read_payloads: Callable[[JobHandle], list[Any]]
 ) -> None:

@@ -184,6 +184,7 @@ def test_unrelated_pyproject_changes_are_ignored(ready: Checkout) -> None:
     assert (code, err) == (0, "")
 
 
+@pytest.mark.full
 def test_failed_installation_is_reported_and_rebuilt(ready: Checkout) -> None:
     ready.make_stale()
     marker = ready.environment / "witness"

@@ -24,6 +24,7 @@ def run_pytest(*arguments, **variables):
     )
 
 
+@pytest.mark.full
 def test_missing_server_stops_the_run_at_the_first_database_test():
     result = run_pytest("--postgres=url", "tests/integration/api/test_enqueue.py")
     assert result.returncode == 3

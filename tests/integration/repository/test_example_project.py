@@ -43,7 +43,7 @@ def example_url(postgres_server: PostgresServer) -> Iterator[str]:
         yield database.url
 
 
-@pytest.fixture(params=["postgres", "journal"])
+@pytest.fixture(params=[pytest.param("postgres", marks=pytest.mark.full), "journal"])
 def example(request: pytest.FixtureRequest, tmp_path: Path) -> dict[str, str]:
     """Environment variables that select each storage backend."""
     environment = {"BELAY_EXAMPLE_VAR": str(tmp_path)}
@@ -129,6 +129,7 @@ def test_demo_succeeds_with_short_output(example: dict[str, str]) -> None:
     assert len(output.splitlines()) <= 20, output
 
 
+@pytest.mark.full
 def test_demo_fails_if_totals_differ(example_url: str, tmp_path: Path) -> None:
     migrated = start({"DATABASE_URL": example_url}, "migrate", "-v0")
     assert finish(migrated) == ""
@@ -143,6 +144,7 @@ def test_demo_fails_if_totals_differ(example_url: str, tmp_path: Path) -> None:
     assert "2. Wait" not in output
 
 
+@pytest.mark.full
 def test_interrupted_demo_leaves_nothing_running(example: dict[str, str]) -> None:
     # Signal handling doesn't depend on the backend, so test one signal with each.
     number, code = (signal.SIGTERM, 143) if "DATABASE_URL" in example else (signal.SIGINT, 130)

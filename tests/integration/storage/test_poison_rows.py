@@ -64,6 +64,7 @@ def all_poisons() -> list[int]:
 
 @pytest.mark.slow
 @each_poison
+@pytest.mark.full
 def test_other_jobs_in_the_queue_finish(poison: Plant) -> None:
     before = jobs.echo.enqueue("before")
     poison()
@@ -163,6 +164,7 @@ def test_models_read_every_row(all_poisons: list[int]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_admin_shows_every_row(all_poisons: list[int], admin_client: Client) -> None:
     assert b"Storage" in admin_client.get(reverse("admin:belay_overview")).content
     listing = reverse("admin:belay_job_changelist")
@@ -342,6 +344,7 @@ def allow_rejection() -> Iterator[None]:
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_handle_methods_handle_every_row(all_poisons: list[int]) -> None:
     calls: list[Callable[[Any], Any]] = [
         repr,

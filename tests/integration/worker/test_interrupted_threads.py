@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.mark.parametrize("way", ["to_thread", "sync_to_async", "pool"])
+@pytest.mark.full
 def test_next_run_repeats_the_cleanup_but_not_the_calls_of_a_thread(start_worker, way):
     inbox = tally.enqueue(turns=9)
     handle = notify_in_pool.enqueue(inbox.id) if way == "pool" else notify_in_thread.enqueue(inbox.id, way)

@@ -48,6 +48,7 @@ def test_until_empty_runs_each_job_once_and_exits(site: Site, start_worker: Star
     assert {line.split(":")[1] for line in site.lines("m")} == {"1"}
 
 
+@pytest.mark.full
 def test_until_empty_ignores_paused_queues(site: Site, start_worker: StartWorker) -> None:
     queues.pause("spare")
     paused, job = jobs.marks.using(queue="spare").enqueue(name="m"), jobs.marks.enqueue(name="m")
@@ -120,6 +121,7 @@ def test_sigterm_releases_jobs_that_outlast_the_grace_period(site: Site, start_w
 
 
 @pytest.mark.postgres
+@pytest.mark.full
 def test_two_signals_in_quick_succession_count_as_one(site: Site, start_worker: StartWorker) -> None:
     """A wrapper script may forward the terminal's Ctrl-C, and some platforms send SIGTERM twice."""
     job = jobs.holds.enqueue(name="h")
@@ -223,6 +225,7 @@ def test_max_jobs_starts_the_replacement_before_stopping_a_process(
 
 
 @pytest.mark.postgres
+@pytest.mark.full
 def test_terminated_process_finishes_its_jobs_and_is_replaced(site: Site, start_worker: StartWorker) -> None:
     job = jobs.holds.enqueue(name="h")
     worker = start_worker(SHUTDOWN_GRACE=60)
@@ -239,6 +242,7 @@ def test_terminated_process_finishes_its_jobs_and_is_replaced(site: Site, start_
 
 
 @pytest.mark.postgres
+@pytest.mark.full
 def test_changed_code_is_reloaded(
     site: Site, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,6 +261,7 @@ def test_changed_code_is_reloaded(
 
 
 @pytest.mark.postgres
+@pytest.mark.full
 def test_budget_stops_the_job_at_the_step_that_exceeds_it(site: Site, start_worker: StartWorker) -> None:
     job = jobs.exceeds_budget.enqueue(name="p")
     assert start_worker("--until-empty").wait() == 0

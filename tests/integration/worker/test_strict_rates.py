@@ -11,6 +11,7 @@ from tests.integration.workers import Site, StartWorker, eventually
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 
+@pytest.mark.full
 def test_workers_never_exceed_the_limit_of_a_tenant(start_worker: StartWorker, site: Site) -> None:
     """A job reads the clock some time after it starts, so half a second of the period is not checked."""
     rate = {"allowed": 4, "period": 2, "strict": True, "per_key": True}

@@ -132,6 +132,7 @@ def call_tool(name, **arguments):
     return replies.Reply(replies.background("").body | {"id": name, "output": [call]})
 
 
+@pytest.mark.full
 def test_pydantic_ai(guide):
     files = {
         "shop/payments.py": """

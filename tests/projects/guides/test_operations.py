@@ -93,6 +93,7 @@ def chat(project):
         server.shutdown()
 
 
+@pytest.mark.full
 def test_alerts(guide, project, chat):
     jobs = """
         @job(max_attempts=1)
@@ -139,6 +140,7 @@ def test_alerts(guide, project, chat):
     assert list(project.path.glob("mail/*")) == [file]
 
 
+@pytest.mark.full
 def test_commands(guide, project):
     jobs = """
         @job(max_attempts=1)
@@ -296,6 +298,7 @@ def test_journal(guide, project):
     assert (project.path / "belay/store").is_dir()
 
 
+@pytest.mark.full
 def test_journal_recovery(guide, project):
     options = {"directory": str(project.path / "var/belay"), "durability": "write", "auto_serve": False}
     storage = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
@@ -339,6 +342,7 @@ def test_postgresql(guide, project):
         assert f"process {report.info.backend_pid}" in output
 
 
+@pytest.mark.full
 def test_upgrading(guide, project):
     guide.open("upgrading.md", jobs=ADD, settings=ADMIN)
     guide.execute("""

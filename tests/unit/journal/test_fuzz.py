@@ -41,6 +41,7 @@ def seeds(decoder: str) -> list[bytes]:
     return [body, body[12:-4], fixtures["metadata-current"][:-4], fixtures["metadata-marker"][:-4]]
 
 
+@pytest.mark.full
 def test_fuzzed_input_is_rejected_or_round_trips(tmp_path: Path) -> None:
     corpus = tmp_path / "corpus"
     corpus.mkdir()
