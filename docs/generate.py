@@ -70,10 +70,10 @@ PLACES = {
     Place.VALUE: ("Marked values", "Keys that give a stored JSON object a special meaning."),
 }
 NOTES = {
-    Trait.HIDDEN: "Not listed in the admin.",
+    Trait.HIDDEN: "Hidden from lists.",
     Trait.FORK_POINT: "A fork can start here.",
-    Trait.NOT_FORKED: "Not copied to a fork.",
-    Trait.ERASE_ROW: "Deleted when its job is erased.",
+    Trait.NOT_FORKED: "A fork omits it or writes its own.",
+    Trait.ERASE_ROW: "Deleted when its job is erased, unless another job can still receive it.",
     Trait.ERASE_PAYLOAD: "Emptied when its job is erased.",
 }
 

@@ -123,7 +123,7 @@ def insert_many(
 
     With ``is_random_id``, a workflow that differs only in its ID also matches. The result then has that ID.
     """
-    insert = partial(insert_rows, now=now, **options)
+    insert: Callable[..., Insertion] = partial(insert_rows, now=now, **options)
     attempt = current_attempt.get() or join_submitter()
     if attempt is None or not jobs or (effects := enqueues.get_effects(attempt)) is None:
         return insert(jobs)

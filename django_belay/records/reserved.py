@@ -26,10 +26,10 @@ class Lifetime(Enum):
 
 
 class Trait(Enum):
-    HIDDEN = auto()  # Omitted where users see a list of a job's steps, signals or meta.
+    HIDDEN = auto()  # Not listed to users. Replay also ignores such steps when it matches side effects.
     CALL = auto()  # Stands for a call in the job's code, which a later run is expected to reach.
     FORK_POINT = auto()  # A fork can start from it.
-    NOT_FORKED = auto()  # A fork does not copy it.
+    NOT_FORKED = auto()  # A fork omits it or writes its own.
     ERASE_ROW = auto()  # Stored under a job's address. Erasing the job deletes it.
     ERASE_PAYLOAD = auto()  # The same, but the row remains.
 
@@ -70,33 +70,39 @@ _step = partial(_declare, Place.STEP)
 SLEEP = _step(names.sleep_step("<name>"), "When a sleep ends.", _CALL, _FORK_POINT)
 SPAWN = _step(names.spawn_step("<name>"), "The IDs of spawned child jobs.", _CALL, _FORK_POINT)
 AWAIT = _step("$await:<signal>:<n>", "A wait's outcome or, with `:until`, its deadline.", _CALL, _FORK_POINT)
+CHILDREN_WAIT = _step("$await:$children:<n>:until", "The awaited spawns. A fork cannot start here.")
 CLEAR = _step("$clear:<signal>:<n>", "The job cleared a signal.", _CALL)
 STARTED = _step("$started:<call>", "A `@step` call or a task began to make durable calls.", _CALL, _HIDDEN)
 FAILED = _step("$failed:<call>", "The job caught the error of a `@step` call, or cancelled the call.", _CALL)
 RETRY = _step("$retry:<call>:<n>", "A step's failed attempt and the end of its backoff.", _CALL, _NOT_FORKED)
 NESTED = _step("$nested:<call>", "A link from a `ctx` call inside a step to its record.", _HIDDEN)
 CALLED = _step("$nested:$call:<name>", "The spawn of a `ctx.call()`, and a digest of its input.", _HIDDEN)
-#: In place of a number, the suffix is ``pending`` if the cost function failed, and ``late`` once it is charged.
-COST = _step("$cost:<step>:<n>", "A cost that is not stored with its step's value.", _NOT_FORKED)
-TRANSACTION = _step("$transaction:<step>:<n>", "A free step ran inside a transaction.", _HIDDEN)
+#: The suffix is a number, or ``pending`` if the cost function failed and ``late`` once it is charged.
+COST = _step("$cost:<step>:<suffix>", "A cost that is not stored with its step's value.", _NOT_FORKED)
+TRANSACTION = _step("$transaction:<step>:<n>", "A step with no cost ran inside a transaction.", _HIDDEN)
 PATCH = _step("$patch:<name>", "The result of `patched()`.")
 CHILD = _step("$child:<job>", "A fork's copy of the outcome of the original's child.", _HIDDEN, _NOT_FORKED)
 CHILD_FAILURES = _step("$children:<call>", "The failed child jobs that the job continued after.", _HIDDEN)
 WOKE = _step("$woke:<call>", "The order in which a sleep or a wait for child jobs ended.", _HIDDEN)
 EFFECTS = _step("$effects:<id>", "The enqueues, events, values and messages between two calls.", _HIDDEN)
+SNOOZED = _step("$effects:snoozed:<id>", "A snooze, after which the job repeats those effects.", _HIDDEN)
 RETURNED = _step("$returned:<wait>", "A cancelled task returned the message that it had received.", _HIDDEN)
 REQUEST = _step("$approval:<call>", "An approval request's prompt, deadline, form and initial values.")
 ANSWER = _step("$answer:<call>", "The decision on an approval request.")
 CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
-_step("$wake:<call>", "A signal wait beside a sleep. Only earlier releases wrote it.", _HIDDEN)
+_step("$wake:<call>", "A signal wait during a sleep. Only earlier releases wrote it.", _HIDDEN)
 
 # The names of signals, which are in their job's scope unless stated otherwise.
 _signal = partial(_declare, Place.SIGNAL, kept=Lifetime.UNFINISHED)
 _signal(names.CHILDREN_SIGNAL, "Wakes a parent whose child job has finished.")
 _signal(names.STEER_SIGNAL, "The value of `steer()`.")
-_signal(outcome.ANY_SIGNAL, "The name on which a job parks to wait for several signals.", _HIDDEN)
-WAIT_LIST = _signal("$waits", "The signals that such a job waits for.", _HIDDEN)
+_signal(
+    outcome.ANY_SIGNAL,
+    "The `await_name` of a wait for several signals. On the journal, also a signal.",
+    _HIDDEN,
+)
+WAIT_LIST = _signal("$waits", "The signals that a job parked on `$any` waits for.", _HIDDEN)
 #: It has the new ``ready_at``, and the ``next_seq`` of the steps, which tells current waits from later ones.
 FORCED_TIMEOUT = _signal("$timeout", "An operator rescheduled the job while it was waiting.", _HIDDEN)
 CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job.")
@@ -127,12 +133,12 @@ DELAYS_KEY = _meta("$debounce", "The delays of a debounced call. Merging the cal
 # The unique keys of jobs.
 _key = partial(_declare, Place.KEY)
 _key(SPAWN + "<parent>:<name>:<n>", "A child job.")
-ENQUEUED = _key("$enqueue:<digest>", "A job that another job or the admin enqueued.")
+ENQUEUED = _key("$enqueue:<call>", "A job that another job or the admin enqueued.")
 DEBOUNCE_CURRENT = _key("$debounce:<digest>", "The debounced job that workers can claim.")
 DEBOUNCE_NEXT = _key("$debounce-next:<digest>", "A debounced call, or the job that runs next.")
 JOB_ADDRESS = _key("$job:<job>", "A continuation of a job that had no unique key.")
 _key(CLEANUP + "<job>:<n>", "A cleanup job. Its kind is `$cleanup:<kind>`.")
-ON_FAILURE_KEY = _key("$on_failure:<job>:<kind>", "An `on_failure` job.")
+ON_FAILURE_KEY = _key("$on_failure:<job>:<handler>", "An `on_failure` job. The attempt may follow.")
 _key(CELERY_TASK + "<id>", "A Celery task.")
 BEAT_RUN = _key("celery-beat:<previous>:<entry>", "A run of a Celery beat entry.")
 _key(uniqueness.DERIVED_PREFIX + "<digest>", "A job with `unique=True`.")
@@ -151,6 +157,7 @@ HEADER_MARKER = _value("$call", "A step's value with a header that identifies it
 CONTINUED_MARKER = _value("$continued", "The result of a job that called `continue_as_new()`.")
 ERASED_MARKER = _value("$erased", "An erased payload or error.")
 _value("$<type>", "An approval form's value that JSON has no type for, such as `$Decimal`.")
+_value("celery", "An event that records the progress of a Celery task's attempt.")
 UNREADABLE_MARKER = _value("$unreadable", "A value that the journal's index could not copy.")
 
 HIDDEN_STEPS: Final = select(Place.STEP, Trait.HIDDEN)

@@ -1,6 +1,10 @@
-"""Run ``manage.py`` in a fork of a process that has imported Django, which takes most of a command's time."""
+"""Run ``manage.py`` in a fork of a process that has already imported Django.
+
+Importing takes most of a command's time. The forks share one hash seed and the interpreter's options.
+"""
 
 import atexit
+import faulthandler
 import gc
 import json
 import os
@@ -25,6 +29,8 @@ PRELOADED = (
     "django_belay.db.postgres",
     "django_belay.steps",
 )
+#: A project does not inherit these from the tests.
+UNSET_VARIABLES = ("DJANGO_SETTINGS_MODULE", "PYTHONUNBUFFERED", "PYTHONDONTWRITEBYTECODE")
 TIMEOUT_S = 120
 _lock = Lock()
 
@@ -41,7 +47,9 @@ def manage(path, environment, arguments):
 
 @cache
 def _start_server(python_path):
-    environment = {**os.environ, "PYTHONPATH": python_path, "DJANGO_SETTINGS_MODULE": ""}
+    environment = {**os.environ, "PYTHONPATH": python_path}
+    for name in UNSET_VARIABLES:
+        environment.pop(name, None)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     server = subprocess.Popen([sys.executable, "-P", __file__], env=environment, text=True, **pipes)
     atexit.register(server.communicate)
@@ -68,6 +76,7 @@ def _run(path, environment, arguments, outputs):
     os.environ.update(environment)
     sys.path.insert(0, path)
     sys.argv[1:] = arguments
+    faulthandler.register(signal.SIGALRM, chain=True)
     signal.alarm(TIMEOUT_S)
     runpy.run_path("manage.py", run_name="__main__")
 

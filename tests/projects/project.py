@@ -80,7 +80,7 @@ class Project:
         self.database = database
         self.storage = storage
         self.environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-        for name in ("DJANGO_SETTINGS_MODULE", "PYTHONUNBUFFERED", "PYTHONDONTWRITEBYTECODE"):
+        for name in forking.UNSET_VARIABLES:
             self.environment.pop(name, None)
         self._workers = []
 

@@ -14,6 +14,7 @@ from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
 from django_belay import conf
 from django_belay._api.run_signals import task_listeners
+from django_belay.contract.actions import Move
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, unique_key
 from django_belay.contrib.celery.control import REVOKED, clear_revocation, find_revocation
@@ -296,4 +297,4 @@ def _is_crash(entry: JSON) -> bool:
 
 def _move_job(job: Job, *_: object) -> None:
     if (move := _moves.pop((job.id, job.inserted_at), None)) is not None:
-        storage_for_client().storage.pinned_to([job]).move(job.id, now=conf.clock().now(), **move)
+        storage_for_client().storage.pinned_to([job]).control(Move(**move), [job.id], now=conf.clock().now())

@@ -59,13 +59,18 @@ class Command(PrintingCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        for name, text in (
-            ("init", "Create a new store."),
-            ("inspect", "Print statistics about a store, and whether it is portable to Tay 1.8."),
-            ("verify", "Check a store's integrity. Exit with status 1 if it is invalid."),
-            ("compact", "Rewrite a store without its expired jobs."),
-        ):
-            self._add_store_parser(actions, name, text)
+        self._add_store_parser(
+            actions, "init", "Create a new store.", "--retention", "--use-empty", "--durability"
+        )
+        self._add_store_parser(
+            actions, "inspect", "Print statistics about a store, and whether it is portable to Tay 1.8."
+        )
+        self._add_store_parser(
+            actions, "verify", "Check a store's integrity. Exit with status 1 if it is invalid."
+        )
+        self._add_store_parser(
+            actions, "compact", "Rewrite a store without its expired jobs.", "--retention", "--durability"
+        )
         self._add_decode_parser(actions)
         self._add_copy_parser(actions, "backup", "Copy a store that is not in use to a new directory.")
         self._add_copy_parser(
@@ -249,22 +254,22 @@ class Command(PrintingCommand):
         if self.bar is not None:
             self.bar.show(done, total, f"{done:,} of {total:,} rows: {table}")
 
-    def _add_store_parser(self, actions: Any, name: str, text: str) -> None:
+    def _add_store_parser(self, actions: Any, name: str, text: str, *extras: str) -> None:
         parser = actions.add_parser(name, help=text, description=text)
         parser.add_argument(
             "path", nargs="?", help="The store's directory. Defaults to store/ in the configured journal."
         )
         add_format(parser, jsonl=False)
-        if name in ("init", "compact"):
+        if "--retention" in extras:
             parser.add_argument(
                 "--retention",
                 type=_parse_retention,
                 help="How long to keep finished jobs: whole hours (48, 7d) or infinity. Defaults to "
                 + ("24." if name == "init" else "the longest of the store's and the RETENTION periods."),
             )
-        if name == "init":
+        if "--use-empty" in extras:
             parser.add_argument("--use-empty", action="store_true", help="Allow an existing empty directory.")
-        if name in ("init", "compact"):
+        if "--durability" in extras:
             _add_durability(parser)
 
     def _add_decode_parser(self, actions: Any) -> None:

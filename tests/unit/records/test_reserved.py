@@ -3,7 +3,7 @@
 import ast
 import re
 
-from django_belay.records.reserved import RECORDS, Place, Trait, select
+from django_belay.records.reserved import RECORDS, Lifetime, Place, Trait, select
 from tests.prerequisites import ROOT
 
 PACKAGE = ROOT / "django_belay"
@@ -39,6 +39,15 @@ def test_each_record_is_declared_once():
     assert len({(record.place, record.prefix) for record in RECORDS}) == len(RECORDS)
 
 
+def test_each_lifetime_is_one_that_pruning_implements_for_its_place():
+    implemented = {
+        Place.SIGNAL: {Lifetime.JOB, Lifetime.UNFINISHED, Lifetime.TTL},
+        Place.SCOPE: {Lifetime.UNFINISHED, Lifetime.RECIPIENT, Lifetime.TTL},
+        Place.RATE: {Lifetime.LIMIT, Lifetime.QUEUE},
+    }
+    assert [one for one in RECORDS if one.lifetime not in implemented.get(one.place, {Lifetime.JOB})] == []
+
+
 def test_traits_that_stored_histories_depend_on():
     """Replay skips or expects these records, so a change here affects jobs in flight."""
     assert set(select(Place.STEP, Trait.CALL)) == {
@@ -46,5 +55,5 @@ def test_traits_that_stored_histories_depend_on():
     }  # fmt: skip
     assert set(select(Place.STEP, Trait.HIDDEN)) == {
         "$cleanup:", "$started:", "$nested:", "$nested:$call:", "$transaction:", "$child:", "$children:", "$woke:",
-        "$effects:", "$returned:", "$wake:",
+        "$effects:", "$effects:snoozed:", "$returned:", "$wake:",
     }  # fmt: skip

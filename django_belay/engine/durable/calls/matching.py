@@ -20,7 +20,7 @@ from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.durable.waits.base import Blocked
-from django_belay.engine.legacy.histories import infer_nesting
+from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
 from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -322,8 +322,7 @@ class Calls:
 
     def _find_free_number(self, frame: Frame, step_name: Callable[[int], str]) -> int:
         history, number = self.history, self._highest.get(step_name(1), 0)
-        # Inside ctx.step(), a record without a link may be this call's own, from before links existed.
-        may_reuse = not any(outer.header for outer in frame.chain())
+        may_reuse = may_own_unlinked_records(frame)
         while True:
             number += 1
             name = step_name(number)

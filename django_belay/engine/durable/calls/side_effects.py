@@ -17,7 +17,15 @@ from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.index import RUN_DEPENDENT
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.run import Run
-from django_belay.records.reserved import ATTEMPT_STEP, AWAIT, EFFECTS, HIDDEN_STEPS, MESSAGE_SIGNAL, RETRY
+from django_belay.records.reserved import (
+    ATTEMPT_STEP,
+    AWAIT,
+    EFFECTS,
+    HIDDEN_STEPS,
+    MESSAGE_SIGNAL,
+    RETRY,
+    SNOOZED,
+)
 from django_belay.records.step_history import Header, read_value, without_until
 
 if TYPE_CHECKING:
@@ -27,7 +35,6 @@ if TYPE_CHECKING:
 RESULTS_PER_RECORD = 2_000
 #: The most results to hold in memory between two durable calls. Later runs repeat the other calls.
 MAX_UNRECORDED = 100_000
-_SNOOZED = f"{EFFECTS}snoozed:"
 
 
 class SideEffects:
@@ -77,7 +84,7 @@ class SideEffects:
             steps = self._calls.history.steps
             for index, name in enumerate(self._names[start:], start):
                 self._unrecorded = 0
-                if name.startswith(_SNOOZED):
+                if name.startswith(SNOOZED):
                     self._results, self.last_snooze = {}, name
                 elif name.startswith(EFFECTS):
                     unfinished = (results := read_value(steps[name])).pop("unfinished")
@@ -142,4 +149,4 @@ class SideEffects:
         with self._run.engine():
             self.read_records()
             if self._results or self.has_keys:
-                self._calls.steps.record(_SNOOZED + uuid4().hex, None)
+                self._calls.steps.record(SNOOZED + uuid4().hex, None)

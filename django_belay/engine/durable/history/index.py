@@ -7,11 +7,11 @@ from collections.abc import Container, Iterable, Iterator
 from functools import cached_property
 
 from django_belay.contract.job import Step
-from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
+from django_belay.contract.names import is_reserved
 from django_belay.engine.telemetry import worker_log
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
-    AWAIT,
+    CHILDREN_WAIT,
     EFFECTS,
     FAILED,
     NESTED,
@@ -24,7 +24,6 @@ from django_belay.records.step_history import Header, described_steps, read_head
 
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
-CHILDREN_WAIT = f"{AWAIT}{CHILDREN_SIGNAL}:"
 #: The prefixes of records that one run may have and another may lack at the same point of the job's code.
 RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS)
 _CALLS = select(Place.STEP, Trait.CALL)

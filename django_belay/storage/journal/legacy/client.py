@@ -1,4 +1,4 @@
-"""What a client sends to a journal owner that may lack an operation."""
+"""Fallbacks for a journal owner that lacks an operation."""
 
 from __future__ import annotations
 

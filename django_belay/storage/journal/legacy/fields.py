@@ -1,4 +1,4 @@
-"""Send newer fields of the RPC's records in a form that an older journal owner accepts."""
+"""Send and store newer fields in a form that an older journal owner accepts."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from django_belay.contract.admission import Rate
+from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting
 
 #: Fields that released versions do not know. See ``encode_wait()`` and ``claim_sliced()``.
@@ -36,3 +37,8 @@ def decode_wait(decode: Callable[[Any], Awaiting], error: type[Exception], data:
     except (TypeError, ValueError, RecursionError):
         raise error("Awaiting: expected a list of waits") from None
     return replace(first, others=tuple(others))
+
+
+def build_wake_up(job_id: int) -> tuple[str, str, Any]:
+    """Return the signal that makes an older owner wake a job whose list of waits it cannot read."""
+    return job_scope(job_id), ANY_SIGNAL, {}

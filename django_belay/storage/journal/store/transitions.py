@@ -19,6 +19,7 @@ from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal
 from django_belay.records import wait_record
 from django_belay.records.reserved import AWAIT, WAIT_LIST
+from django_belay.storage.journal.legacy.fields import build_wake_up
 
 from .indexes import Workflow, list_awaited_signals
 from .row import Row, pack, unpack
@@ -53,8 +54,7 @@ def change(txn: Transaction, row: Row, changes: Changes) -> None:
 
 
 def _store_wait(txn: Transaction, row: Row, wait: Awaiting) -> None:
-    # If an older owner takes over, it cannot read the list. This signal makes its reconciler wake the job.
-    fallback: tuple[str, str, JSON] = (names.job_scope(row["id"]), ANY_SIGNAL, {})
+    fallback = build_wake_up(row["id"])
     for scope, name, payload in (*wait_record.describe_wait(row["id"], row["workflow_id"], wait), fallback):
         stored = txn.table_row("signals", signal_key(scope, name))
         if stored is None or stored["payload"] != payload:
