@@ -56,6 +56,8 @@ def build_index(_configured):
     """Let the tests' assertions read the models, whose index only a running owner updates."""
     options = conf.get().journal
     directory = journal_connection.journal_directory(options)
+    if directory.has_owner():  # drain() is running.
+        return directory.index
     journal.storage_for_client()  # Applies deferred writes, as for a test's temporary journal.
     with journal_connection.open_owner(directory, options, wait_s=10) as opened:
         DirectIndex(opened.storage, directory.index).close()

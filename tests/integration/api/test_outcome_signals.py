@@ -107,6 +107,7 @@ def test_reclaim_reports_the_stored_state(finished, belay_clock):
 
 
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.needs_owner
 def test_sweeper_command_reports_a_reclaim(finished):
     earlier = timezone.now() - timedelta(minutes=1)
     [job] = manual_worker.storage().insert_jobs([NewJob(kind="k", max_attempts=1)], now=earlier)

@@ -103,6 +103,7 @@ def test_notification_wakes_waiter(listening: threading.Semaphore) -> None:
 
 
 @pytest.mark.usefixtures("rare_polls")
+@pytest.mark.needs_owner
 def test_all_waiters_are_notified(registered: threading.Semaphore) -> None:
     first, second = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
     results: list[Any] = []
@@ -156,6 +157,7 @@ def join_background_reader() -> None:
 
 
 @pytest.mark.usefixtures("rare_polls")
+@pytest.mark.needs_owner
 def test_sync_and_async_waiters_share_listener(
     registered: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

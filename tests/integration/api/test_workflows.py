@@ -364,6 +364,7 @@ def test_wait_times_out() -> None:
         handle.wait(timeout=-1)
 
 
+@pytest.mark.needs_owner
 def test_wait_in_test_transaction_suggests_drain() -> None:
     handle = diamond().enqueue()
     with pytest.raises(ConfigurationError, match=r"testing\.drain\(\)"):
