@@ -64,7 +64,7 @@ PLACES = {
         "Erasing a job\ndeletes the signals in its scope, and a fork copies none.",
     ),
     Place.SCOPE: ("Signal scopes", "Scopes in `belay_signals` that hold other data."),
-    Place.META: ("Meta keys", "Keys in a job's `meta`. Erasing a job removes them."),
+    Place.META: ("Meta keys", "Keys in a job's `meta`. Erasing a job replaces its whole `meta`."),
     Place.KEY: ("Unique keys", "Values of a job's `unique_key`."),
     Place.RATE: ("Rate limits", "Buckets in `belay_rate`, and flags in `belay_x_queues`."),
     Place.VALUE: ("Marked values", "Keys that give a stored JSON object a special meaning."),
