@@ -18,7 +18,8 @@ ENVIRONMENT = ROOT / ".venv" / "lowest"
 PYTHON = ENVIRONMENT / "bin" / "python"
 EXTRAS = ("binary", "encryption", "opentelemetry", "prometheus", "tasks")
 SELECTION = (
-    "tests/unit/contract", "tests/unit/test_checks.py", "tests/unit/journal/test_record.py",
+    "tests/unit/contract", "tests/unit/inputs", "tests/unit/parsing", "tests/unit/records",
+    "tests/unit/test_checks.py", "tests/unit/journal/test_record.py",
     "tests/integration/api/test_enqueue.py", "tests/integration/storage/test_pool.py", "tests/integration/storage/test_listen.py",
     "tests/integration/api/test_tasks_backend.py", "tests/integration/contrib/test_monitoring.py", "tests/admin/test_changelist.py",
 )  # fmt: skip
