@@ -9,12 +9,12 @@ from typing import Any
 from django_belay.contract.encryption import keyed_digest
 from django_belay.contract.json_value import JsonError, json_text
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls.child_jobs import SPAWN, ChildJobs
+from django_belay.engine.durable.calls.child_jobs import ChildJobs
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.rows import Spawnable
 from django_belay.exceptions import ChildrenFailed, ConfigurationError, StepMismatch
 from django_belay.inputs import return_codec
-from django_belay.records.reserved import CALLED
+from django_belay.records.reserved import CALLED, SPAWN
 from django_belay.records.step_history import Header, read_value
 
 

@@ -26,6 +26,7 @@ from django_belay.exceptions import (
     Snooze,
     SpawnChanged,
 )
+from django_belay.records.reserved import SPAWN
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.storage.base import Inserted
 
@@ -33,8 +34,6 @@ from django_belay.storage.base import Inserted
 INSERT_BATCH = 1_000
 #: The child ids of a spawn must fit in one step value of at most 1 MiB.
 MAX_CHILDREN = 50_000
-
-SPAWN = names.spawn_step("")
 
 
 class ChildJobs:

@@ -18,11 +18,19 @@ from django_belay.contract.job import JSON, Step
 from django_belay.contract.outcome import Awaiting
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls.child_jobs import SPAWN, ChildJobs, read_ids
+from django_belay.engine.durable.calls.child_jobs import ChildJobs, read_ids
 from django_belay.engine.durable.waits.base import Wait
 from django_belay.exceptions import ChildrenFailed, JobError
 from django_belay.records.erasure import check_result_not_erased
-from django_belay.records.reserved import ATTEMPT_STEP, CALLED, CHILD, CHILD_FAILURES, CHILDREN_WAIT, WOKE
+from django_belay.records.reserved import (
+    ATTEMPT_STEP,
+    CALLED,
+    CHILD,
+    CHILD_FAILURES,
+    CHILDREN_WAIT,
+    SPAWN,
+    WOKE,
+)
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.records.step_history import (
     Header,
