@@ -64,6 +64,7 @@ nav:
       - how-to/journal-recovery.md
   - Background:
       - explanation/guarantees.md
+      - explanation/replay-rules.md
       - explanation/choosing.md
       - explanation/comparison.md
       - explanation/postgresql-or-journal.md

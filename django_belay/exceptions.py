@@ -289,11 +289,15 @@ class PayloadErased(BelayError, ValueError):
 
 
 class StepReused(BelayError, ValueError):
-    """A job used a step name twice in one attempt while ``BELAY["STRICT_STEPS"]`` is enabled."""
+    """A job used one name for two different spawns or, with ``BELAY["STRICT_STEPS"]``, for two steps."""
 
 
 class StepMismatch(BelayError):
     """A job's ``@step`` calls differ from its step history. The attempt fails even if the job catches this."""
+
+
+class ReplayDiverged(StepMismatch):
+    """A run left its step history while ``BELAY["STRICT_REPLAY"]`` is enabled. The job fails without a retry."""
 
 
 class NotReplayable(BelayError, ValueError):

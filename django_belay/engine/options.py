@@ -113,6 +113,7 @@ class BaseSettings:
     max_signal_bytes: int = setting(262_144, Section.integer, key="MAX_SIGNAL_BYTES", maximum=MAX_STEP_BYTES)
     max_depth: int = setting(32, Section.integer, key="MAX_DEPTH", maximum=MAX_DEPTH)
     strict_steps: bool = setting(False, Section.flag, key="STRICT_STEPS")
+    strict_replay: bool = setting(False, Section.flag, key="STRICT_REPLAY")
     max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
     backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")
     encryption_keys: tuple[Key, ...] = setting((), _read_encryption_keys, key="ENCRYPTION_KEYS", secret=True)

@@ -29,6 +29,7 @@ from django_belay.exceptions import (
     LeaseLost,
     Park,
     PayloadErased,
+    ReplayDiverged,
     RetryAfter,
     Shutdown,
     Snooze,
@@ -50,6 +51,7 @@ PERMANENT_ERRORS = (
     SpawnChanged,
     StepReused,
     PayloadErased,
+    ReplayDiverged,
 )
 
 MAX_DELAY = timedelta(days=366)

@@ -11,7 +11,7 @@ import re
 from typing import Final, NamedTuple
 
 from django_belay.contract.job import JSON, Job, NewJob
-from django_belay.records.reserved import CLEANUP
+from django_belay.records.reserved import ABORT, CLEANUP
 
 #: The step that marks a job as having cleanup code. A suffix names a step that the code is in.
 NEEDED: Final = CLEANUP + "needed"
@@ -19,9 +19,23 @@ NEEDED: Final = CLEANUP + "needed"
 STARTED: Final = CLEANUP + "started"
 #: The prefix of the exceptions of ``ctx.step()`` calls that the job handled. Only a cleanup job replays them.
 ERROR: Final = CLEANUP + "error:"
+#: The prefix of the steps that say how far a job with cleanup code got, where no other record does.
+REACHED: Final = CLEANUP + "reached:"
+#: The step that shows that the job failed after its own handler had called steps.
+UNDONE: Final = CLEANUP + "undone"
+#: The step that precedes a job's first ``ctx.on_abort()`` record.
+DECLARED: Final = ABORT + "declared"
+#: The step that precedes the first compensation. Its value is the ID of the cleanup job that runs them.
+COMPENSATING: Final = CLEANUP + "compensating"
+#: A job that has one of these steps cannot be retried, because its history no longer describes its work.
+NOT_RESUMABLE: Final = (STARTED, UNDONE, COMPENSATING)
+#: The end of the unique key of a cleanup job that runs compensations instead of replaying the job.
+_ABORT: Final = ":abort"
 
 
 class Cancellation(NamedTuple):
+    """One cancellation of a job or, for its compensations, one final failure."""
+
     job_id: int
     number: int
 
@@ -36,7 +50,7 @@ class Cancellation(NamedTuple):
     @classmethod
     def handled_by(cls, kind: str, unique_key: str | None) -> Cancellation | None:
         """Return the cancellation that a job cleans up after, or ``None`` if it is not a cleanup job."""
-        match = re.fullmatch(re.escape(CLEANUP) + "([0-9]+):([0-9]+)", unique_key or "")
+        match = re.fullmatch(f"{re.escape(CLEANUP)}([0-9]+):([0-9]+)({_ABORT})?", unique_key or "")
         return cls(int(match[1]), int(match[2])) if match and kind.startswith(CLEANUP) else None
 
     def continues(self, started: JSON, errors: JSON) -> bool:
@@ -59,6 +73,21 @@ class Cancellation(NamedTuple):
     def handled_step(self) -> str:
         """The step that shows that the cleanup has finished or has its own job."""
         return f"{CLEANUP}handled:{self.number}"
+
+    @property
+    def abort_key(self) -> str:
+        """The unique key of the cleanup job that runs the compensations."""
+        return self.key + _ABORT
+
+    @property
+    def abort_step(self) -> str:
+        """The step that shows that the compensations have their own job, or were all withdrawn."""
+        return self.handled_step + _ABORT
+
+
+def is_compensating(job: Job) -> bool:
+    """Return whether a job is a cleanup job that runs compensations."""
+    return job.kind.startswith(CLEANUP) and (job.unique_key or "").endswith(_ABORT)
 
 
 def build_cleanup_job(job: Job) -> NewJob:

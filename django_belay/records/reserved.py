@@ -77,6 +77,7 @@ FAILED = _step("$failed:<call>", "The job caught the error of a `@step` call, or
 RETRY = _step("$retry:<call>:<n>", "A step's failed attempt and the end of its backoff.", _CALL, _NOT_FORKED)
 NESTED = _step("$nested:<call>", "A link from a `ctx` call inside a step to its record.", _HIDDEN)
 CALLED = _step("$nested:$call:<name>", "The spawn of a `ctx.call()`, and a digest of its input.", _HIDDEN)
+SPAWN_INPUT = _step("$nested:$input:<name>", "A digest of a spawn's kind and inputs.", _HIDDEN)
 #: The suffix is a number, or ``pending`` if the cost function failed and ``late`` once it is charged.
 COST = _step("$cost:<step>:<suffix>", "A cost that is not stored with its step's value.", _NOT_FORKED)
 TRANSACTION = _step("$transaction:<step>:<n>", "A step with no cost ran inside a transaction.", _HIDDEN)
@@ -90,6 +91,8 @@ RETURNED = _step("$returned:<wait>", "A cancelled task returned the message that
 REQUEST = _step("$approval:<call>", "An approval request's prompt, deadline, form and initial values.")
 ANSWER = _step("$answer:<call>", "The decision on an approval request.")
 CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
+ABORT = _step("$abort:<stage>", "A call that `ctx.on_abort()` stored, or its withdrawal.", _HIDDEN)
+NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)
 _step("$wake:<call>", "A signal wait during a sleep. Only earlier releases wrote it.", _HIDDEN)
 
@@ -107,6 +110,7 @@ WAIT_LIST = _signal("$waits", "The signals that a job parked on `$any` waits for
 FORCED_TIMEOUT = _signal("$timeout", "An operator rescheduled the job while it was waiting.", _HIDDEN)
 CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job.")
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
+DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
 MESSAGE_SIGNAL = _signal("$message", "Wakes a recipient, in `$inbox:<address>`.", _HIDDEN, kept=Lifetime.TTL)
 
 # The scopes in which the signals table holds other data.
@@ -115,6 +119,7 @@ INBOX_SCOPE = _scope("$inbox", "An unread message.", Trait.ERASE_ROW, kept=Lifet
 RECEIPT_SCOPE = _scope("$receipt", "A message's idempotency key and its reply.", Trait.ERASE_PAYLOAD)
 SUBSCRIPTIONS = _scope("$waiters:<scope>:<signal>", "The ID of a waiting job.", kept=Lifetime.UNFINISHED)
 ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")
+DIVERGED_SCOPE = _scope("$diverged", "The latest divergence of a kind.")
 ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease of the alert sender.")
 CRON_SCOPE = _scope("$cron", "When schedules were edited or resumed, and Celery beat's entries and lease.")
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
@@ -137,7 +142,7 @@ ENQUEUED = _key("$enqueue:<call>", "A job that another job or the admin enqueued
 DEBOUNCE_CURRENT = _key("$debounce:<digest>", "The debounced job that workers can claim.")
 DEBOUNCE_NEXT = _key("$debounce-next:<digest>", "A debounced call, or the job that runs next.")
 JOB_ADDRESS = _key("$job:<job>", "A continuation of a job that had no unique key.")
-_key(CLEANUP + "<job>:<n>", "A cleanup job. Its kind is `$cleanup:<kind>`.")
+_key(CLEANUP + "<job>:<n>", "A cleanup job, of kind `$cleanup:<kind>`. With `:abort`, it compensates.")
 ON_FAILURE_KEY = _key("$on_failure:<job>:<handler>", "An `on_failure` job. The attempt may follow.")
 _key(CELERY_TASK + "<id>", "A Celery task.")
 BEAT_RUN = _key("celery-beat:<previous>:<entry>", "A run of a Celery beat entry.")

@@ -18,6 +18,8 @@ from django_belay.utils.masking import mask_secrets
 
 _HEADER_START: Final = b'{"%b":{' % HEADER_MARKER.encode()
 _MAX_PATH_LENGTH: Final = 255
+#: The version of the matching rules. The headers of version 1 do not state it.
+VERSION: Final = 2
 
 
 @dataclass(slots=True, kw_only=True)  # Freezing it would slow down every step.
@@ -31,6 +33,7 @@ class Header:
         arguments: The fingerprint of each argument of a ``@step`` call.
         observed: For a record that was written after the job observed its outcome: the name of the record that
             preceded the outcome, and a number that orders the outcomes after that record.
+        version: The version of the matching rules that wrote the record.
     """
 
     parents: tuple[str, ...] = ()
@@ -38,10 +41,13 @@ class Header:
     position: str = ""
     arguments: Mapping[str, str] | None = None
     observed: tuple[str, int] | None = None
+    version: int = VERSION
 
     def wrap(self, value: Any) -> dict[str, Any]:
         """Return the data to store for ``value``."""
-        fields: dict[str, Any] = {"in": list(self.parents)} if self.parents else {}
+        fields: dict[str, Any] = {"v": self.version}
+        if self.parents:
+            fields["in"] = list(self.parents)
         if self.call:
             fields["name"] = self.call
         if self.position:
@@ -80,6 +86,7 @@ def read_header(step: Step) -> Header | None:
         position=fields.get("at", ""),
         arguments=fields.get("args"),
         observed=tuple(fields["after"]) if "after" in fields else None,
+        version=fields.get("v", 1),
     )
 
 

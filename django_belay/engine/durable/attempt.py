@@ -168,14 +168,14 @@ class Attempt:
             self.root.owner = None
             if self._coordinators:  # Record the work in progress, so that a retry skips it.
                 await self.coordinator.wait_for_steps()
-            if self._calls and self.calls.effects:
+            if self._calls:
                 await self.coordinator.call(partial(self.calls.end, error))
             raise
         finally:
             self.root.owner = None
         for wait in list(self.calls.receiving) if self._calls else ():
             await self.coordinator.call(wait.give_back)
-        if self._calls and (self.calls.caught or self.calls.effects):
+        if self._calls:
             await self.coordinator.call(self.calls.end)
         return self._continuation or value
 

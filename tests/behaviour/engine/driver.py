@@ -5,6 +5,8 @@ from __future__ import annotations
 from django_belay.contract import envelope
 from django_belay.engine.durable.replay import replay
 from django_belay.engine.execution.runner import Runner
+from django_belay.records.divergences import read_divergences
+from django_belay.records.reserved import DIVERGED
 from django_belay.storage.base import NewStep
 from tests.behaviour.workbench import Workbench
 
@@ -22,8 +24,12 @@ class Driver:
     def names(self):
         return [step.name for step in self.store.get_steps(self.id)]
 
-    def deploy(self, function):
-        self.bench = Workbench(self.store, self.clock)
+    @property
+    def divergences(self):
+        return read_divergences(self.store.find_signal([f"job:{self.id}"], DIVERGED))
+
+    def deploy(self, function, **settings):
+        self.bench = Workbench(self.store, self.clock, **settings)
         self.bench.define(function)
         self.bench.define(lambda value: value, "echo")
         return self

@@ -17,6 +17,7 @@ from django_belay.engine.durable.calls.frames import Frame, current_frame, get_c
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
+from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.durable.waits.base import Blocked
@@ -24,7 +25,7 @@ from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked
 from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import Cancel, LeaseLost, Park, Snooze
+from django_belay.exceptions import Cancel, LeaseLost, Park, ReplayDiverged, Snooze
 from django_belay.records.cleanup import NEEDED
 from django_belay.records.reserved import EFFECTS, NESTED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
@@ -78,6 +79,7 @@ class Calls:
     """The durable calls of one run.
 
     Attributes:
+        is_strict: Whether a divergence fails the job.
         stop: The suspension or mismatch that ends the run, even if the job's code catches it.
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that later runs will raise again.
@@ -89,6 +91,8 @@ class Calls:
 
     def __init__(self, run: Run, services: Services, steps: Steps, root: Frame) -> None:
         self._run = run
+        self.is_strict = services.options.strict_replay and not steps.is_read_only
+        self.divergences = Divergences(run, services)
         self.steps = steps
         self.cleanup = Cleanup(run, services, steps)
         self._lock = threading.RLock()
@@ -136,10 +140,24 @@ class Calls:
         """Write the pending records of a job that has returned or has raised ``error``."""
         if error is None:
             self.record_caught()
+        self._save_divergences()
         if self.effects:
             self.effects.release()
             if isinstance(error, Snooze) and (self.is_polling or error is not self.stop):
                 self.effects.record_snooze()
+
+    def diverge(self, problem: str, cure: str) -> None:
+        """Report a divergence or, with ``STRICT_REPLAY``, stop the run by raising. This does not block."""
+        self.divergences.add(f"{problem} {cure}")
+        if self.is_strict:
+            job_id = self._run.job.id
+            self.stop = ReplayDiverged(f"Job {job_id} diverged from its step history. {problem} {cure}")
+            raise self.stop
+
+    def _save_divergences(self) -> None:
+        if self.divergences.has_unsaved and not (self.is_strict or self.steps.is_read_only):
+            with self._run.uninterrupted(), self._lock:
+                self.steps.retry(self.divergences.save)
 
     def close(self) -> None:
         """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
@@ -238,6 +256,7 @@ class Calls:
             self.caught.append(record)
 
     def record_caught(self) -> None:
+        self._save_divergences()
         if self.caught:
             with self._run.engine(), self._lock:
                 while self.caught:

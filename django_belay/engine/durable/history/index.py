@@ -40,6 +40,7 @@ class History:
         unreached: The recorded calls and tasks at each position that this run has not started yet.
         placed: The names of the records that say when the job observed them.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
+        version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
     """
 
     def __init__(self, steps: Iterable[Step]) -> None:
@@ -53,8 +54,11 @@ class History:
         self._sequence: list[str] = []
         self.placed: dict[str, tuple[str, int]] = {}
         self.position = self._observed = 0
+        self.version: int | None = None
         for step in steps:
             self._index(step, header := read_header(step))
+            if header and self.version is None:
+                self.version = header.version
             if header and header.observed:
                 self.placed[step.name] = header.observed
             if header and header.call:

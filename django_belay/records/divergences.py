@@ -1,0 +1,15 @@
+"""The stored reports of runs that left their step history. They are signals, so they never affect a replay."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from django_belay.contract.job import Signal
+
+#: The most divergences that are kept for one job.
+MAX_DIVERGENCES: Final = 10
+
+
+def read_divergences(signal: Signal | None) -> list[str]:
+    """Return the descriptions in a job's ``DIVERGED`` signal, oldest first."""
+    return [str(text) for text in signal.payload] if signal and isinstance(signal.payload, list) else []
