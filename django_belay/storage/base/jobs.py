@@ -150,9 +150,9 @@ class JobStorage(Protocol):
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
         """Return whether any of the queues has a job scheduled for a future retry."""
 
-    @read()
+    @read(wire_name="find_aborted")
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
-        """Return the jobs cancelled at or after ``since`` that need a cleanup job, oldest first."""
+        """Return the jobs cancelled or failed at or after ``since`` that need a cleanup job, oldest first."""
 
     @read()
     def workflow_jobs(self, workflow_id: str) -> list[Job]:

@@ -1,13 +1,18 @@
-"""The RPC operations that earlier releases use instead of ``control()``. A new action needs none."""
+"""The RPC operations that earlier releases use instead of current ones. A new action needs none."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from datetime import datetime
+from typing import cast
 
 from django_belay.contract.actions import Action, Cancel, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
+from django_belay.contract.job import Job
+from django_belay.records.cleanup import NEEDED, Cancellation
+from django_belay.storage.base import Storage
 from django_belay.storage.base.control import Controlled, ControlStorage
-from django_belay.storage.base.marks import write
+from django_belay.storage.base.marks import read, write
 
 
 class ReleasedActions(ControlStorage):
@@ -56,6 +61,18 @@ class ReleasedActions(ControlStorage):
     @write()
     def erase_payload(self, job_id: int, *, now: datetime) -> Controlled:
         return self.control(Erase(), [job_id], now=now)[0]
+
+    @read(wire_name="find_needing_cleanup")
+    def find_needing_replay(self, *, since: datetime, limit: int) -> list[Job]:
+        """Omit the jobs that only have compensations, because the caller would replay them."""
+        storage = cast(Storage, self)
+        return [
+            job
+            for job in storage.find_needing_cleanup(since=since, limit=sys.maxsize)
+            if job.state == "cancelled"
+            and storage.find_step(job.id, NEEDED)
+            and not storage.find_step(job.id, Cancellation.latest(job.id, job.errors).handled_step)
+        ][:limit]
 
 
 def call_released_operations(

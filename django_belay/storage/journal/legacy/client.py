@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 
 from django_belay.contract.actions import Action
@@ -68,10 +69,10 @@ class OlderOwnerFallbacks(JournalOperations):
             return 0
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
-        try:
-            return super().find_needing_cleanup(since=since, limit=limit)
-        except UnknownOperation:
-            return []  # The cleanup waits for an owner that runs a newer version.
+        for find in (super().find_needing_cleanup, self.find_needing_replay):
+            with suppress(UnknownOperation):
+                return find(since=since, limit=limit)
+        return []  # The cleanup waits for an owner that runs a newer version.
 
     def clear_signal_in_run(
         self,

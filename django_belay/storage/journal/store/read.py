@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import heapq
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 from django_belay.contract.job import Job
@@ -16,7 +18,7 @@ from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, Queu
 from django_belay.storage.base.marks import read
 
 from .operations import Operations, locked
-from .retention import find_cancellation
+from .retention import find_cleanups
 from .row import Row, row_to_job, unpack
 from .timestamps import ceil_ms, floor_ms, to_datetime
 from .transaction import Transaction
@@ -100,13 +102,14 @@ class ReadOperations(Operations):
         return [_to_child_outcome(row) for row in rows if row is not None and row["parent_id"] == parent_id]
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
-        jobs = self.memory.finished.oldest_first("cancelled", since_ms=floor_ms(since), until_ms=2**63 - 1)
+        scan = partial(self.memory.finished.oldest_first, since_ms=floor_ms(since), until_ms=2**63 - 1)
+        jobs = heapq.merge(scan("cancelled"), scan("failed"), key=lambda job: job.finished_at)
         matches: list[Job] = []
         while len(matches) < limit:
             with self.journal.lock:  # Other requests can run between jobs.
                 if (job := next(jobs, None)) is None:
                     break
-                if find_cancellation(self.memory, job)[1]:
+                if any(is_due for _, is_due in find_cleanups(self.memory, job)):
                     matches.append(row_to_job(self.memory.read(job.id, job.key)))
         return matches
 

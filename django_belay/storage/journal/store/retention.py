@@ -6,12 +6,12 @@ A pruned job is hidden immediately. Its records stay on disk until a compaction 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 
 from django_belay.contract.state import TERMINAL, State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
-from django_belay.records.cleanup import NEEDED, Cancellation
+from django_belay.records.cleanup import DECLARED, NEEDED, Cancellation
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
@@ -99,18 +99,21 @@ def _is_workflow_id_reused(
     return workflow_times[workflow_id] >= until
 
 
-def find_cancellation(memory: Memory, job: FinishedJob) -> tuple[Cancellation | None, bool]:
-    """Return the cancellation of a job that has cleanup code, if any, and whether it needs a cleanup job."""
-    if job.state != "cancelled" or NEEDED not in (steps := memory.get_step_keys(job.id)):
-        return None, False
-    cancellation = Cancellation.latest(job.id, memory.read(job.id, job.key)["errors"])
-    return cancellation, cancellation.handled_step not in steps
+def find_cleanups(memory: Memory, job: FinishedJob) -> Iterator[tuple[str, bool]]:
+    """Yield the unique key of each cleanup job that a job calls for, and whether it is still to be enqueued."""
+    steps = memory.get_step_keys(job.id) if job.state in RETRIABLE else ()
+    is_replayed = job.state == "cancelled" and NEEDED in steps
+    if is_replayed or DECLARED in steps:
+        cancellation = Cancellation.latest(job.id, memory.read(job.id, job.key)["errors"])
+        if is_replayed:
+            yield cancellation.key, cancellation.handled_step not in steps
+        if DECLARED in steps:
+            yield cancellation.abort_key, cancellation.abort_step not in steps
 
 
 def _is_needed(memory: Memory, job: FinishedJob, now: datetime, *, is_id_reused: bool) -> bool:
     indexes, has_succeeded = memory.indexes, job.state == "succeeded"
-    cancellation, needs_cleanup = find_cancellation(memory, job)
-    if needs_cleanup or (cancellation and indexes.find_retained_key(cancellation.key)):
+    if any(is_due or indexes.find_retained_key(key) for key, is_due in find_cleanups(memory, job)):
         return True
     if job.parent_id is not None:
         if job.parent_id in indexes.open:

@@ -1,3 +1,7 @@
--- Whether the cancelled job j has cleanup code that has neither finished nor been given to a cleanup job.
-((SELECT true FROM belay_steps AS s WHERE s.job_id = j.id AND s.name = '$cleanup:needed') IS NOT NULL
- AND (SELECT true FROM belay_steps AS s WHERE s.job_id = j.id AND s.name = '$cleanup:handled:' || {cancellation}) IS NULL)
+-- Whether the cancelled or failed job j has cleanup code or compensations that still need a cleanup job.
+(j.state = 'cancelled'
+ AND (SELECT true FROM belay_steps AS s WHERE s.job_id = j.id AND s.name = '$cleanup:needed') IS NOT NULL
+ AND (SELECT true FROM belay_steps AS s WHERE s.job_id = j.id AND s.name = '$cleanup:handled:' || {cancellation}) IS NULL
+ OR (SELECT true FROM belay_steps AS s WHERE s.job_id = j.id AND s.name = '$abort:declared') IS NOT NULL
+ AND (SELECT true FROM belay_steps AS s
+       WHERE s.job_id = j.id AND s.name = '$cleanup:handled:' || {cancellation} || ':abort') IS NULL)

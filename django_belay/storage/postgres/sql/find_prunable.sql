@@ -3,14 +3,17 @@
 -- unprepared
 -- Return a page of finished jobs past their retention period, oldest first, and whether each is still needed.
 -- A job is needed while its parent or workflow is unfinished. A succeeded job is also needed while its parent
--- or another member of its workflow can be retried, and a cancelled job while a cleanup job may replay it.
+-- or another member of its workflow can be retried, and any other job while a cleanup job may read it.
 -- The last column marks parents under a shared budget.
 WITH page AS MATERIALIZED (
   SELECT j.id, j.finished_at, j.inserted_at, j.unique_key, j.unique_mode, j.parent_id, j.workflow_id,
          CASE WHEN j.meta ?| '{$budget_shared,$budget_ancestors}'
               THEN (SELECT true FROM belay_jobs AS c WHERE c.parent_id = j.id LIMIT 1) END AS shares_budget,
-         CASE WHEN j.state = 'cancelled' AND j.started_at IS NOT NULL THEN {needs_cleanup} OR (
+         CASE WHEN j.state <> 'succeeded' AND j.started_at IS NOT NULL THEN {needs_cleanup} OR (
            SELECT true FROM belay_jobs AS c WHERE c.unique_key = '$cleanup:' || j.id || ':' || {cancellation} LIMIT 1
+         ) OR (
+           SELECT true FROM belay_jobs AS c
+            WHERE c.unique_key = '$cleanup:' || j.id || ':' || {cancellation} || ':abort' LIMIT 1
          ) END AS has_cleanup
     FROM belay_jobs AS j
    WHERE j.state = %(state)s::text

@@ -1,0 +1,67 @@
+"""Finding, keeping and retrying the cancelled and failed jobs that have compensations."""
+
+from datetime import timedelta
+
+import pytest
+
+from django_belay.contract.actions import Cancel, Retry
+from django_belay.contract.job import NewJob
+from django_belay.contract.outcome import Cancelled, Failed, Succeeded
+from django_belay.records.cleanup import DECLARED, NEEDED, Cancellation
+from django_belay.storage.base import NewStep
+from tests.behaviour.operations import ack_job, add_running
+
+FAILED, CANCELLED = Failed(error={"error": "declined"}), Cancelled(reason="enough")
+aborted = pytest.mark.parametrize("outcome", [FAILED, CANCELLED], ids=["failed", "cancelled"])
+
+
+def mark(store, clock, job_id, name):
+    store.put_step(job_id, NewStep(name=name, value=b"true"), now=clock.now())
+
+
+def add_finished(store, clock, outcome, *steps, **fields):
+    [job] = add_running(store, clock, **fields)
+    for name in steps:
+        mark(store, clock, job.id, name)
+    ack_job(store, clock, job, outcome)
+    clock.advance(1)
+    return job.id
+
+
+def find(store, clock, *, ago=60, limit=10):
+    since = clock.now() - timedelta(seconds=ago)
+    return [job.id for job in store.find_needing_cleanup(since=since, limit=limit)]
+
+
+def test_jobs_with_compensations_are_found_in_the_order_that_they_finished(store, clock):
+    add_finished(store, clock, Succeeded(), DECLARED)
+    add_finished(store, clock, FAILED, NEEDED)
+    ids = [add_finished(store, clock, outcome, DECLARED) for outcome in (FAILED, CANCELLED) * 2]
+    assert find(store, clock) == ids
+    assert find(store, clock, limit=3) == ids[:3]
+    assert find(store, clock, ago=2) == ids[2:]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_cleanup_code_and_compensations_are_handled_separately(store, clock, order):
+    saga = add_finished(store, clock, CANCELLED, NEEDED, DECLARED)
+    for name in [Cancellation(saga, 1).handled_step, Cancellation(saga, 1).abort_step][::order]:
+        assert find(store, clock) == [saga]
+        mark(store, clock, saga, name)
+    assert find(store, clock) == []
+
+
+@aborted
+def test_job_is_kept_as_long_as_its_compensating_job(store, clock, outcome):
+    def prune():
+        clock.advance(1)
+        return store.prune_jobs(dict.fromkeys(Retry.states, timedelta(0)), now=clock.now())
+
+    abort = Cancellation(add_finished(store, clock, outcome, DECLARED), 1)
+    assert prune() == 0
+    row = NewJob(kind="$cleanup:saga", queue="default", unique_key=abort.abort_key, unique_mode="always")
+    [inserted] = store.insert_jobs([row], now=clock.now())
+    mark(store, clock, abort.job_id, abort.abort_step)
+    assert prune() == 0
+    store.control(Cancel(reason="enough"), [inserted.job_id], now=clock.now())
+    assert prune() + prune() == 2
