@@ -99,7 +99,7 @@ class Subject(NamedTuple):
 class Retry(Transition):
     """Run a job again, clearing its cancel flag and allowing one more attempt.
 
-    A job is skipped if another job now has its unique key.
+    A job is skipped if another job now has its unique key, or if it has begun to undo its work.
 
     New limits are set in the same transaction. If the budget is shared, the descendants that it stopped are
     retried too. If there are any, the action succeeds even if the job itself cannot be retried.

@@ -50,6 +50,11 @@ _SKIP_MESSAGES = {
         "%(count)s jobs were skipped because other jobs hold their unique keys: %(ids)s.",
         "count",
     ),
+    "undone": ngettext_lazy(
+        "%(count)s job was skipped because its work was undone: %(ids)s. Fork it instead.",
+        "%(count)s jobs were skipped because their work was undone: %(ids)s. Fork them instead.",
+        "count",
+    ),
     "not_found": ngettext_lazy(
         "%(count)s job was skipped because it no longer exists.",
         "%(count)s jobs were skipped because they no longer exist.",

@@ -10,12 +10,13 @@ from typing import Final, Literal, Protocol, TypeAlias
 from django_belay.contract.actions import Action
 from django_belay.contract.state import State
 
-ReasonCode: TypeAlias = Literal["not_found", "wrong_state", "key_held", "other"]
+ReasonCode: TypeAlias = Literal["not_found", "wrong_state", "key_held", "undone", "other"]
 # These texts and the fields of Controlled are stored in journals, so the code is derived from the text.
 _REASONS: Final[dict[ReasonCode, str]] = {
     "not_found": "not found",
     "wrong_state": "state is",
     "key_held": "key held by",
+    "undone": "its work was undone",
 }
 
 
@@ -63,6 +64,11 @@ class Controlled:
     def blocked(cls, job_id: int, state: State, *, holder_id: int) -> Controlled:
         """Return the result for a job whose unique key is held by the job ``holder_id``."""
         return cls(job_id=job_id, state=state, reason=f"{_REASONS['key_held']} {holder_id}")
+
+    @classmethod
+    def undone(cls, job_id: int, state: State) -> Controlled:
+        """Return the result for a job that cannot be retried because it has begun to undo its work."""
+        return cls(job_id=job_id, state=state, reason=f"{_REASONS['undone']}, so fork it instead")
 
 
 class ControlStorage(Protocol):

@@ -9,7 +9,8 @@ from functools import partial
 
 from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry, Subject, Transition, Update
 from django_belay.contract.outcome import Changes, iso
-from django_belay.exceptions import Conflict
+from django_belay.exceptions import Conflict, Contended
+from django_belay.records.cleanup import DECLARED, NEEDED, NOT_RESUMABLE
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import Place, Trait, select
 from django_belay.storage.base.control import Controlled, ControlStorage
@@ -86,7 +87,8 @@ class ControlMixin(PinMixin, ControlStorage):
             return [Controlled.missing(job_id) for job_id in ids]
         special = dict(_find_blocked(transaction, rows.values())) if isinstance(action, Retry) else {}
         intents = [_intent(transaction, action, row, now) for row in rows.values() if row.id not in special]
-        applied = apply_transition(transaction, intents, poke=self.poke, now=now)
+        check = _exclude_cleanups if isinstance(action, Retry) else None
+        applied = apply_transition(transaction, intents, check=check, poke=self.poke, now=now)
         if isinstance(action, Retry):
             transaction.run("reset_retried", {"ids": list(applied.changes)})
         elif isinstance(action, Cancel):
@@ -104,13 +106,14 @@ class ControlMixin(PinMixin, ControlStorage):
             return result
         job = {"job_id": result.job_id}
         stopped = [row[0] for row in transaction.run("find_budget_stopped", job)]
+        stopped = list(set(stopped) - _find_undone(transaction, stopped))
         if not (result.done or stopped):
             return result
         transaction.run("set_budget", {**job, "usd_micros": action.usd_micros, "tokens": action.tokens})
         # Retrying a child job never finishes it, so its parent needs no lock. There may be thousands.
         rows = read_rows(transaction, stopped).values()
         intents = [replace(_intent(transaction, action, row, now), parent_id=None) for row in rows]
-        retried = apply_transition(transaction, intents, poke=self.poke, now=now)
+        retried = apply_transition(transaction, intents, check=_exclude_cleanups, poke=self.poke, now=now)
         transaction.run("reset_retried", {"ids": list(retried.changes)})
         return replace(result, reason=None)
 
@@ -159,12 +162,28 @@ def _intent(transaction: Transaction, action: Transition, job: JobRow, now: date
 
 
 def _find_blocked(transaction: Transaction, rows: Iterable[JobRow]) -> Iterator[tuple[int, Controlled]]:
-    """Yield the ID and result of each job that cannot be retried because another job holds its unique key."""
+    """Yield the ID and result of each job that cannot be retried although its state allows it."""
+    rows = [row for row in rows if row.state in Retry.states]
+    undone = _find_undone(transaction, [row.id for row in rows])
     for row in rows:
-        if row.unique_mode == "incomplete" and row.unique_key is not None and row.state in Retry.states:
+        if row.id in undone:
+            yield row.id, Controlled.undone(row.id, row.state)
+        elif row.unique_mode == "incomplete" and row.unique_key is not None:
             holders = transaction.run("find_key_holder", {"unique_key": row.unique_key, "job_id": row.id})
             if holders:
                 yield row.id, Controlled.blocked(row.id, row.state, holder_id=holders[0][0])
+
+
+def _find_undone(transaction: Transaction, ids: list[int]) -> set[int]:
+    params = {"ids": ids, "names": list(NOT_RESUMABLE)}
+    return {row[0] for row in transaction.run("find_with_steps", params)} if ids else set()
+
+
+def _exclude_cleanups(transaction: Transaction, ids: list[int]) -> None:
+    """Keep the cleanups of jobs from starting until their retry commits. Start over if one has just started."""
+    locked = transaction.run("lock_with_steps", {"ids": ids, "names": [NEEDED, DECLARED, *NOT_RESUMABLE]})
+    if _find_undone(transaction, [row[0] for row in locked]):
+        raise Contended("A job began to undo its work before it could be locked. Retry the operation.")
 
 
 def _flag_running(

@@ -74,6 +74,7 @@ def apply_transition(
     *,
     workflows: Collection[str] = (),
     wait_ms: int | None = None,
+    check: Callable[[Transaction, list[int]], None] | None = None,
     poke: PokePolicy,
     now: datetime,
 ) -> TransitionResult:
@@ -82,6 +83,7 @@ def apply_transition(
     Args:
         workflows: Workflows to settle even if no intent affects them.
         wait_ms: The lock timeout. With ``None``, only the statement timeout applies.
+        check: Called with the IDs of the jobs to change, after they are locked and before anything is written.
     """
     plan = _lock_and_plan(transaction, intents, workflows, wait_ms=wait_ms)
     parents = {intent.parent_id for intent in intents if intent.parent_id is not None}
@@ -96,6 +98,8 @@ def apply_transition(
     with _group_contention(is_shared, unless=scopes_locked):
         rows = lock_rows(transaction, ids, parents=list(parents), scopes=parent_scopes, wait_ms=wait_ms)
     changes = _decide(intents, rows, {job_id for (job_id,) in present()})
+    if check and changes:
+        check(transaction, list(changes))
     settled = settlement.confirm_settlement(plan, rows, changes, now=now)
     written = changes | settled
     apply(transaction, rows, written)

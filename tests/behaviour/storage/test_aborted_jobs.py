@@ -7,8 +7,9 @@ import pytest
 from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
-from django_belay.records.cleanup import DECLARED, NEEDED, Cancellation
+from django_belay.records.cleanup import DECLARED, NEEDED, NOT_RESUMABLE, UNDONE, Cancellation
 from django_belay.storage.base import NewStep
+from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.operations import ack_job, add_running
 
 FAILED, CANCELLED = Failed(error={"error": "declined"}), Cancelled(reason="enough")
@@ -65,3 +66,33 @@ def test_job_is_kept_as_long_as_its_compensating_job(store, clock, outcome):
     assert prune() == 0
     store.control(Cancel(reason="enough"), [inserted.job_id], now=clock.now())
     assert prune() + prune() == 2
+
+
+@aborted
+@pytest.mark.parametrize("action", [Retry(), Retry(tokens=9)], ids=["plain", "budget"])
+def test_undone_jobs_are_not_retried(store, clock, outcome, action):
+    ids = [add_finished(store, clock, outcome, name) for name in (DECLARED, *NOT_RESUMABLE, NEEDED)]
+    before = [store.get_job(pk) for pk in ids[1:-1]]
+    ids.append(add_finished(store, clock, Succeeded(), UNDONE))
+    results = store.control(action, ids, now=clock.now())
+    assert [result.job_id for result in results] == ids
+    assert [result.code for result in results] == [None, *["undone"] * len(before), None, "wrong_state"]
+    assert [store.get_job(job.id) for job in before] == before
+
+
+def test_higher_shared_budget_does_not_retry_an_undone_child(store, clock):
+    [parent] = add_running(store, clock, budget_tokens=1, meta={"$budget_shared": True})
+    stopped = Failed(error={"error": "budget_exceeded"})
+    ids = [add_finished(store, clock, stopped, name, parent_id=parent.id) for name in (UNDONE, DECLARED)]
+    store.control(Retry(tokens=9), [parent.id], now=clock.now())
+    assert [store.get_job(pk).state for pk in ids] == ["failed", "ready"]
+
+
+def test_older_owner(remote_store, clock, monkeypatch):
+    monkeypatch.delitem(dispatcher.OPERATIONS, "find_aborted")
+    monkeypatch.setattr("django_belay.storage.journal.store.control.NOT_RESUMABLE", ())
+    add_finished(remote_store, clock, FAILED, NEEDED, DECLARED)
+    add_finished(remote_store, clock, CANCELLED, DECLARED)
+    replayed = add_finished(remote_store, clock, CANCELLED, NEEDED)
+    assert find(remote_store, clock, limit=1) == [replayed]  # An older client gets the same response.
+    test_undone_jobs_are_not_retried(remote_store, clock, FAILED, Retry())

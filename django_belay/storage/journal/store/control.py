@@ -23,6 +23,7 @@ from django_belay.contract.actions import (
 from django_belay.contract.error_entry import MARKS, mark_dismissed
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
+from django_belay.records.cleanup import NOT_RESUMABLE
 from django_belay.records.debounce import is_next
 from django_belay.records.erasure import ERASED, ERASED_TEXT
 from django_belay.records.reserved import ERASED_MARKER, FORCED_TIMEOUT
@@ -74,6 +75,8 @@ def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[C
             results[job_id] = Controlled.missing(job_id)
         elif row["state"] not in action.states:
             results[job_id] = Controlled.refused(job_id, row["state"])
+        elif isinstance(action, Retry) and _is_undone(txn, job_id):
+            results[job_id] = Controlled.undone(job_id, row["state"])
         elif isinstance(action, Retry) and (holder := _take_key(txn, row)) is not None:
             results[job_id] = Controlled.blocked(job_id, row["state"], holder_id=holder)
         elif isinstance(action, Cancel) and row["state"] == "running" and txn.memory.profile != "strict":
@@ -139,6 +142,10 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
         updated["max_attempts"] = max(updated["max_attempts"], min(updated["attempt"], 2**31 - 2) + 1)
 
 
+def _is_undone(txn: Transaction, job_id: int) -> bool:
+    return not txn.memory.get_step_keys(job_id).keys().isdisjoint(NOT_RESUMABLE)
+
+
 def _take_key(txn: Transaction, row: Row) -> int | None:
     """Take the unique key of a job that is being retried, or return the ID of the job that holds it."""
     key = row["unique_key"]
@@ -154,7 +161,7 @@ def _set_budget(txn: Transaction, action: Retry, result: Controlled) -> Controll
     """Set a job's new limits after its retry, and retry the descendants that its budget stopped."""
     row = txn.get(result.job_id)
     descendants = txn.indexes.list_descendants(row["id"]) if shares_budget(row_to_job(row)) else []
-    failed = (txn.get(child_id) for child_id in descendants if txn.get_state(child_id) == "failed")
+    failed = (txn.get(pk) for pk in descendants if txn.get_state(pk) == "failed" and not _is_undone(txn, pk))
     stopped = [child for child in failed if is_stopped_by_ancestor(to_run_status(child), child["errors"])]
     if not (result.done or stopped):
         return result
