@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from django_belay.client import aget as aget_job
     from django_belay.client import get as get_job
     from django_belay.deferred import Deferred
+    from django_belay.engine.durable.cleanup.compensations import Compensation
     from django_belay.engine.durable.context.async_context import AsyncJobContext
     from django_belay.engine.durable.context.chunk_context import ChunkContext
     from django_belay.engine.durable.context.sync_context import JobContext
@@ -48,6 +49,7 @@ __all__ = [
     "Budget",
     "Chunk",
     "ChunkContext",
+    "Compensation",
     "Cost",
     "Debounce",
     "Deferred",
@@ -83,6 +85,7 @@ __all__ = [
 _LAZY = {
     "batches": ["Batch"],
     "deferred": ["Deferred"],
+    "engine.durable.cleanup.compensations": ["Compensation"],
     "engine.durable.context.async_context": ["AsyncJobContext"],
     "engine.durable.context.chunk_context": ["ChunkContext"],
     "engine.durable.context.sync_context": ["JobContext"],

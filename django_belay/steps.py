@@ -17,6 +17,7 @@ from django_belay.contract.money import Cost
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, StepInfo, current_frame
 from django_belay.engine.durable.calls.step_call import StepCall, StepDefinition
+from django_belay.engine.durable.cleanup.compensations import register_step
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.context.async_context import AsyncJobContext, get_async_context
 from django_belay.engine.durable.context.sync_context import JobContext, get_context
@@ -151,6 +152,7 @@ def _decorate(
             body = functools.partial(limit, body, retries.timeout, call.get_waited_s)
         return call.run_async(body) if is_async else call.run(body)
 
+    register_step(wrapper, name)
     return markcoroutinefunction(wrapper) if is_async else wrapper
 
 

@@ -87,6 +87,7 @@ TIME_ZONE = "UTC"  # Matches the timestamps that the belay commands print.
 
 BELAY: dict[str, Any] = {
     "QUEUES": {"default": 4, "index": 4, "ai": {"limit": 4, "global_limit": 6}},
+    "STRICT_REPLAY": True,
     # These intervals are short so that the demo quickly reclaims the jobs of the worker it kills.
     "LEASE_TTL": 3,
     "SWEEP_INTERVAL": 1,

@@ -209,6 +209,7 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
         return _write_signal(target, name, payload, join=join)
     return send_once(
         attempt,
+        f"a call of signal() for {name!r}",
         f"signal-{fingerprint([scope, name, payload])[:12]}",
         lambda _key: _write_signal(target, name, payload, join=join),
         lambda _key: [] if join else after_commit(list[int], description=f"skipping signal {name!r}"),

@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.crypto import salted_hmac
 
 from django_belay import conf
+from django_belay._api import saved_models
 from django_belay._compat.django import has_receivers, is_test_block
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted, keyed_digest
 from django_belay.contract.job import NewJob
@@ -22,9 +23,10 @@ from django_belay.contract.json_value import dump_jsonb, json_text
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred, list_pending_writes
-from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls import enqueues
 from django_belay.engine.durable.concurrency.pools import join_submitter
+from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.rows import Decode, RowBuilder, wrap_insert
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput
@@ -129,23 +131,31 @@ def insert_many(
         return insert(jobs)
     workflow_id = jobs[0].workflow_id
     random_id = workflow_id if is_random_id else None
-    call, found = effects.find(
-        enqueues.digest(jobs, random_id, conf.get().encryption_keys, conf.meta_sources())
-    )
+    names, found = effects.find_any(enqueues.list_identities(attempt, jobs, random_id))
+    description, saved = f"an enqueue of {jobs[0].kind}", saved_models.get_fingerprint(attempt)
+    remember = effects.begin(names[0], is_send=True, saved=saved)
+
+    def repeat() -> None:
+        insert(jobs)
+        remember(found)
+        effects.record_latest()
+
     if len(found) == len(jobs):
         # The job may have changed its data again, so calls of a debounced job are repeated.
         if calls := [job for job in jobs if is_next(job.unique_key)]:
             insert(calls)
+        elif saved and effects.saved.get(names[0]) not in (None, saved):
+            saved_models.hold(attempt, names[0], description, repeat)
         results = [Inserted(job_id=pk, state=state, duplicate=duplicate) for pk, state, duplicate, _ in found]
         return Insertion(results, workflow_id=found[0][3])
 
-    enqueues.warn_if_replaying(attempt, jobs[0].kind)
-    client, remember = storage_for_client(), effects.begin(call)
+    client = storage_for_client()
     in_transaction = client.session.is_in_callers_transaction()
+    effects.check_new(description, in_transaction=in_transaction and not attempt.steps.is_read_only)
     # A duplicate would invalidate a workflow, or the IDs that the journal reserves until the commit.
     is_immediate = client.storage.capabilities.transactional_enqueue or not in_transaction
-    if workflow_id is None and is_immediate and (point := effects.get_restart_point()):
-        insertion = _insert_with_keys(insert, jobs, f"{point}:{call}")
+    if workflow_id is None and is_immediate and (prefix := _get_key_prefix(attempt, jobs, names)):
+        insertion = _insert_with_keys(insert, jobs, prefix)
     else:
         insertion = insert(jobs)
 
@@ -165,12 +175,29 @@ def insert_many(
     return insertion
 
 
-def _insert_with_keys(insert: Callable[..., Insertion], jobs: Sequence[NewJob], point: str) -> Insertion:
-    """Give the rows unique keys, so that the run after a crash finds them instead of inserting them again."""
+def _get_key_prefix(attempt: Attempt, jobs: Sequence[NewJob], names: Sequence[str]) -> str | None:
+    """Return the start of the rows' unique keys. A run that crashed here may have used a former identity."""
+    effects, place = attempt.effects, (find_frame(attempt.calls.frame).path, jobs[0].kind)
+    prefixes = [_hide(f"{point}:{name}") for point in effects.list_restart_points() for name in names]
+    index = next((index for index, job in enumerate(jobs) if not job.unique_key), None)
+    if index is not None and place not in effects.searched:
+        for prefix in prefixes[1:]:
+            if storage_for_client().storage.find_by_unique_key(f"{prefix}{index}"):
+                return prefix
+        effects.searched.add(place)
+    return next(iter(prefixes), None)
+
+
+def _hide(point: str) -> str:
     with suppress(ImproperlyConfigured):  # Keys are not payloads, so they must not help to guess the input.
         point = salted_hmac(_KEY_SALT, point, algorithm="sha256").hexdigest()[:32]
+    return f"{ENQUEUED}{point}:"
+
+
+def _insert_with_keys(insert: Callable[..., Insertion], jobs: Sequence[NewJob], prefix: str) -> Insertion:
+    """Give the rows unique keys, so that the run after a crash finds them instead of inserting them again."""
     rows = [
-        job if job.unique_key else replace(job, unique_key=f"{ENQUEUED}{point}:{index}", unique_mode="always")
+        job if job.unique_key else replace(job, unique_key=f"{prefix}{index}", unique_mode="always")
         for index, job in enumerate(jobs)
     ]
     if (insertion := insert(rows)).deferred:  # The results of debounced calls change at the commit.

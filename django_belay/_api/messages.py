@@ -157,6 +157,7 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
 
     return send_once(
         attempt,
+        "a call of send()",
         f"send-{fingerprint([address, payload, key])[:12]}",
         lambda call: _send(to, payload, get_key(call)),
         lambda call: Receipt(lambda: _Sent(_resolve(to)[0], digest(get_key(call)), is_duplicate=True)),

@@ -57,8 +57,8 @@ PERMANENT_ERRORS = (
 MAX_DELAY = timedelta(days=366)
 #: The note on a recorded failure that ends a job. Such a job is not retried.
 RECORDED_FAILURE = (
-    "The job made further durable calls after this step failed, so every retry would replay the failure. "
-    "Fork the job from this step, or from the first step whose work those calls undid."
+    "The job made further durable calls after this error, so it cannot be retried. Fork the job from the step "
+    "that failed, or from the first step whose work those calls undid. To keep retries, use ctx.on_abort()."
 )
 _RETRY_AT = "_belay_retry_at"
 _EXPECTED = "_belay_expected"

@@ -203,7 +203,12 @@ class ChildRowBuilder:
 
     def __init__(self, job: ChildJob, registry: Registry, options: WorkerOptions, *, now: datetime) -> None:
         self._max_depth = options.max_depth
-        self.kind, self._definition, job_options = _resolve(job, registry)
+        self.kind, self._definition, job_options = resolve_child(job, registry)
+        if option := "unique" if job_options.unique else "debounce" if job_options.debounce else None:
+            raise ConfigurationError(
+                f"Cannot spawn {self.kind} because child jobs cannot have their own {option} key. "
+                f"Remove the option, or pass job.using({option}=None) instead."
+            )
         self._defaults = job.input if isinstance(job, ForeignSpawnable) else {}
         decode: Decode = dict if self._definition is None else self._definition.codec.decode
         self._rows = RowBuilder(
@@ -226,7 +231,7 @@ class ChildRowBuilder:
         return value, dump_jsonb(value, path=path, max_depth=self._max_depth)
 
 
-def _resolve(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:
+def resolve_child(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:
     if isinstance(job, str):
         definition = registry.find(job)
         resolved = (job, None, JobOptions()) if definition is None else (job, definition, definition.options)
@@ -237,11 +242,6 @@ def _resolve(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | No
     else:
         raise TypeError(
             f"job must be a @job function, a call_kind() or a kind name, got {type(job).__name__}."
-        )
-    if option := "unique" if resolved[2].unique else "debounce" if resolved[2].debounce else None:
-        raise ConfigurationError(
-            f"Cannot spawn {resolved[0]} because child jobs cannot have their own {option} key. "
-            f"Remove the option, or pass job.using({option}=None) instead."
         )
     return resolved
 

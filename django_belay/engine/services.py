@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from django_belay.engine.clock import Clock
@@ -55,6 +56,7 @@ class Services:
         reuses_status: Whether a step may use the run status from a write or claim directly before it. That
             depends on timing, so the testing tools leave it off.
         shares_connection: Whether the storage uses the jobs' own connection, as in ``drain()``.
+        should_crash: Returns whether a test wants the run to end at the point with this name.
     """
 
     storage: Storage
@@ -66,6 +68,7 @@ class Services:
     rollups: Recorder = field(default_factory=Recorder)
     reuses_status: bool = False
     shares_connection: bool = False
+    should_crash: Callable[[str], bool] | None = None
     queues: QueueTable = field(default=None)  # type: ignore[assignment]  # Defaults to the options' queues.
 
     def __post_init__(self) -> None:

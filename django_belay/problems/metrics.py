@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from django_belay import client, conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.timezones import to_aware
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, Signal
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.engine.supervisor.scheduler import find_missed_slots
@@ -19,6 +19,7 @@ from django_belay.parsing.cron import CatchUp
 from django_belay.problems.failing import FailingKind, find_failing_kinds
 from django_belay.problems.rates import read_units_spent
 from django_belay.queues import QueueInfo
+from django_belay.records.reserved import DIVERGED_SCOPE
 from django_belay.schedules import Schedule
 from django_belay.storage.base import CronRow, NodeRow, QueueStats, Storage
 
@@ -80,6 +81,7 @@ class Metrics:
         missed_runs: The time of the latest run of each schedule that missed it, by name.
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
         elixir_queues: The queues that contain Elixir jobs.
+        divergences: The latest divergence of each kind that has had one.
         storage: Backend statistics from ``Storage.stats()``.
     """
 
@@ -92,6 +94,7 @@ class Metrics:
     oldest_expired_lease: datetime | None
     storage: Mapping[str, JSON]
     elixir_queues: frozenset[str] = frozenset()
+    divergences: Sequence[Signal] = ()
 
 
 def read_metrics() -> Metrics:
@@ -115,6 +118,7 @@ def read_metrics() -> Metrics:
         oldest_expired_lease=_oldest_expired_lease(now),
         storage=storage.stats(),
         elixir_queues=find_elixir_queues(),
+        divergences=storage.list_signals(DIVERGED_SCOPE),
     )
 
 

@@ -48,7 +48,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         metrics = read_metrics()
     except (BelayError, DatabaseError, InterfaceError) as error:
         return None, [describe_outage(error)]
-    rules = (_workers, _sweeper, _failing, _queues, _schedules, _storage)
+    rules = (_workers, _sweeper, _failing, _diverged, _queues, _schedules, _storage)
     problems = [problem for rule in rules for problem in rule(metrics)]
     return metrics, sorted(problems, key=lambda problem: problem.level != "error")
 
@@ -158,6 +158,16 @@ def _failing(metrics: Metrics) -> Iterator[Problem]:
         last_failure = metrics.now if item.keeps_retrying else item.last_failure
         queue = min(item.queues) if len(item.queues) == 1 else None
         yield Problem(f"failing:{item.kind}", "warning", message, (link,), queue, last_failure)
+
+
+def _diverged(metrics: Metrics) -> Iterator[Problem]:
+    for report in metrics.divergences:
+        match report.payload:
+            case {"job": int(job_id), "text": str(detail)}:
+                text = _("Job %(id)s (%(kind)s) diverged from its step history. %(detail)s")
+                message = text % {"id": job_id, "kind": _name(report.name), "detail": printable(detail)}
+                link = Link(_("View job"), "job_change", (str(job_id),))
+                yield Problem(f"diverged:{report.name}", "warning", message, (link,))
 
 
 def _queues(metrics: Metrics) -> Iterator[Problem]:

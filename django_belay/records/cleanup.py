@@ -1,16 +1,19 @@
 """The records and the job that let a cancelled job's cleanup code run. Only this SDK writes and reads them.
 
-The contract cancels a job that is not running at once (§8.6), so a separate *cleanup job* replays it. A job can
-be retried and cancelled again, so each cancellation is numbered by its entry in the job's ``errors``. Keep this
-module in sync with ``_cancellation.sql``, ``_needs_cleanup.sql`` and ``find_prunable.sql``.
+The contract cancels a job that is not running at once (§8.6), so a separate *cleanup job* replays it. Another
+runs the compensations of a cancelled or failed job. A job can be retried and cancelled again, so each cancellation
+is numbered by its entry in the job's ``errors``.
+
+Keep this module in sync with ``_cancellation.sql``, ``_needs_cleanup.sql`` and ``find_prunable.sql``.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.contract.job import JSON, Job, NewJob, Step
 from django_belay.records.reserved import ABORT, CLEANUP
 
 #: The step that marks a job as having cleanup code. A suffix names a step that the code is in.
@@ -25,7 +28,10 @@ REACHED: Final = CLEANUP + "reached:"
 UNDONE: Final = CLEANUP + "undone"
 #: The step that precedes a job's first ``ctx.on_abort()`` record.
 DECLARED: Final = ABORT + "declared"
-#: The step that precedes the first compensation. Its value is the ID of the cleanup job that runs them.
+#: The prefixes of the calls that ``ctx.on_abort()`` has stored, and of their withdrawals.
+COMPENSATION: Final = ABORT + "call:"
+WITHDRAWN: Final = ABORT + "withdrawn:"
+#: The step that precedes the first compensation. Its value is the cancellation's number.
 COMPENSATING: Final = CLEANUP + "compensating"
 #: A job that has one of these steps cannot be retried, because its history no longer describes its work.
 NOT_RESUMABLE: Final = (STARTED, UNDONE, COMPENSATING)
@@ -83,6 +89,13 @@ class Cancellation(NamedTuple):
     def abort_step(self) -> str:
         """The step that shows that the compensations have their own job, or were all withdrawn."""
         return self.handled_step + _ABORT
+
+
+def list_compensations(steps: Iterable[Step]) -> list[Step]:
+    """Return the stored calls that were not withdrawn, newest first."""
+    records = {step.name: step for step in steps}
+    calls = (step for step in reversed(records.values()) if step.name.startswith(COMPENSATION))
+    return [step for step in calls if WITHDRAWN + step.name.removeprefix(COMPENSATION) not in records]
 
 
 def is_compensating(job: Job) -> bool:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from django_belay.contract.job import Signal
+from django_belay.contract.job import JSON
 
 #: The most divergences that are kept for one job.
 MAX_DIVERGENCES: Final = 10
 
 
-def read_divergences(signal: Signal | None) -> list[str]:
+def read_divergences(payload: JSON) -> list[str]:
     """Return the descriptions in a job's ``DIVERGED`` signal, oldest first."""
-    return [str(text) for text in signal.payload] if signal and isinstance(signal.payload, list) else []
+    return [str(text) for text in payload] if isinstance(payload, list) else []

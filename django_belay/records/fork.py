@@ -56,15 +56,20 @@ def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str 
     """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
     if name is None:
         recorded = {step.name for step in steps}
-        if cleanup.STARTED in recorded:
+        if cleanup.STARTED in recorded or cleanup.COMPENSATING in recorded:
             raise InvalidInput(
-                f"Job {job.id} ran its cleanup after it was cancelled, so it may have undone earlier steps. "
+                f"Job {job.id} ran its cleanup, so it may have undone earlier steps. "
                 "Fork from the first step that was undone."
             )
         if failed := next((call for call in failed_steps(job) if FAILED + call in recorded), None):
             raise InvalidInput(
                 f"Job {job.id} continued after step {failed!r} failed, so it may have undone earlier steps. "
                 f"Fork from {failed!r} or from the first step that was undone."
+            )
+        if cleanup.UNDONE in recorded:
+            raise InvalidInput(
+                f"Job {job.id} continued after its error, so it may have undone earlier steps. "
+                "Fork from the first step that must run again."
             )
     else:
         points = list_points(job, steps)

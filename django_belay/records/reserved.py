@@ -77,7 +77,7 @@ FAILED = _step("$failed:<call>", "The job caught the error of a `@step` call, or
 RETRY = _step("$retry:<call>:<n>", "A step's failed attempt and the end of its backoff.", _CALL, _NOT_FORKED)
 NESTED = _step("$nested:<call>", "A link from a `ctx` call inside a step to its record.", _HIDDEN)
 CALLED = _step("$nested:$call:<name>", "The spawn of a `ctx.call()`, and a digest of its input.", _HIDDEN)
-SPAWN_INPUT = _step("$nested:$input:<name>", "A digest of a spawn's kind and inputs.", _HIDDEN)
+SPAWN_INPUT = _step("$nested:$spawn:input:<name>", "A digest of a spawn's kind and inputs.", _HIDDEN)
 #: The suffix is a number, or ``pending`` if the cost function failed and ``late`` once it is charged.
 COST = _step("$cost:<step>:<suffix>", "A cost that is not stored with its step's value.", _NOT_FORKED)
 TRANSACTION = _step("$transaction:<step>:<n>", "A step with no cost ran inside a transaction.", _HIDDEN)

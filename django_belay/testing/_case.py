@@ -52,9 +52,16 @@ class BelayTestMixin(unittest.TestCase):
         limit: int | None = None,
         with_scheduled: bool = False,
         raise_failures: bool = False,
+        interrupt: bool = False,
     ) -> DrainReport:
         """Run all due jobs. See ``django_belay.testing.drain()``."""
-        return drain(queue, limit=limit, with_scheduled=with_scheduled, raise_failures=raise_failures)
+        return drain(
+            queue,
+            limit=limit,
+            with_scheduled=with_scheduled,
+            raise_failures=raise_failures,
+            interrupt=interrupt,
+        )
 
     def assertEnqueued(  # noqa: N802 - follows unittest's naming
         self,

@@ -15,7 +15,7 @@ from asgiref.sync import sync_to_async
 from django_belay import conf, queues
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import Failed, Outcome, Retried
+from django_belay.contract.outcome import Failed, Outcome, Retried, Snoozed
 from django_belay.contract.state import State
 from django_belay.db import after_insert_hooks, shared_storage
 from django_belay.engine.clock import Clock
@@ -28,7 +28,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import StoredOutcome, outcome_name
 from django_belay.engine.worker.process import new_incarnation
-from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, Unavailable
+from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, StepMismatch, Unavailable
 from django_belay.queues import QueueInfo
 from django_belay.registry import registry
 from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand, JobFilter, Storage
@@ -37,6 +37,7 @@ from django_belay.testing.clock import SimClock
 
 #: Prevents an endless loop when jobs keep enqueueing more jobs.
 MAX_RUNS = 10_000
+MAX_INTERRUPTIONS = 1_000
 _MAX_LISTED = 10_000
 _READY: tuple[State, ...] = ("ready",)
 
@@ -97,6 +98,7 @@ def drain(
     limit: int | None = None,
     with_scheduled: bool = False,
     raise_failures: bool = False,
+    interrupt: bool = False,
 ) -> DrainReport:
     """Run due jobs one at a time in the calling thread until none remain, and return a report.
 
@@ -111,9 +113,12 @@ def drain(
             clock is advanced, while the real clock is offset only during this call. Time never skips to
             the deadline of a wait.
         raise_failures: Raise the exception of the first failed attempt, after storing its outcome.
+        interrupt: Resume each job from its step history after every durable call and before every step, as
+            after a crash, with ``STRICT_REPLAY`` enabled. This consumes no attempts, and the report omits it.
 
     Raises:
         ConfigurationError: ``drain()`` was called from a job that it is running.
+        StepMismatch: ``interrupt`` is true, and a job did not follow its step history.
         RuntimeError: 10,000 attempts have run and there is no ``limit``.
     """
     if _thread.is_draining:
@@ -121,7 +126,7 @@ def drain(
     _thread.is_draining = True
     try:
         with shared_storage() as storage:  # A job can call steps in a thread pool.
-            draining = _Drain(storage, queue, limit=limit, raise_failures=raise_failures)
+            draining = _Drain(storage, queue, limit=limit, raise_failures=raise_failures, interrupt=interrupt)
             return draining.run(with_scheduled=with_scheduled)
     finally:
         _thread.is_draining = False
@@ -133,10 +138,11 @@ async def adrain(
     limit: int | None = None,
     with_scheduled: bool = False,
     raise_failures: bool = False,
+    interrupt: bool = False,
 ) -> DrainReport:
     """Async variant of ``drain()``."""
     return await sync_to_async(drain)(
-        queue, limit=limit, with_scheduled=with_scheduled, raise_failures=raise_failures
+        queue, limit=limit, with_scheduled=with_scheduled, raise_failures=raise_failures, interrupt=interrupt
     )
 
 
@@ -174,7 +180,7 @@ class _Drain:
     """The state of a single ``drain()`` call."""
 
     def __init__(
-        self, storage: Storage, queue: str | None, *, limit: int | None, raise_failures: bool
+        self, storage: Storage, queue: str | None, *, limit: int | None, raise_failures: bool, interrupt: bool
     ) -> None:
         self._queue = queue
         self._limit = limit
@@ -183,6 +189,8 @@ class _Drain:
         self._storage = storage
         self._runs: list[DrainedRun] = []
         self._rounds = 0
+        self._interrupt, self._has_crashed = interrupt, False
+        self._crash_points: set[str] = set()
         self._error: BaseException | None = None
         options = conf.worker_options()
         self._incarnation = new_incarnation(options.node_name)
@@ -195,9 +203,11 @@ class _Drain:
                 options,
                 middleware=(_savepoint_middleware, *options.middleware),
                 new_argument_wait=timedelta(0),
+                strict_replay=options.strict_replay or interrupt,
             ),
             hooks=replace(signal_hooks(), attempt_failed=self._record_error),
             shares_connection=True,
+            should_crash=self._should_crash if interrupt else None,
         )
         self._services.queues.apply(self._storage.list_queues())
         self._written: tuple[Ack, AckResult] | None = None
@@ -264,7 +274,15 @@ class _Drain:
 
     def _run(self, job: Job, claimed_at: datetime) -> None:
         self._error = self._written = None
+        self._crash_points.clear()
         self._execute(job, claimed_at)
+        while self._has_crashed and self._written is None:
+            if len(self._crash_points) >= MAX_INTERRUPTIONS:
+                raise RuntimeError(
+                    f"drain() interrupted job {job.id} {MAX_INTERRUPTIONS:,} times. Check that its step names "
+                    "are the same in every run, or test it with less data."
+                )
+            self._execute(job, claimed_at)
         ack, result = self._written or (None, None)
         outcome = None if ack is None else ack.outcome
         if self._error is None and isinstance(outcome, Failed | Retried):
@@ -282,13 +300,22 @@ class _Drain:
         )
         self._raise_if_needed(self._runs[-1])
 
+    def _should_crash(self, point: str) -> bool:
+        if point in self._crash_points:
+            return False
+        self._crash_points.add(point)
+        self._has_crashed = True
+        return True
+
     def _execute(self, job: Job, now: datetime) -> None:
+        self._has_crashed = False
         try:
             prepared = self._runner.prepare(job, claimed_at=now)
         except Exception as error:
             self._error = error
             prepared = build_start_failure(job, error, now=now)
         if isinstance(prepared, Run):
+            prepared.is_first &= not self._crash_points
             self._runner.execute(prepared)
         else:
             self._written = self._write(prepared)
@@ -297,6 +324,8 @@ class _Drain:
         if not acks:
             return []
         [ack] = acks
+        if self._has_crashed and isinstance(ack.outcome, Snoozed):
+            return [None]  # The job resumes under the same claim, which counts toward no limit.
         self._written = self._write(ack)
         return [StoredOutcome.from_ack(*self._written)]
 
@@ -318,7 +347,8 @@ class _Drain:
     def _raise_if_needed(self, run: DrainedRun) -> None:
         if run.error is not None and not isinstance(run.error, Exception):
             raise run.error  # KeyboardInterrupt, or a test outcome such as pytest.fail().
-        if self._raise_failures and run.outcome in ("failed", "retry") and run.error is not None:
+        must_raise = self._raise_failures or (self._interrupt and isinstance(run.error, StepMismatch))
+        if must_raise and run.outcome in ("failed", "retry") and run.error is not None:
             raise run.error
 
     def _advance_to_next_job(self, after: datetime) -> bool:

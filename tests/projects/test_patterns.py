@@ -30,6 +30,7 @@ def test_saga_compensates_after_a_failure(site):
     site.kill_worker()
     site.start_worker()
     site.wait_for_state(trip, "failed")
+    site.wait_for("release flight")
     assert site.requests() == [
         *["reserve flight", "reserve hotel", "reserve opera"],
         *["release opera", "release hotel", "release hotel", "release flight"],
@@ -79,6 +80,7 @@ def test_saga_compensates_only_without_a_confirmation(site):
     site.wait_for_state(confirmed, "succeeded")
     site.advance(days=1)
     site.wait_for_state(abandoned, "failed")
+    site.wait_for("release ferry")
     assert site(f"len(get_job({abandoned}).job.errors)") == 1
     assert site.requests("flight") == ["reserve flight"]
     assert site.requests("ferry") == ["reserve ferry", "release ferry"]

@@ -60,6 +60,8 @@ def _rows(report: Mapping[str, Any], *, with_payload: bool) -> Iterator[tuple[st
         yield _("Repeated steps"), ", ".join(report["repeated"])
     if report["misfit"]:
         yield _("Outcome mismatch"), display_text(report["misfit"])
+    for text in report["divergences"]:
+        yield _("Divergence"), text
     if report["matches"] is not None:
         yield (
             _("Result"),

@@ -31,10 +31,11 @@ from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE, STATES
-from django_belay.models import Job
+from django_belay.models import Job, Signal
 from django_belay.records import reserved
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.debounce import current_key, is_debounced, is_next, next_key
+from django_belay.records.divergences import read_divergences
 from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY
 
 from .queries import PAYLOADS, ChildSummary, HistoryPage, count_states, get_urgency, read_most_urgent
@@ -308,10 +309,16 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
             rows.append((_("Continuation of"), link(str(previous), "job_change", previous)))
     if cancellation := Cancellation.handled_by(job.kind, job.unique_key):
         rows.append((_("Cleanup of"), link(str(cancellation.job_id), "job_change", cancellation.job_id)))
-    elif job.state == "cancelled" and job.started_at is not None:
-        key = Cancellation.latest(job.pk, job.errors).key
-        for pk in Job.objects.filter(unique_key=key).values_list("pk", flat=True)[:1]:
+    elif job.state in ("cancelled", "failed") and job.started_at is not None:
+        abort = Cancellation.latest(job.pk, job.errors)
+        for pk in Job.objects.filter(unique_key__in=[abort.key, abort.abort_key]).values_list(
+            "pk", flat=True
+        ):
             rows.append((_("Cleanup job"), link(str(pk), "job_change", pk)))
+    if job.started_at is not None:
+        report = Signal.objects.filter(scope=job_scope(job.pk), name=reserved.DIVERGED)
+        for payload in report.values_list("payload", flat=True):
+            rows += [(_("Divergence"), sanitize(text)) for text in read_divergences(payload)]
     if job.state in INCOMPLETE and is_debounced(job.unique_key):
         is_waiting = is_next(job.unique_key)
         other = Job.objects.filter(unique_key=(current_key if is_waiting else next_key)(job.unique_key))

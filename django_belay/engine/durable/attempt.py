@@ -34,7 +34,7 @@ from django_belay.engine.durable.waits.base import (
 )
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import BudgetStop, Park, Snooze
+from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
 from django_belay.records.cleanup import ERROR
 from django_belay.records.messages import find_continuation
 from django_belay.records.step_history import Header
@@ -56,13 +56,14 @@ class Attempt:
         variables: The context variables of an async job's function, if ``caller`` depends on them.
         debits: The run's rate limit debits, once it has made any.
         parked_on: The waits for which the run was suspended.
+        saved: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
         spawned_at: When a first run last began a spawn whose insert then added every child job.
         succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.
     """
 
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
-        "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "spawned_at",
+        "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "saved", "spawned_at",
         "started", "succeeded", "variables",
     )  # fmt: skip
 
@@ -78,6 +79,7 @@ class Attempt:
         self.contexts: dict[type, Any] = {}
         self.debits: Debits | None = None
         self.parked_on: Sequence[Wait[object]] = ()
+        self.saved: tuple[int, object] | None = None
         self.spawned_at: datetime | None = None
         self.succeeded: dict[int, ChildOutcome] | None = None
         self._process_services = services
@@ -149,9 +151,9 @@ class Attempt:
         try:
             with self:
                 value = function()
-        except (Exception, Park, Snooze) as error:
+        except (Exception, Cancel, Fail, Park, Snooze) as error:
             if self._calls:
-                self.calls.end(error)
+                self.calls.end(error, is_parking=bool(self.parked_on))
             raise
         if self._calls:
             self.calls.end()
@@ -164,18 +166,19 @@ class Attempt:
             with self:
                 self.variables = copy_context() if self.caller is call_sync else None
                 value = await function()
-        except (Exception, BudgetStop, Park, Snooze) as error:
+        except (Exception, BudgetStop, Cancel, Fail, Park, Snooze) as error:
             self.root.owner = None
-            if self._coordinators:  # Record the work in progress, so that a retry skips it.
+            # Record the work in progress, so that a retry skips it.
+            if self._coordinators and not isinstance(error, Cancel | Fail):
                 await self.coordinator.wait_for_steps()
             if self._calls:
-                await self.coordinator.call(partial(self.calls.end, error))
+                await self.coordinator.call(partial(self.calls.end, error, is_parking=bool(self.parked_on)))
             raise
         finally:
             self.root.owner = None
         for wait in list(self.calls.receiving) if self._calls else ():
             await self.coordinator.call(wait.give_back)
-        if self._calls:
+        if self._calls and self.calls.must_end:
             await self.coordinator.call(self.calls.end)
         return self._continuation or value
 
@@ -256,6 +259,7 @@ class Attempt:
             raise
         finally:
             self.calls.drop_deferred(frame.path)
+        self.calls.simulate_crash()
 
     def _keep_error(self, frame: Frame, error: Exception) -> None:
         """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""
@@ -265,26 +269,34 @@ class Attempt:
 
     def admit(self, function: Callable[..., Any]) -> None:
         """Raise ``Cancel`` in a step that has just been entered, unless its function may run."""
+        if self.calls.cleanup.marks_progress:
+            self.calls.cleanup.mark_step(self.calls.frame)
         if self.calls.cleanup.is_requested:
             if self._is_cancelled(function):
                 self.wait(self._create_cancel_wait)
             self.calls.cleanup.start()
-        if self._must_release():
-            self.effects.release()
+        if self._must_settle():
+            self.effects.settle()
+        self.calls.simulate_crash(self.calls.frame.path)
 
     async def admit_async(self, function: Callable[..., Any]) -> None:
+        if self.calls.cleanup.marks_progress:
+            await self.coordinator.call(partial(self.calls.cleanup.mark_step, self.calls.frame))
         if self.calls.cleanup.is_requested:
             if self._is_cancelled(function):
                 await self.wait_async(self._create_cancel_wait)
             await self.coordinator.call(self.calls.cleanup.start)
-        if self._must_release():
+        if self._must_settle():
             async with self.coordinator.in_order():
-                await self.coordinator.call(self.effects.release)
+                await self.coordinator.call(self.effects.settle)
+        self.calls.simulate_crash(self.calls.frame.path)
 
-    def _must_release(self) -> bool:
-        """Return whether a call is held, and the step that has just been entered has nothing to replay."""
+    def _must_settle(self) -> bool:
+        """Return whether a call is undecided, and the step that has just been entered has nothing to replay."""
         calls = self.calls
-        return bool(calls.effects and calls.effects.held) and not calls.history.nested_in(calls.frame.path)
+        return bool(calls.effects and calls.effects.is_unsettled) and not calls.history.nested_in(
+            calls.frame.path
+        )
 
     def _is_cancelled(self, function: Callable[..., Any]) -> bool:
         cleanup, frame = self.calls.cleanup, self.calls.frame
@@ -375,6 +387,7 @@ class Attempt:
             # The event that happened first wins, however late the job resumes.
             first = ready[0] if len(ready) == 1 else min(ready, key=lambda wait: wait.get_end_time())
             first.record()
+            self.calls.simulate_crash()
             return first
 
 

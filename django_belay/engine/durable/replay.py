@@ -101,6 +101,7 @@ class Replay:
         out_of_order: The recorded and the replayed step name at the first position where the order differs.
         repeated: The step names that the code used more than once.
         misfit: A description of the job's stored state, if ``ending`` contradicts that state.
+        divergences: How this replay, or an earlier run of the job, left the step history.
         is_ordered: Whether the order of steps must match. False for async jobs, whose steps can overlap.
     """
 
@@ -119,11 +120,12 @@ class Replay:
     repeated: list[str] = field(default_factory=list)
     misfit: str | None = None
     is_ordered: bool = True
+    divergences: list[str] = field(default_factory=list)
 
     @property
     def agrees(self) -> bool:
         """Whether the code used every recorded step once, in order, with an outcome that matches the job."""
-        if self.unread or self.repeated or self.misfit is not None or self.matches is False:
+        if self.unread or self.repeated or self.divergences or self.misfit or self.matches is False:
             return False
         return self.out_of_order is None or not self.is_ordered
 
@@ -162,6 +164,8 @@ def replay(job: Job, services: Services, runner_class: type[Runner]) -> Replay:
     _perform(result, lambda: runner_class(read_only).perform(attempt), attempt, storage)
     if stopper.blocked is not None:
         _block(result, stopper.blocked)
+        if attempt.calls.effects:
+            attempt.calls.effects.check_replaced()
     # Mask secrets as in stored errors, because both texts are displayed.
     result.error, result.trace = (text and mask_secrets(text) for text in (result.error, result.trace))
     _compare(result, job, steps)
@@ -211,6 +215,7 @@ def _describe_park(park: Park, storage: _ReadOnlyStorage) -> Blocked:
 def _compare(result: Replay, job: Job, steps: ReplaySteps) -> None:
     result.read, result.repeated = list(steps.read), sorted(steps.repeated)
     result.unread = list(steps.history.unused())
+    result.divergences = list(dict.fromkeys([*steps.divergences.read_stored(), *steps.divergences.found]))
     # @step calls check their own order, and can overlap even in a synchronous job.
     named = dict.fromkeys(name for name in steps.read if read_header(steps.history.steps[name]) is None)
     expected = [name for name in steps.recorded if name in named]
@@ -400,6 +405,7 @@ def replay_to_json(result: Replay) -> Mapping[str, JSON]:
         "out_of_order": result.out_of_order,
         "repeated": result.repeated,
         "misfit": result.misfit,
+        "divergences": result.divergences,
     }
 
 

@@ -21,6 +21,7 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.debits import confirm_start, is_late
 from django_belay.engine.durable import job_call
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.cleanup import compensations
 from django_belay.engine.durable.concurrency.pools import track_pools
 from django_belay.engine.durable.context.async_context import get_async_context
 from django_belay.engine.durable.context.chunk_context import ChunkContext, ItemOutcome, Result
@@ -36,6 +37,7 @@ from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
 from django_belay.inputs import ModelArguments
 from django_belay.records.batch import decode_arguments
+from django_belay.records.cleanup import is_compensating
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.storage.base import Ack
@@ -85,6 +87,7 @@ class Runner:
         definition = self._services.registry.find(job.kind)
         if definition is None:
             return self._snooze_unknown_kind(job, now=claimed_at)
+        definition = get_definition(definition, job)
         if (extension := definition.extension) and not job.cancel_requested:
             try:
                 definition = replace(definition, options=extension.on_claim(definition, job, claimed_at))
@@ -292,6 +295,11 @@ class Runner:
             extra=job_log_fields(job),
         )
         return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=now + delay))
+
+
+def get_definition(registered: JobDefinition, job: Job) -> JobDefinition:
+    """Return what to run for a job whose kind has this definition."""
+    return compensations.get_definition(registered) if is_compensating(job) else registered
 
 
 def _load(attempt: Attempt) -> None:

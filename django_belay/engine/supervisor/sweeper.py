@@ -42,7 +42,7 @@ class Sweeper:
         self._storage = services.storage
         self._clock = services.clock
         self._options = services.options
-        self._cleanups = CleanupScanner(services.storage)
+        self._cleanups = CleanupScanner(services.storage, services.options.max_attempts)
         self._prune_at = 0.0
         self._warn_at = 0.0  # Zero while the clock is not skewed.
         self._had_outage = False

@@ -16,7 +16,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, cast
 
 from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.execution.runner import Runner
+from django_belay.engine.execution.runner import Runner, get_definition
 from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Interruption, Run
@@ -150,7 +150,8 @@ class _Inbox:
     def _handle(self, message: Any) -> None:
         if isinstance(message, Assignment):
             job = message.job
-            run = Run(job, self._services.registry.get(job.kind), claimed_at=message.claimed_at)
+            definition = get_definition(self._services.registry.get(job.kind), job)
+            run = Run(job, definition, claimed_at=message.claimed_at)
             self._run = run if run.definition.options.chunk is None else ChunkRun([run])
             self.messages.put((self._run, message))
         elif isinstance(message, str) and self._run is not None:

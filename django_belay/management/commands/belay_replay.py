@@ -53,6 +53,7 @@ def _format_report(replay: Replay) -> list[str]:
         lines.append(
             f"  outcome  {display_text(replay.misfit)}, but the current code has a different outcome"
         )
+    lines += [f"  diverged {output.printable(text)}" for text in replay.divergences]
     lines.append(f"The code {'matches' if replay.agrees else 'does not match'} the step history.")
     if replay.trace:
         lines += ["", *map(output.printable, replay.trace.rstrip().splitlines())]

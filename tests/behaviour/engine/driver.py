@@ -5,7 +5,6 @@ from __future__ import annotations
 from django_belay.contract import envelope
 from django_belay.engine.durable.replay import replay
 from django_belay.engine.execution.runner import Runner
-from django_belay.records.divergences import read_divergences
 from django_belay.records.reserved import DIVERGED
 from django_belay.storage.base import NewStep
 from tests.behaviour.workbench import Workbench
@@ -26,7 +25,8 @@ class Driver:
 
     @property
     def divergences(self):
-        return read_divergences(self.store.find_signal([f"job:{self.id}"], DIVERGED))
+        signal = self.store.find_signal([f"job:{self.id}"], DIVERGED)
+        return signal.payload if signal else []
 
     def deploy(self, function, **settings):
         self.bench = Workbench(self.store, self.clock, **settings)

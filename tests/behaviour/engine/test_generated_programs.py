@@ -24,6 +24,7 @@ from django_belay.engine.execution.runner import Runner
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.exceptions import ChildrenFailed, LeaseLost, SignalTimeout
 from django_belay.records.messages import Inbox
+from django_belay.records.reserved import DIVERGED_SCOPE
 from django_belay.storage.base import JobFilter
 from tests.behaviour.workbench import Workbench
 
@@ -340,6 +341,9 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
     where = f"crash at boundary {crash_at} of {program}: {job.errors}"
     assert not [entry for entry in job.errors if "type" in entry], where
     assert not interpreter.problems, where
+    # Only the cleanup of a job that was killed between two calls has something to report.
+    reports = [report.payload["text"] for report in store.list_signals(DIVERGED_SCOPE)]
+    assert not [text for text in reports if "cancelled in the code after" not in text], where
     received = sorted(value for path, value in interpreter.observed.items() if path.startswith("message"))
     if job.state == "cancelled":
         assert len(set(received)) == len(received), where

@@ -185,7 +185,12 @@ def test_step_in_finally_does_not_run_while_the_job_is_suspended(driver):
             second()
 
     driver.deploy(job).finish()
-    assert driver.names == ["$cleanup:needed", "$sleep:pause", "$woke:$sleep:pause", "first#1", "second#2"]
+    assert [name for name in driver.names if "$cleanup:" not in name] == [
+        "$sleep:pause",
+        "$woke:$sleep:pause",
+        "first#1",
+        "second#2",
+    ]
 
 
 @pytest.mark.parametrize(

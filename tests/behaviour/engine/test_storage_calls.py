@@ -66,7 +66,7 @@ def test_parent_of_a_few_children(bench: Workbench, run: Any) -> None:
     bench.add()
     parent, calls = run()
     assert parent.state == "awaiting"
-    assert calls == ["get_run_status", "insert_jobs", "put_step", "put_step"]
+    assert calls == ["put_step", "insert_jobs", "put_step", "put_step"]
     for _ in range(3):
         run()
     parent, calls = run()
@@ -80,7 +80,7 @@ def test_first_run_does_not_trust_an_insert_that_found_duplicates(bench: Workben
     for key in (spawn_key(parent_id, "parts", index) for index in range(2)):
         bench.add("child", queue="other", parent_id=parent_id, unique_key=key, unique_mode="always")
     parent, calls = run()
-    assert calls == ["get_run_status", "insert_jobs", "find_spawned"]
+    assert calls == ["put_step", "insert_jobs", "find_spawned"]
     assert "SpawnChanged" in str(parent.errors)
 
 

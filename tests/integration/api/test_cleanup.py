@@ -360,11 +360,8 @@ def test_each_task_of_a_group_runs_its_own_cleanup(during):
 @pytest.mark.parametrize("during", ["hotel", None])
 def test_job_whose_cleanup_has_run_cannot_continue(during):
     cancel(handle := start(saga, during))
-    handle.retry()
-    client.signal(handle.id, "paid")
-    drain()
-    assert (done, state(handle)) == (UNDONE, "failed")
-    assert "Fork" in handle.job.errors[-1]["error"]
+    assert "fork" in handle.retry().reason.lower()
+    assert (done, state(handle)) == (UNDONE, "cancelled")
     with pytest.raises(InvalidInput, match="ran its cleanup"):
         handle.fork()
     cancel_during.clear()

@@ -229,7 +229,7 @@ def test_changed_arguments_are_enqueued_with_a_warning(caplog):
 
     finish(main)
     assert sent() == [1, 2, 3]
-    assert caplog.text.count("that its earlier runs did not") == 1
+    assert caplog.text.count("where an earlier run made a different call") == 1
 
 
 @pytest.mark.parametrize("is_nested", [False, True])

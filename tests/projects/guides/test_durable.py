@@ -306,8 +306,7 @@ def test_cancellation(guide):
     guide.until(lambda: len(guide.notes()) == 4)
     assert guide.notes() == ["book flight", "book hotel", "cancel HOTEL", "cancel FLIGHT"]
 
-    guide.execute("handle.retry()")
-    assert get_error(guide) == "JobFailed"
+    assert not guide("handle.retry().done")
     guide.execute("fork = handle.fork('book#1')")
     guide.wait_for_state("awaiting", "fork")
     assert guide.notes()[4:] == ["book flight", "book hotel"]

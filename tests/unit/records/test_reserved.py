@@ -55,5 +55,5 @@ def test_traits_that_stored_histories_depend_on():
     }  # fmt: skip
     assert set(select(Place.STEP, Trait.HIDDEN)) == {
         "$cleanup:", "$started:", "$nested:", "$nested:$call:", "$transaction:", "$child:", "$children:", "$woke:",
-        "$effects:", "$effects:snoozed:", "$returned:", "$wake:", "$nested:$input:", "$abort:", "$now:",
+        "$effects:", "$effects:snoozed:", "$returned:", "$wake:", "$nested:$spawn:input:", "$abort:", "$now:",
     }  # fmt: skip

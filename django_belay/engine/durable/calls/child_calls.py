@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from django_belay.contract.encryption import keyed_digest
 from django_belay.contract.json_value import JsonError, json_text
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
+from django_belay.engine.durable.calls.identities import list_digests
+from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
 from django_belay.engine.rows import Spawnable
 from django_belay.exceptions import ChildrenFailed, ConfigurationError, StepMismatch
@@ -33,15 +34,24 @@ class ChildCall:
         self._codec = return_codec(job.definition.function)
         self._input = job.definition.codec.encode(args, kwargs, max_depth=attempt.services.options.max_depth)
         calls = attempt.calls
-        name, step = calls.local_name(job.definition.kind[-100:].lstrip("$")), calls.frame.step
-        self._name = name.removeprefix(f"{step.name}/") if step else name  # A spawn adds the step's name.
+        step, kinds = calls.frame.step, (job.definition.kind, *job.definition.aliases)
+        names = [calls.local_name(kind[-100:].lstrip("$")) for kind in kinds]
+        names = [name.removeprefix(f"{step.name}/") if step else name for name in names]  # A spawn adds that.
+        recorded = (name for name in names if CALLED + calls.qualify(name) in calls.history.steps)
+        self._name = next(recorded, names[0])
+        handlers.note_call(calls, self._name)
 
     def spawn(self) -> None:
         """Enqueue the child job, unless an earlier run has."""
         attempt, calls = self._attempt, self._attempt.calls
         with calls.durable(), attempt.run.engine():
-            name, digests = calls.qualify(self._name), self._list_digests()
+            name, text = (
+                calls.qualify(self._name),
+                json_text(self._job.definition.codec.normalize(self._input)),
+            )
+            digests = list_digests(attempt.services, text, is_secret=self._job.options.encrypted)
             if (record := attempt.steps.find(CALLED + name)) is None:
+                path_checks.check_new_call(calls, f"a call of {self._job.definition.kind}")
                 value = {"step": SPAWN + name, "number": 1, "input": digests[0]}
                 record = attempt.steps.record_step(
                     CALLED + name, Header(parents=calls.frame.parents).wrap(value)
@@ -54,12 +64,6 @@ class ChildCall:
                 )
                 raise calls.stop
         ChildJobs(attempt).spawn(self._name, self._job, [self._job.definition.codec.decode(self._input)])
-
-    def _list_digests(self) -> list[str]:
-        """Return the input's digest. A secret input has one for each key, because keys can be rotated."""
-        data = json_text(self._job.definition.codec.normalize(self._input)).encode()
-        keys = self._attempt.services.options.encryption_keys if self._job.options.encrypted else ()
-        return [keyed_digest(data, [key]) for key in keys] or [hashlib.sha256(data).hexdigest()]
 
     def create_wait(self) -> ChildrenWait:
         return ChildrenWait(self._attempt, self._name, return_exceptions=False)

@@ -14,9 +14,13 @@ from typing import Any, NoReturn
 from django_belay.contract import envelope, names
 from django_belay.contract.job import NewJob, Step
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.calls.identities import list_digests, list_kinds
+from django_belay.engine.durable.cleanup import handlers
+from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
-from django_belay.engine.rows import ChildJob, ChildRowBuilder, wrap_insert
-from django_belay.engine.telemetry import call_hook, format_count, job_log_fields, worker_log
+from django_belay.engine.rows import ChildJob, ChildRowBuilder, resolve_child, wrap_insert
+from django_belay.engine.telemetry import call_hook, format_count
 from django_belay.exceptions import (
     ChildrenGone,
     Conflict,
@@ -25,9 +29,11 @@ from django_belay.exceptions import (
     LeaseLost,
     Snooze,
     SpawnChanged,
+    StepReused,
 )
-from django_belay.records.reserved import SPAWN
+from django_belay.records.reserved import CALLED, SPAWN, SPAWN_INPUT
 from django_belay.records.shared_budget import get_child_meta
+from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import Inserted
 
 #: Rows per insert. The first child jobs can run while later ones are still being inserted.
@@ -51,30 +57,54 @@ class ChildJobs:
             name = self._calls.qualify(name)
             step_name = names.spawn_step(name)
             self._calls.link(step_name)
+            handlers.note_call(self._calls, name, is_named=True)
+            identities = self._identify(job, input_list)
+            self._check_history(name, identities, len(input_list))
             self._steps.track_name(step_name)
             if self._steps.find(step_name) is None:
-                self._steps.check_boundary()
                 self._calls.check_cancel()
+                rows = self._build_rows(name, job, input_list)
+                self._begin(name, identities[0])
                 # An outage may end in a failover that loses the children, so a retry starts with the insert.
-                self._steps.retry(
-                    lambda: self._steps.record_once(step_name, self._insert(name, job, input_list))
-                )
+                self._steps.retry(lambda: self._steps.record_once(step_name, self._insert(name, rows)))
             ids = read_ids(self._steps.history.steps[step_name])
             # A failover can lose the children of an earlier spawn and give their IDs to this one's.
             if lost := [n for n in ids if self._calls.spawn_of_child.setdefault(n, name) != name]:
                 self.raise_gone(lost)
-            if len(ids) != len(input_list):
-                self._warn_inputs_changed(name, len(ids), len(input_list))
             return ids
 
-    def _insert(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[int]:
-        if len(inputs) > MAX_CHILDREN:
-            raise InvalidInput(
-                f"got {len(inputs):,} inputs, but the limit is {MAX_CHILDREN:,}; "
-                "split them across spawns with different names",
-                path=f"spawn {name!r}",
+    def _identify(self, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[str]:
+        services, data = self._services, fingerprint(inputs)
+        kind, _, options = resolve_child(job, services.registry)
+        texts = (f"{name} {data}" for name in list_kinds(services, kind))
+        return [one for text in texts for one in list_digests(services, text, is_secret=options.encrypted)]
+
+    def _check_history(self, name: str, identities: Sequence[str], count: int) -> None:
+        """Reject or report a spawn whose name belongs to a different one."""
+        step, record = self._steps.history.steps.get(SPAWN + name), self._steps.find(SPAWN_INPUT + name)
+        has_changed = (
+            read_value(record)["input"] not in identities if record else step and len(read_ids(step)) != count
+        )
+        if has_changed and self._steps.is_tracked(SPAWN + name):
+            self._calls.stop = StepReused(
+                f"Job {self._run.job.id} used the name {name!r} for two different spawns. Give each spawn its "
+                "own name, for example by adding the number of the batch."
             )
-        rows = self._build_rows(name, job, inputs)
+            raise self._calls.stop
+        if has_changed:
+            problem = f"It passed another job or other inputs to spawn {name!r}, which keeps its child jobs."
+            self._calls.diverge(problem, path_checks.CURE)
+
+    def _begin(self, name: str, identity: str) -> None:
+        """Record the spawn's identity, unless it has one. Either way, check that the run may continue."""
+        if self._steps.history.steps.keys().isdisjoint((CALLED + name, SPAWN_INPUT + name)):
+            value = {"step": SPAWN + name, "number": 1, "input": identity}
+            self._steps.record(SPAWN_INPUT + name, Header(parents=self._calls.frame.parents).wrap(value))
+        else:
+            self._steps.check_boundary()
+        self._calls.check_cancel()
+
+    def _insert(self, name: str, rows: Sequence[NewJob]) -> list[int]:
         inserted: list[Inserted] = []
         started_at = self._services.clock.now()
         for start in range(0, len(rows), INSERT_BATCH):
@@ -88,6 +118,12 @@ class ChildJobs:
 
     def _build_rows(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[NewJob]:
         """Build all rows up front, so that an invalid input prevents every insert."""
+        if len(inputs) > MAX_CHILDREN:
+            raise InvalidInput(
+                f"got {len(inputs):,} inputs, but the limit is {MAX_CHILDREN:,}; "
+                "split them across spawns with different names",
+                path=f"spawn {name!r}",
+            )
         services, parent_id = self._services, self._parent_id
         builder = ChildRowBuilder(job, services.registry, services.options, now=services.clock.now())
         rows = [
@@ -133,16 +169,6 @@ class ChildJobs:
                 f"after the insert. Another job may hold the unique key {missing[0]!r}."
             )
         return [ids_by_key[key] for key in keys]
-
-    def _warn_inputs_changed(self, name: str, child_count: int, input_count: int) -> None:
-        worker_log.warning(
-            "Job %s passed %s to spawn %r, which already created %s; ignoring the new inputs.",
-            self._run.job.id,
-            format_count(input_count, "input"),
-            name,
-            format_count(child_count, "child job"),
-            extra=job_log_fields(self._run.job),
-        )
 
     def raise_gone(self, ids: list[int]) -> NoReturn:
         """Raise ``ChildrenGone``, or restart the run if a failover lost a spawn that it remembers."""

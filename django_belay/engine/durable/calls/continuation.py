@@ -13,6 +13,7 @@ from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
+from django_belay.records.cleanup import list_compensations
 from django_belay.records.messages import Continuation, Continue, Inbox
 from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, STATE_SIGNAL
 from django_belay.records.shared_budget import shares_budget
@@ -49,6 +50,8 @@ def _find_obstacle(attempt: Attempt) -> str | None:
         and not job.unique_key.startswith(ENQUEUED)
     ):
         return "because it keeps its unique key after it has finished"
+    if list_compensations(attempt.steps.history.steps.values()):
+        return "until it withdraws the calls that it has stored with ctx.on_abort()"
     if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):
         return "while child jobs still spend its budget"
     return None

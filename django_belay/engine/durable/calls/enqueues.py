@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
+from itertools import islice, product
 
-from django_belay.contract.encryption import Key, decrypt_if_needed, is_encrypted, keyed_digest
-from django_belay.contract.job import NewJob
+from django_belay.contract.encryption import Key, decrypt_if_needed, is_encrypted
+from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import json_text
+from django_belay.contract.names import is_reserved
+from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.identities import list_digests, list_kinds
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt
-from django_belay.engine.options import MetaSource
+from django_belay.engine.legacy import matching as legacy
 from django_belay.engine.run import active_run
-from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Park, Snooze
+from django_belay.records.debounce import is_next
+from django_belay.registry import JobOptions, Registry
+
+#: The most combinations of aliases under which to look for a workflow or batch.
+MAX_SPELLINGS = 256
 
 
 def get_effects(attempt: Attempt) -> SideEffects | None:
@@ -26,39 +34,54 @@ def get_effects(attempt: Attempt) -> SideEffects | None:
     if run is not active_run() and not attempt.steps.is_read_only:  # The job has forked a process.
         return None
     if isinstance(attempt.calls.stop, Park | Snooze) and not attempt.calls.is_polling:
-        attempt.calls.check_stop()  # A finally block runs again when the job resumes.
+        attempt.calls.check_suspended()  # A finally block runs again when the job resumes.
     return attempt.effects if attempt.accepts_calls and not attempt.effects.is_full else None
 
 
-def warn_if_replaying(attempt: Attempt, kind: str) -> None:
-    effects, parents, history = attempt.effects, attempt.calls.frame.parents, attempt.steps.history
-    if effects.has_warned or effects.last_snooze or (attempt.root.live_tasks and not parents):
-        return
-    if any(history.unused(parents[-1])) if parents else history.is_replaying():
-        effects.has_warned = True
-        worker_log.warning(
-            "Job %s has resumed and is making an enqueue of %s that its earlier runs did not record. If the "
-            "arguments change between runs, compute them in a step or enqueue the job in a step.",
-            attempt.run.job.id,
-            kind,
-            extra=job_log_fields(attempt.run.job),
-        )
+def list_identities(attempt: Attempt, jobs: Sequence[NewJob], random_id: str | None) -> list[str]:
+    """Return the identity to record for an enqueue, followed by those that an earlier run may have recorded."""
+    services, is_first = attempt.services, attempt.run.is_first
+    sources, is_secret = services.options.meta_sources, any(is_encrypted(job.input) for job in jobs)
+    if is_secret:
+        jobs = [_decrypt(job, services.options.encryption_keys) for job in jobs]
+    descriptions = []
+    if attempt.steps.history.version != 1:
+        captured = {name for source in sources for name in source()}
+        descriptions.append([_describe_row(job, services.registry, captured) for job in jobs])
+    if not is_first:
+        traced = legacy.list_traced_keys(sources)
+        descriptions.append([legacy.describe_row(job, _get_key(job), traced) for job in jobs])
+    names = {kind: list_kinds(services, kind) for kind in dict.fromkeys(job.kind for job in jobs)}
+    spellings = islice(product(*names.values()), 1 if is_first else MAX_SPELLINGS)
+    identities = []
+    for rows, spelling in product(descriptions, spellings):
+        kinds = dict(zip(names, spelling, strict=True))
+        text = json_text([[kinds[job.kind], *row] for job, row in zip(jobs, rows, strict=True)])
+        text = text.replace(json_text(random_id), "") if random_id else text
+        identities += list_digests(services, text, is_secret=is_secret)
+    return identities[:1] if is_first else identities
 
 
-def digest(
-    jobs: Sequence[NewJob], random_id: str | None, keys: Sequence[Key], sources: Sequence[MetaSource]
-) -> str:
-    """Identify the rows by their content. Times, uniqueness windows and trace contexts differ between runs."""
-    traced = {name for source in sources if hasattr(source, "around_insert") for name in source()}
-    rows, is_secret = [], False
-    for job in jobs:
-        input, key = job.input, job.unique_key or ""
-        if is_encrypted(input):
-            with suppress(BelayError):  # Another SDK's input may be encrypted with a key that we lack.
-                input, is_secret = decrypt_if_needed(input, keys), True
-        key = key.rpartition("@")[0] if job.unique_mode == "window" else key
-        meta = {name: value for name, value in job.meta.items() if name not in traced} if traced else job.meta
-        rows.append([job.kind, job.queue, input, meta, key, job.partition_key, job.workflow_id, job.wf_name])
-    text = json_text(rows)
-    data = (text.replace(json_text(random_id), "") if random_id else text).encode()
-    return keyed_digest(data, keys) if is_secret else hashlib.sha256(data).hexdigest()
+def _decrypt(job: NewJob, keys: Sequence[Key]) -> NewJob:
+    with suppress(BelayError):  # Another SDK's input may be encrypted with a key that we lack.
+        return replace(job, input=decrypt_if_needed(job.input, keys))
+    return job
+
+
+def _get_key(job: NewJob) -> str:
+    """Return a row's unique key without its time window."""
+    key = job.unique_key or ""
+    return key.rpartition("@")[0] if job.unique_mode == "window" else key
+
+
+def _describe_row(job: NewJob, registry: Registry, captured: set[str]) -> list[JSON]:
+    """Return what the caller has passed: the arguments, and the keys and ``meta`` that ``@job`` does not set."""
+    options = definition.options if (definition := registry.find(job.kind)) else JobOptions()
+    ignored = captured | options.meta.keys()
+    meta = {name: value for name, value in job.meta.items() if not (name in ignored or is_reserved(name))}
+    key = _get_key(job)
+    if options.unique or is_next(key) or key.startswith(DERIVED_PREFIX):
+        key = ""
+    partition_key = None if options.partition_key else job.partition_key
+    # With the default queue in its place, workers of earlier releases can still match a plain enqueue.
+    return ["default", job.input, meta, key, partition_key, job.workflow_id, job.wf_name]

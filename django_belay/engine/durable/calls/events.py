@@ -42,10 +42,11 @@ def publish(attempt: Attempt, value: JSON) -> None:
     with attempt.run.engine():
         value = check_payload(value, services.options, "the published value")
         call, found = effects.find(f"publish-{attempt.job.id}")
-        remember, effects.held = effects.begin(call), None
+        remember = effects.begin(call)
+        effects.held.pop("publish", None)
         if attempt.steps.is_read_only or found == [fingerprint(value)]:
             return
         if found:
-            effects.held = call, write, bool(attempt.root.live_tasks)
+            effects.hold("publish", call, write)
         else:
             write()

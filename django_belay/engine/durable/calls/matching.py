@@ -12,12 +12,13 @@ from itertools import takewhile
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal
 
+from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
+from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
-from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.durable.waits.base import Blocked
@@ -25,8 +26,8 @@ from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked
 from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import Cancel, LeaseLost, Park, ReplayDiverged, Snooze
-from django_belay.records.cleanup import NEEDED
+from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
+from django_belay.records.cleanup import UNDONE
 from django_belay.records.reserved import EFFECTS, NESTED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 
@@ -75,14 +76,19 @@ class DeferredRecord:
         return "raised" if task.cancelled() or task.exception() else "handled"
 
 
+class SimulatedCrash(Snooze):
+    """Ends a run between two durable calls, for ``drain(interrupt=True)``."""
+
+
 class Calls:
     """The durable calls of one run.
 
     Attributes:
-        is_strict: Whether a divergence fails the job.
         stop: The suspension or mismatch that ends the run, even if the job's code catches it.
         caught: The deferred records that the job has moved past and that are yet to be recorded.
-        recorded_errors: The exceptions that later runs will raise again.
+        recorded_errors: The exceptions that the job has moved past, so that a retry cannot help.
+        handled: The latest exception whose handler has called a step or spawn, and the name of that call.
+        begun: A number that grows with each durable call.
         receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
         effects: The run's side effects, once it has needed them.
@@ -90,9 +96,7 @@ class Calls:
     """
 
     def __init__(self, run: Run, services: Services, steps: Steps, root: Frame) -> None:
-        self._run = run
-        self.is_strict = services.options.strict_replay and not steps.is_read_only
-        self.divergences = Divergences(run, services)
+        self._run, self._services = run, services
         self.steps = steps
         self.cleanup = Cleanup(run, services, steps)
         self._lock = threading.RLock()
@@ -105,6 +109,8 @@ class Calls:
         self.stop: BaseException | None = None
         self.caught: list[DeferredRecord] = []
         self.recorded_errors: list[BaseException] = []
+        self.handled: tuple[Exception, str] | None = None
+        self.begun = 0
         self.effects: SideEffects | None = None
         self.is_polling = False
         self.receiving: set[MessageWait] = set()
@@ -129,40 +135,66 @@ class Calls:
 
     def finish(self, error: BaseException | None) -> None:
         """Handle the end of the job's function, which raised ``error`` or returned."""
-        if error is not self.stop and (error is None or not self._run.is_interrupted):
+        if error is None or not (error is self.stop or self._run.is_interrupted):
             self.check_stop()
         if error is None:
             self.caught.extend(one for one in self._deferred if one.error or not one.name.startswith(EFFECTS))
-        elif self.is_recorded(error):
+            return
+        handlers.check_retry(self, error)
+        if self.is_recorded(error):
             vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
 
-    def end(self, error: BaseException | None = None) -> None:
-        """Write the pending records of a job that has returned or has raised ``error``."""
-        if error is None:
+    @property
+    def must_end(self) -> bool:
+        """Whether ``end()`` has anything to do for a job that has returned."""
+        return bool(self.caught or self.effects or self.steps.divergences.found) or not self._run.is_first
+
+    def end(self, error: BaseException | None = None, *, is_parking: bool = False) -> None:
+        """Check the path of a job that has returned or has raised ``error``, and write its pending records."""
+        if error is None or isinstance(error, SimulatedCrash):
             self.record_caught()
+        if not (self._run.is_interrupted or isinstance(error, SimulatedCrash)):
+            if self.effects:
+                self.effects.settle()
+            if error is None:
+                self._end_returned()
+            elif isinstance(error, Park | Snooze):
+                self._end_suspended(error, is_parking)
+            elif isinstance(error, Exception | Fail) and handlers.forbids_retry(self, self._run, error):
+                self.cleanup.mark(UNDONE)
         self._save_divergences()
-        if self.effects:
-            self.effects.release()
-            if isinstance(error, Snooze) and (self.is_polling or error is not self.stop):
-                self.effects.record_snooze()
+
+    def _end_returned(self) -> None:
+        if self.cleanup.is_cleanup_job:
+            self.cleanup.check_complete()
+        elif not self.root.live_tasks:  # A background task may not have replayed all its calls.
+            path_checks.check_return(self, self._run.job)
+
+    def _end_suspended(self, error: Park | Snooze, is_parking: bool) -> None:
+        path_checks.check_transaction(self)  # That of a middleware is still open.
+        if is_parking and not self.cleanup.is_requested:
+            path_checks.check_park(self)
+        if self.effects and isinstance(error, Snooze) and (self.is_polling or error is not self.stop):
+            self.effects.record_snooze()
+        self.cleanup.mark_suspension()
 
     def diverge(self, problem: str, cure: str) -> None:
         """Report a divergence or, with ``STRICT_REPLAY``, stop the run by raising. This does not block."""
-        self.divergences.add(f"{problem} {cure}")
-        if self.is_strict:
-            job_id = self._run.job.id
-            self.stop = ReplayDiverged(f"Job {job_id} diverged from its step history. {problem} {cure}")
-            raise self.stop
+        try:
+            self.steps.divergences.add(problem, cure)
+        except ReplayDiverged as error:
+            self.stop = error
+            raise
 
     def _save_divergences(self) -> None:
-        if self.divergences.has_unsaved and not (self.is_strict or self.steps.is_read_only):
+        if self.steps.divergences.has_unsaved:
             with self._run.uninterrupted(), self._lock:
-                self.steps.retry(self.divergences.save)
+                self.steps.retry(self.steps.divergences.save)
 
     def close(self) -> None:
         """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
         self._deferred, self.caught, self.recorded_errors = {}, [], []
-        self.effects = None
+        self.effects = self.handled = None
         self.stop = self.stop and LeaseLost()
 
     @block
@@ -177,18 +209,42 @@ class Calls:
         except (Park, Snooze, Blocked) as suspension:
             if is_direct:
                 self.stop = self.stop or suspension
+            if not isinstance(suspension, Blocked | SimulatedCrash):
+                path_checks.check_transaction(self)
             raise
+        self.simulate_crash()
 
-    def begin_call(self) -> None:
-        """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
+    def simulate_crash(self, before: str = "") -> None:
+        """Let a test end the run after its latest record, or ``before`` a step's function. This does not block."""
+        if (
+            (should_crash := self._services.should_crash) is None
+            or self.stop
+            or self.steps.is_cancel_requested
+        ):
+            return
+        last = next(reversed(self.history.steps), "")
+        is_new = before or not self.history.is_loaded(last)
+        if last and is_new and should_crash(f"before {before}" if before else f"after {last}"):
+            self.mark_caught_before_parking()
+            self.stop = SimulatedCrash(self._services.clock.now())
+            raise self.stop
+
+    def check_suspended(self) -> None:
+        """Like ``check_stop()``, but remember that a cleanup job must make the call if the job is cancelled."""
         if isinstance(self.stop, Park | Snooze | Blocked):
             self.cleanup.note_refusal(self.frame)
         self.check_stop()
+
+    def begin_call(self) -> None:
+        """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
+        self.check_suspended()
+        self.begun += 1
         for function in self.effects.before_call if self.effects else ():
             function()
-        if self.cleanup.begin_call():
+        self.cleanup.begin_call()
+        for name in self.cleanup.find_markers(self.frame):
             marker = DeferredRecord(
-                name=NEEDED, error=None, header=Header(), value=None, frame=self.root, other_tasks=()
+                name=name, error=None, header=Header(), value=None, frame=self.root, other_tasks=()
             )
             self.caught.append(marker)
         if not self._deferred:
@@ -210,6 +266,7 @@ class Calls:
         """Keep ``finally`` blocks and exception handlers from running steps while the job is stopping."""
         if self.stop is not None:
             raise self.stop
+        self.steps.divergences.check()
 
     def defer_record(
         self,
@@ -246,6 +303,10 @@ class Calls:
         for record in list(self._deferred):
             if record.get_task_outcome() != "raised":
                 self._mark_caught(record)
+
+    def record_now(self, record: DeferredRecord) -> None:
+        self._mark_caught(record)
+        self.record_caught()
 
     def _mark_caught(self, record: DeferredRecord) -> None:
         # A later run can only repeat a cancellation if it also sees the failure that may have caused it.
@@ -301,6 +362,7 @@ class Calls:
         """Return the frame of a ``ctx.step()`` call. A failed step that is repeated continues to count."""
         check_step_name(name)
         outer, name = self.frame, self.qualify(name)
+        handlers.note_call(self, name, is_named=True)
         frame = Frame(outer=outer, path=name, parents=(*outer.parents, name), step=outer.step)
         return self.named_frames.setdefault(name, frame)
 

@@ -8,25 +8,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import count, takewhile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from uuid import uuid4
 
 from django_belay.contract.job import JSON
+from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.index import RUN_DEPENDENT
-from django_belay.engine.durable.waits.base import in_branch
+from django_belay.engine.legacy import matching as legacy
 from django_belay.engine.run import Run
+from django_belay.records.cleanup import REACHED
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
     AWAIT,
     EFFECTS,
     HIDDEN_STEPS,
     MESSAGE_SIGNAL,
+    PATCH,
     RETRY,
     SNOOZED,
 )
-from django_belay.records.step_history import Header, read_value, without_until
+from django_belay.records.step_history import VERSION, Header, read_value, without_until
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls, DeferredRecord
@@ -35,6 +38,16 @@ if TYPE_CHECKING:
 RESULTS_PER_RECORD = 2_000
 #: The most results to hold in memory between two durable calls. Later runs repeat the other calls.
 MAX_UNRECORDED = 100_000
+# The records that a deployment can add without moving the job to another point.
+_NOT_POINTS = (*RUN_DEPENDENT, *HIDDEN_STEPS, PATCH)
+
+
+class Held(NamedTuple):
+    """A skipped call whose data has changed, and what to do if the run leaves the path that recorded it."""
+
+    call: str
+    release: Callable[[], object]
+    is_concurrent: bool
 
 
 class SideEffects:
@@ -44,7 +57,9 @@ class SideEffects:
         last_snooze: The name of the record that marks the job's latest snooze, if any.
         has_keys: Whether the run has derived keys from its calls, which must change after a snooze.
         replies: Whether each reply that the job has made is recorded. The next wait for a message lists them.
-        held: A call that differs from its record, a function that makes it, and whether tasks ran beside it.
+        held: The skipped calls that may still have to be made. A later one replaces one with the same key.
+        saved: For each recorded enqueue, signal or message, the fingerprint of the model saved before it, if any.
+        searched: The frames and kinds whose enqueues a crashed run has not made under a former identity.
         before_call: Functions to call at the start of each durable call. They must not block.
     """
 
@@ -56,9 +71,15 @@ class SideEffects:
         self._record: DeferredRecord | None = None
         self._unrecorded = 0
         self.last_snooze = ""
-        self.has_keys = self.has_warned = False
+        self.has_keys = False
+        self.searched: set[tuple[str, str]] = set()
+        self.saved: dict[str, str | None] = {}
+        # By the index of its record: each frame's enqueues, signals and messages that this run has not repeated,
+        # and the new call that the run made at the same place.
+        self._unmatched: dict[int, tuple[str, set[str]]] = {}
+        self._replaced: dict[int, tuple[str, set[str]]] = {}
         self.replies: dict[str, bool] = {}
-        self.held: tuple[str, Callable[[], None], bool] | None = None
+        self.held: dict[str, Held] = {}
         self.before_call: list[Callable[[], None]] = []
 
     @property
@@ -68,15 +89,23 @@ class SideEffects:
 
     def find(self, content: str) -> tuple[str, list[JSON]]:
         """Count a call with this content, and return its name and the results that are recorded for it."""
+        names, found = self.find_any([content])
+        return names[0], found
+
+    def find_any(self, identities: Sequence[str]) -> tuple[list[str], list[JSON]]:
+        """Count a call under each of its identities. Return its recorded name and results, or all its names."""
         self.read_records()
         while True:
-            call = fingerprint(self._calls.local_name(content))
-            keys = takewhile(self._results.__contains__, (f"{call}:{number}" for number in count()))
-            found = [self._results[key][0] for key in keys]
-            # In a task or a branch, the next record may belong to another one.
-            is_concurrent = self._calls.root.live_tasks or self._calls.frame.is_task or in_branch.get()
-            if not found or is_concurrent or not self._is_past(call):
-                return call, found
+            names = [fingerprint(self._calls.local_name(identity)) for identity in dict.fromkeys(identities)]
+            if (call := next((name for name in names if f"{name}:0" in self._results), None)) is None:
+                return names, []
+            if path_checks.is_concurrent(self._calls) or not self._is_past(call):
+                break
+        index = self._results[f"{call}:0"][1]
+        if entry := self._unmatched.get(index) or self._replaced.get(index):
+            entry[1].discard(call)
+        keys = takewhile(self._results.__contains__, (f"{call}:{number}" for number in count()))
+        return [call], [self._results[key][0] for key in keys]
 
     def read_records(self) -> None:
         with self._run.uninterrupted(), self._calls.numbering_lock:
@@ -85,12 +114,19 @@ class SideEffects:
             for index, name in enumerate(self._names[start:], start):
                 self._unrecorded = 0
                 if name.startswith(SNOOZED):
-                    self._results, self.last_snooze = {}, name
+                    self._results, self._unmatched, self.last_snooze = {}, {}, name
                 elif name.startswith(EFFECTS):
-                    unfinished = (results := read_value(steps[name])).pop("unfinished")
-                    self._results |= {key: (result, index, unfinished) for key, result in results.items()}
+                    self._read_record(index, read_value(steps[name]))
                 elif name.startswith(f"{AWAIT}{MESSAGE_SIGNAL}:"):
                     self.replies |= dict.fromkeys(read_value(steps[name]).get("replies", ()), True)
+
+    def _read_record(self, index: int, results: dict[str, JSON]) -> None:
+        unfinished = results.pop("unfinished")
+        frame, sends = results.pop("sends", None) or ("", legacy.list_enqueues(results))
+        self._results |= {key: (result, index, unfinished) for key, result in results.items()}
+        self.saved |= sends
+        if sends and self._calls.history.is_loaded(self._names[index]):
+            self._unmatched[index] = frame, set(sends)
 
     def _is_past(self, call: str) -> bool:
         """Return whether the run has made the durable call that followed a recorded call."""
@@ -100,7 +136,19 @@ class SideEffects:
                 return without_until(name) in self._calls.history.used
         return False
 
-    def begin(self, call: str) -> Callable[..., None]:
+    def check_new(self, description: str, *, in_transaction: bool) -> None:
+        """Report an enqueue, signal or message without a record, if an earlier run did something else here."""
+        calls, path = self._calls, find_frame(self._calls.frame).path
+        if not (in_transaction or self.last_snooze):  # A rollback or a snooze explains the missing record.
+            path_checks.check_new_call(calls, description)
+        for index, (frame, sends) in list(self._unmatched.items()):
+            if frame != path:
+                continue
+            self._unmatched.pop(index, None)
+            if sends and (path_checks.is_concurrent(calls) or not self._is_past(min(sends))):
+                self._replaced[index] = description, sends
+
+    def begin(self, call: str, *, is_send: bool = False, saved: str | None = None) -> Callable[..., None]:
         """Start a call that no earlier run has recorded, and return a function to call with its results."""
         calls, frame = self._calls, find_frame(self._calls.frame)
 
@@ -110,39 +158,74 @@ class SideEffects:
                 for number, result in enumerate(results):
                     record = self._record
                     is_open = record and record.frame is frame and calls.is_deferred(record) and not error
-                    if not (record and is_open and len(record.value) <= RESULTS_PER_RECORD):
-                        value = {"unfinished": sorted(calls.named_frames.keys() - calls.history.steps.keys())}
+                    if not (record and is_open and len(record.value) - 2 < RESULTS_PER_RECORD):
+                        unfinished = sorted(calls.named_frames.keys() - calls.history.steps.keys())
+                        value = {"unfinished": unfinished, "sends": [frame.path, {}]}
                         header = Header(parents=frame.parents)
                         record = calls.defer_record(EFFECTS + uuid4().hex, header, value, error, frame)
                     self._record, record.value[f"{call}:{number}"] = record, result
+                    if is_send and number == 0:
+                        record.value["sends"][1][call] = saved
 
         return remember if self._unrecorded < MAX_UNRECORDED else lambda *_: None
 
-    def release(self) -> None:
-        """Make the held call, unless the run has followed the path of the one that recorded it. This blocks."""
-        held, self.held = self.held, None
-        if held and not self._run.is_interrupted:
-            call, make, is_concurrent = held
-            with self._run.engine():
-                if not self._is_past(call) or (is_concurrent and any(self._calls.history.unused())):
-                    make()
+    def hold(self, key: str, call: str, release: Callable[[], object]) -> None:
+        self.held[key] = Held(call, release, bool(self._calls.root.live_tasks))
 
-    def get_restart_point(self) -> str | None:
+    @property
+    def is_unsettled(self) -> bool:
+        return bool(self.held or self._replaced)
+
+    def settle(self) -> None:
+        """Decide on held and replaced calls, now that the run has replayed what it will. This blocks."""
+        calls, held, self.held = self._calls, self.held, {}
+        self.read_records()
+        with self._run.engine():
+            for call, release, is_concurrent in held.values():
+                if not self._is_past(call) or (is_concurrent and any(calls.history.unused())):
+                    release()
+        self.check_replaced()
+
+    def check_replaced(self) -> None:
+        """Report a call that took the place of a recorded one, if the run has continued on the same path."""
+        calls = self._calls
+        for index, (description, sends) in list(self._replaced.items()):
+            is_replayed = calls.history.is_replayed or not calls.root.live_tasks
+            if sends and is_replayed and self._is_past(min(sends)):
+                self._replaced.pop(index, None)
+                calls.diverge(
+                    f"It made {description} where an earlier run made a different call.", path_checks.CURE
+                )
+
+    def record_latest(self) -> None:
+        """Record the latest call without waiting for another durable call. This blocks."""
+        if self._record:
+            self._calls.record_now(self._record)
+
+    def list_restart_points(self) -> list[str]:
         """Identify this point of the job, so that the run after a crash can find a job that it did not record.
 
-        Return ``None`` for a job that has made no durable call or that polls. The point changes with each failure.
+        Further items identify it as earlier releases did. The point changes with each failure. A job that has
+        made no durable call, or that polls, has none.
         """
-        job = self._run.job
-        last = next((name for name in reversed(self._names) if not name.startswith(RUN_DEPENDENT)), None)
-        if self.last_snooze or not (last or self._calls.frame.parents):
-            return None
-        self.has_keys, frame = True, find_frame(self._calls.frame)
-        if any(outer.is_task for outer in frame.chain()):  # Other tasks may have recorded more since.
-            retries = tuple(f"{RETRY}{step}:" for step in frame.parents)
-            last = next((name for name in reversed(self._names) if name.startswith(retries)), None)
+        job, frame = self._run.job, find_frame(self._calls.frame)
+        if self.last_snooze or not (frame.parents or self._find_last(RUN_DEPENDENT)):
+            return []
+        self.has_keys = True
         errors = job.errors if isinstance(job.errors, list) else []
         failures = [one for one in errors if not isinstance(one, dict) or one.get("error") != "lease_expired"]
-        return fingerprint([job.id, job.inserted_at, last, failures[-1:]])
+        last, former = self._find_last(_NOT_POINTS), self._find_last((*RUN_DEPENDENT, REACHED))
+        if any(outer.is_task for outer in frame.chain()):  # Other tasks may have recorded more since.
+            retries = tuple(f"{RETRY}{step}:" for step in frame.parents)
+            last = former = next((name for name in reversed(self._names) if name.startswith(retries)), None)
+        # An import into the journal rounds the insertion time.
+        point = fingerprint([job.id, int(job.inserted_at.timestamp()), last, failures[-1:]])
+        if self._run.is_first or self._calls.history.version == VERSION:
+            return [point]
+        return [point, legacy.get_restart_point(job, former, failures[-1:])]
+
+    def _find_last(self, ignored: tuple[str, ...]) -> str | None:
+        return next((name for name in reversed(self._names) if not name.startswith(ignored)), None)
 
     def record_snooze(self) -> None:
         """Make later runs ignore the calls so far. This blocks."""

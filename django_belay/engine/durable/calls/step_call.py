@@ -16,6 +16,7 @@ from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
+from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
 from django_belay.engine.durable.history.fingerprints import fingerprint
@@ -76,6 +77,7 @@ class StepCall:
         self._inner_header = Header(
             parents=(*outer.parents, name), call=name, position=position, arguments=arguments
         )
+        handlers.note_call(calls, name)
         self._number = 1
         while self._steps.find(f"{RETRY}{name}:{self._number}"):
             self._number += 1
@@ -275,6 +277,7 @@ class StepCall:
             self._calls.recorded_errors.append(error := decode_exception(value["error"]))
             raise error
         if self._name not in self._history.steps and (repeat := self._find_repeat()):
+            self._history.used.add(repeat.name)
             return self._decode(envelope.decode(repeat.value))
         recorded = self._steps.look_up(self._name)
         assert recorded is not None
@@ -308,12 +311,10 @@ class StepCall:
         """Record a failed attempt and back off, unless the failure is final."""
         options, services = self._definition.retries, self._attempt.services
         job = replace(self._run.job, attempt=self._number, max_attempts=options.max_attempts or 1)
-        if (
-            self._has_returned
-            or self._calls.stop
-            or self._calls.is_recorded(error)
-            or is_final(error, job, options)
-        ):
+        if self._has_returned or self._calls.stop or is_final(error, job, options):
+            return
+        handlers.check_retry(self._calls, error)
+        if self._calls.is_recorded(error):
             return
         now = services.clock.now()
         delay = delay_after(error, options.backoff or services.options.backoff, job, now=now)

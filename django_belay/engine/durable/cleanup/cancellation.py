@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from inspect import currentframe
 from itertools import chain, takewhile
-from types import FrameType
 from typing import Any, NoReturn
 
 from django_belay._compat.event_loop import list_frames
@@ -22,12 +20,14 @@ from django_belay.contract import envelope
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.calls.frames import Frame, is_handling
+from django_belay.engine.durable.cleanup import stack
 from django_belay.engine.durable.cleanup.cleanup_code import (
     EXIT_METHODS,
     get_package,
     has_cleanup,
     is_unwinding,
 )
+from django_belay.engine.durable.cleanup.progress import find_last_outcome, find_stop
 from django_belay.engine.durable.concurrency.tasks import find_frame, find_owners
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.history.stored_exceptions import decode_exception
@@ -35,10 +35,18 @@ from django_belay.engine.durable.waits.base import Wait
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, Snooze
-from django_belay.records.cleanup import ERROR, NEEDED, STARTED, Cancellation
+from django_belay.records.cleanup import (
+    ERROR,
+    NEEDED,
+    NOT_RESUMABLE,
+    REACHED,
+    STARTED,
+    Cancellation,
+    is_compensating,
+)
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.reserved import CLEANUP, RETRY
-from django_belay.records.step_history import read_value
+from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import NewStep
 
 #: How long a cleanup job waits for a job that was retried at the same moment.
@@ -53,6 +61,7 @@ class Cleanup:
 
     Attributes:
         job: The job whose code is running. In a cleanup job, this is the cancelled one.
+        is_cleanup_job: Whether the run replays a cancelled job.
         is_due: Whether every task is blocked, so that the next one can get ``Cancel``.
         tasks: The tasks that have to unwind before the run ends.
         refused: The markers to record, because the job suspended inside a block with durable cleanup.
@@ -62,11 +71,13 @@ class Cleanup:
         self._run, self._services, self._steps = run, services, steps
         self.job = run.job
         self.reason = CANCEL_REQUESTED
-        self.is_cleanup_job = run.job.kind.startswith(CLEANUP)
+        self.is_cleanup_job = run.job.kind.startswith(CLEANUP) and not is_compensating(run.job)
         self._is_delivered = self.is_due = self.has_started = False
         self.tasks: set[asyncio.Task[Any]] = set()
         self.refused: set[str] = set()
-        self._needs_marker = not (self.is_cleanup_job or steps.is_read_only)
+        self._may_mark = not (run.job.kind.startswith(CLEANUP) or steps.is_read_only)
+        self._markers: set[str] = set()
+        self._stops_at: str | None = None
         # The number of the cancellation, and the records that precede it.
         self._number = Cancellation.latest(run.job.id, run.job.errors).number + 1
         self._before: dict[str, None] = {}
@@ -89,9 +100,9 @@ class Cleanup:
         """Prepare to resume the job, or raise the reason why it cannot resume. This blocks."""
         if self.is_cleanup_job:
             self._load_cancelled_job()
-        elif STARTED in self._steps.history.steps:
+        elif not self._steps.history.steps.keys().isdisjoint(NOT_RESUMABLE):
             raise Fail(
-                "The job ran its cleanup after it was cancelled, so it cannot continue. "
+                "The job ran its cleanup, so it cannot continue. "
                 "Fork it from the first step that the cleanup undid."
             )
         else:
@@ -114,6 +125,8 @@ class Cleanup:
         match job.errors:
             case [*_, {"reason": str(reason)}]:
                 self.reason = reason
+        if (stop := find_stop(job, steps)) is not None:
+            self._stops_at, steps = steps[stop].name, steps[:stop]
         # A step that was backing off gets Cancel at once.
         before = takewhile(lambda step: step.name != STARTED, steps)
         dropped = {step.name for step in before if step.name.startswith(RETRY)}
@@ -122,26 +135,71 @@ class Cleanup:
         self._run.prefetched_steps = [*steps, *retry(lambda: storage.get_steps(own.id))]
         self.job = replace(job, attempt=own.attempt, max_attempts=own.max_attempts)
 
-    def begin_call(self) -> bool:
-        """Note the start of a durable call, and return whether to record ``NEEDED`` before it."""
+    def begin_call(self) -> None:
+        """Note the start of a durable call."""
         steps = self._steps
         if self.is_requested:
             self.check_abandoned()
             self._is_delivered, steps.defers_cancel = self.is_delivered, not self.is_cleanup_job
             _is_handling.set(is_handling((Cancel, asyncio.CancelledError) if self.is_delivered else Cancel))
-        elif self._needs_marker:
-            if not steps.defers_cancel and has_cleanup(self._run.definition.function):
-                with self._run.engine():
-                    if steps.history.is_replaying():  # A replay relies on which record is the last.
-                        return False
-                self._needs_marker, steps.defers_cancel = False, True
-                return True
-            self._needs_marker = False
-        return False
+
+    def find_markers(self, frame: Frame) -> list[str]:
+        """Return the ``NEEDED`` records to write before a durable call, if the code around it has cleanup."""
+        if self.is_requested or not self._may_mark:
+            return []
+        depth, may_declare = stack.examine(frame)
+        self._steps.defers_cancel |= may_declare
+        if depth is None and not has_cleanup(self._run.definition.function):
+            return []
+        self._steps.defers_cancel = True
+        wanted = {NEEDED, *(f"{NEEDED}:{step}" for step in frame.parents[: depth or 0])} - self._markers
+        with self._run.engine():
+            history = self._steps.history
+        if not wanted or history.is_replaying():  # A replay relies on which record is the last.
+            return []
+        self._markers |= wanted
+        return sorted(name for name in wanted if name not in history.steps)
+
+    @property
+    def marks_progress(self) -> bool:
+        """Whether a cleanup job may need to know which calls this run has reached."""
+        return self._may_mark and NEEDED in self._steps.history.steps
+
+    def mark_step(self, frame: Frame) -> None:
+        """Record that the job has reached a step, and whether that is cleanup code. This blocks."""
+        self.mark(REACHED + frame.path, self.is_caller(frame))
+
+    def mark_suspension(self) -> None:
+        """Record that the job has reached a wait or a snooze, if that has left no record. This blocks."""
+        if self._steps.defers_cancel and self.marks_progress:
+            steps = list(self._steps.history.steps.values())
+            if find_last_outcome(steps) is not None:
+                self.mark(f"{REACHED}{len(steps)}")
+
+    def mark(self, name: str, value: bool | None = None) -> None:
+        if self._may_mark and not self._run.definition.extension:  # An extension decides on its own retries.
+            with self._run.engine():
+                self._record(name, value)
+
+    def check_complete(self) -> None:
+        """Report a cleanup job that may have missed some of the cancelled job's handlers."""
+        divergences, cure = (
+            self._steps.divergences,
+            "Check what is left to undo, and use ctx.on_abort() instead.",
+        )
+        if call := self._stops_at:
+            divergences.add(
+                f"It was cancelled in the code after {call!r}, so its cleanup had to stop before that call.",
+                cure,
+            )
+        elif call := self._steps.history.find_unreached():
+            divergences.add(f"Its cleanup did not reach {call!r}, which the cancelled job reached.", cure)
+        elif not (self._is_delivered or self.has_started or STARTED in self._steps.history.steps):
+            divergences.add("Its cleanup did not reach the call at which it was cancelled.", cure)
 
     def note_refusal(self, frame: Frame) -> None:
         """Note a durable call that was refused because the job is suspending."""
-        if not self.is_cleanup_job and (sys.exception() is not None or self.is_caller(frame)):
+        if self._may_mark and (sys.exception() is not None or self.is_caller(frame)):
             self.refused.update([NEEDED], (f"{NEEDED}:{step}" for step in frame.parents))
 
     def is_caller(self, frame: Frame) -> bool:
@@ -150,7 +208,7 @@ class Cleanup:
             return True
         package = get_package(self._run.definition.function)
         owners = [list(list_frames(task.get_coro())) for task in find_owners(frame)]
-        own = [*_list_stack(), *chain(*owners[:1])]
+        own = [*stack.list_own_frames(), *chain(*owners[:1])]
         # An outer task is also leaving a block while its TaskGroup does ordinary work.
         is_leaving = any(caller.f_code.co_name in EXIT_METHODS for caller in own)
         # Once the job has got Cancel, an outer task may be unwinding although this one started earlier.
@@ -159,7 +217,9 @@ class Cleanup:
 
     def holds_cleanup(self, step: str, function: Callable[..., Any]) -> bool:
         """Return whether an unfinished step must run again, because the job was cancelled inside its cleanup."""
-        if not any(name in self._before for name in self._steps.history.nested_in(step)):
+        if step == self._stops_at or not any(
+            name in self._before for name in self._steps.history.nested_in(step)
+        ):
             return False
         return f"{NEEDED}:{step}" in self._before or has_cleanup.__wrapped__(function)
 
@@ -185,7 +245,7 @@ class Cleanup:
 
     @property
     def must_start(self) -> bool:
-        return not self.has_started and (self.is_delivered or self.is_cleanup_job)
+        return not self.has_started and (self.is_cleanup_job or (self.is_delivered and self._may_mark))
 
     def start(self) -> None:
         """Record that the cleanup is about to undo the job's work, so that a retry cannot continue. This blocks."""
@@ -216,9 +276,9 @@ class Cleanup:
             if is_done and NEEDED in self._steps.history.steps:
                 self._steps.record(Cancellation(self.job.id, self._number).handled_step, None)
 
-    def _record(self, name: str) -> None:
+    def _record(self, name: str, value: bool | None = None) -> None:
         if name not in self._steps.history.steps:
-            self._steps.record(name, None)
+            self._steps.record(name, Header().wrap(value))
 
 
 class CancelWait(Wait[NoReturn]):
@@ -258,11 +318,3 @@ class CancelWait(Wait[NoReturn]):
 
 class TaskCancel(Cancel, asyncio.CancelledError):
     """The ``Cancel`` of a task that another task has cancelled while unwinding."""
-
-
-def _list_stack() -> Iterator[FrameType]:
-    """Yield the job's Python frames in this thread."""
-    caller = currentframe()
-    while caller is not None and caller.f_globals.get("__name__") != "django_belay.engine.execution.runner":
-        yield caller
-        caller = caller.f_back

@@ -1,4 +1,8 @@
-"""Recognize cleanup code from its source, because a killed or suspended job never reaches its handlers."""
+"""Recognize ``finally`` blocks and other cleanup code from the source, for programs without ``ctx.on_abort()``.
+
+Released programs rely on two things that no run shows: a job that is killed in a ``try`` block gets a cleanup job,
+and a cancellation does not interrupt a ``finally`` block.
+"""
 
 from __future__ import annotations
 

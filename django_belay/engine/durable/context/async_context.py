@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
@@ -11,7 +12,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
 from django_belay.contract.job import JSON, Job
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls import recorded_time
 from django_belay.engine.durable.calls.child_calls import ChildCall
+from django_belay.engine.durable.cleanup.compensations import Compensation, declare
 from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.durable.context.sync_context import get_context
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
@@ -113,6 +116,14 @@ class AsyncJobContext(DeprecatedAsyncMethods):
 
         calls.begin_call()
         return await coordinator.run_step(frame.path, body)
+
+    async def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
+        """Store a call that runs if the job is cancelled or fails for good. See ``JobContext.on_abort()``."""
+        return await self._attempt.call_durable(partial(declare, self._attempt, step, args, kwargs))
+
+    async def now(self) -> datetime:
+        """Return the time at which the job first reached this call. See ``JobContext.now()``."""
+        return await self._attempt.call_durable(partial(recorded_time.now, self._attempt, sys._getframe(1)))
 
     async def wait_signal(
         self,

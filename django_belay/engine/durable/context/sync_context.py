@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, MutableMapping
 from datetime import datetime, timedelta
 from functools import partial
@@ -12,9 +13,10 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import STEER_SIGNAL
 from django_belay.engine.debits import Debits
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import continuation, events
+from django_belay.engine.durable.calls import continuation, events, path_checks, recorded_time
 from django_belay.engine.durable.calls.child_calls import ChildCall
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
+from django_belay.engine.durable.cleanup.compensations import Compensation, declare
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.waits import messages, signal_waits
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
@@ -113,6 +115,27 @@ class JobContext(DeprecatedMethods):
                 return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
 
         return attempt.run_step(frame.path, body)  # type: ignore[no-any-return]
+
+    def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
+        """Store a call that runs if the job is cancelled or fails for good. The newest call runs first.
+
+        Args:
+            step: A ``@step`` function that is defined at the top level of a module.
+            *args: Positional arguments for the function, of the types that jobs accept.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            An object whose ``withdraw()`` method removes the call.
+
+        Raises:
+            ConfigurationError: Another worker could not find ``step``, or it has an unsupported annotation.
+            InvalidInput: An argument is invalid.
+        """
+        return declare(self._attempt, step, args, kwargs)
+
+    def now(self) -> datetime:
+        """Return the time, in UTC, at which the job first reached this call. Use it to compute a deadline."""
+        return recorded_time.now(self._attempt, sys._getframe(1))
 
     def wait_signal(
         self,
@@ -252,7 +275,7 @@ class JobContext(DeprecatedMethods):
 
         Child jobs can start immediately. They use their own options, such as queue, priority and budget,
         rather than the parent's, but count toward a budget that has ``include_children``. Later runs return
-        the recorded ids and ignore ``inputs``, so compute inputs that can change in a step.
+        the recorded ids and report different ``inputs`` as a divergence, so compute them in a step.
 
         Args:
             name: A name that is unique among the job's spawns.
@@ -265,6 +288,7 @@ class JobContext(DeprecatedMethods):
             InvalidInput: An input is invalid. No child job is enqueued.
             PayloadTooLarge: An input exceeds ``MAX_INPUT_BYTES``. No child job is enqueued.
             ConfigurationError: ``job`` has the ``unique`` option.
+            StepReused: The run has used the name for a different spawn.
             SpawnChanged: An interrupted attempt started this spawn with more inputs.
         """
         return ChildJobs(self._attempt).spawn(name, job, inputs)
@@ -374,8 +398,11 @@ class JobContext(DeprecatedMethods):
         wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
         snooze = Snooze(self._attempt.services.clock.now() + max(wait, timedelta(0)))
         calls = self._attempt.calls
+        if calls.cleanup.is_cleanup_job and not calls.cleanup.is_delivered:
+            calls.cleanup.deliver()
         if calls.stop is None:
             calls.stop, calls.is_polling = snooze, True
+            path_checks.check_transaction(calls)
         raise snooze
 
     def __repr__(self) -> str:

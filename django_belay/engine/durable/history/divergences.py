@@ -6,28 +6,41 @@ from django_belay.contract.names import job_scope
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import ReplayDiverged
 from django_belay.records.divergences import MAX_DIVERGENCES, read_divergences
 from django_belay.records.reserved import DIVERGED, DIVERGED_SCOPE
 
 
 class Divergences:
-    """The divergences of one run. Their descriptions name calls, but never contain arguments or results."""
+    """The divergences of one run. Their descriptions name calls, but never contain arguments or results.
 
-    def __init__(self, run: Run, services: Services) -> None:
-        self._run, self._services = run, services
+    Attributes:
+        is_strict: Whether a divergence fails the job. A read-only replay only collects them.
+    """
+
+    def __init__(self, run: Run, services: Services, *, is_read_only: bool) -> None:
+        self._run, self._services, self._is_read_only = run, services, is_read_only
+        self.is_strict = services.options.strict_replay and not is_read_only
         self.found: list[str] = []
         self._saved = 0
 
-    def add(self, text: str) -> None:
-        if text not in self.found and len(self.found) < MAX_DIVERGENCES:
+    def add(self, problem: str, cure: str) -> None:
+        if (text := f"{problem} {cure}") not in self.found and len(self.found) < MAX_DIVERGENCES:
             self.found.append(text)
+        self.check()
+
+    def check(self) -> None:
+        """Raise ``ReplayDiverged`` if the run must fail, even if the job's code has caught that before."""
+        if self.is_strict and self.found:
+            raise ReplayDiverged(f"Job {self._run.job.id} diverged from its step history. {self.found[0]}")
 
     @property
     def has_unsaved(self) -> bool:
-        return self._saved < len(self.found)
+        return self._saved < len(self.found) and not (self.is_strict or self._is_read_only)
 
     def read_stored(self) -> list[str]:
-        return read_divergences(self._services.storage.find_signal([job_scope(self._run.job.id)], DIVERGED))
+        signal = self._services.storage.find_signal([job_scope(self._run.job.id)], DIVERGED)
+        return read_divergences(signal and signal.payload)
 
     def save(self) -> None:
         """Store and log those that no earlier run of the job has reported. This blocks."""

@@ -11,16 +11,21 @@ from django_belay.contract.names import is_reserved
 from django_belay.engine.telemetry import worker_log
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
+    AWAIT,
+    CALLED,
     CHILDREN_WAIT,
     EFFECTS,
     FAILED,
+    MESSAGE_SIGNAL,
     NESTED,
+    SPAWN_INPUT,
+    STARTED,
     WOKE,
     Place,
     Trait,
     select,
 )
-from django_belay.records.step_history import Header, described_steps, read_header, without_until
+from django_belay.records.step_history import Header, described_steps, read_header, read_value, without_until
 
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
@@ -54,6 +59,8 @@ class History:
         self._sequence: list[str] = []
         self.placed: dict[str, tuple[str, int]] = {}
         self.position = self._observed = 0
+        # The records that every later run must reach, each with the name of its call. The next one is last.
+        self._expected: list[tuple[str, str]] = []
         self.version: int | None = None
         for step in steps:
             self._index(step, header := read_header(step))
@@ -65,6 +72,9 @@ class History:
                 self.unreached[header.position].add(header.call)
                 if header.arguments is not None:
                     self.calls[header.position] = header
+            if call := _get_expected_call(step, header):
+                self._expected.append((step.name, call))
+        self._expected.reverse()
         self._loaded = dict.fromkeys(self.steps)
         if self.placed:
             self._sequence.sort(key=self._get_sort_key)
@@ -157,6 +167,21 @@ class History:
             names = [name for call in self.nested_in(parent) for name in (call, f"{call}:until")]
         return (name for name in names if name in self._loaded and self._is_unused_call(name))
 
+    def find_unreached(self, parent: str | None = None) -> str | None:
+        """Return the first recorded ``@step`` call, spawn or message that this run has not reached.
+
+        Other records may stay unread: a loop that polls can end at once, and ``ctx.step()`` matches by name.
+        """
+        while self._expected and self._is_reached(*self._expected[-1]):
+            self._expected.pop()
+        for name, call in reversed(self._expected):
+            if (parent is None or name in self._nested.get(parent, ())) and not self._is_reached(name, call):
+                return call
+        return None
+
+    def _is_reached(self, name: str, call: str) -> bool:
+        return name in self.used or STARTED + call in self.used or name in self._inside_finished
+
     def _is_unused_call(self, name: str) -> bool:
         is_call = not is_reserved(name) or (name.startswith(_CALLS) and not name.startswith(CHILDREN_WAIT))
         return is_call and without_until(name) not in self.used
@@ -168,10 +193,15 @@ class History:
 
     def is_replaying(self) -> bool:
         """Like ``has_later_calls()``, but ignore the records that the job's code does not look up in order."""
-        for name in reversed(self._sequence):
-            if not is_reserved(name) or name.startswith(_CALLS):
-                return name in self._loaded and without_until(name) not in self.used
-        return False
+        name = self.get_last_call()
+        return name in self._loaded and without_until(name) not in self.used
+
+    def get_last_call(self) -> str:
+        """Return the name of the last record that stands for a call, or an empty string."""
+        calls = (
+            name for name in reversed(self._sequence) if not is_reserved(name) or name.startswith(_CALLS)
+        )
+        return next(calls, "")
 
     def iter_before(self, name: str) -> Iterator[str]:
         """Yield the names of the earlier runs' records that precede this one, nearest first."""
@@ -182,3 +212,12 @@ class History:
         """Treat records that have no links as part of a step."""
         self.linked.update(names)
         self._nested[parent].update(dict.fromkeys(names))
+
+
+def _get_expected_call(step: Step, header: Header | None) -> str | None:
+    if header and header.arguments is not None:
+        return header.call
+    if step.name.startswith((CALLED, SPAWN_INPUT)):
+        return step.name.removeprefix(CALLED).removeprefix(SPAWN_INPUT)
+    is_message = step.name.startswith(f"{AWAIT}{MESSAGE_SIGNAL}:") and "payload" in read_value(step)
+    return step.name if is_message else None

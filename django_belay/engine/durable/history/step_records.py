@@ -13,6 +13,7 @@ from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.engine.durable.history import budgets
+from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.outage import retry_during_outage
 from django_belay.engine.run import Run
@@ -24,9 +25,6 @@ from django_belay.records.step_history import Header, read_header
 from django_belay.storage.base import NewStep, StepWritten, Storage
 
 T = TypeVar("T")
-
-# Marks a step name whose reuse has already been logged.
-_WARNED = object()
 
 
 class StepRecords:
@@ -43,6 +41,7 @@ class StepRecords:
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         self._run = run
         self._services = services
+        self.divergences = Divergences(run, services, is_read_only=self.is_read_only)
         self._history: History | None = None
         self._load_lock = threading.Lock()
         self.write_lock = threading.RLock()
@@ -107,25 +106,23 @@ class StepRecords:
         return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
 
     def track_name(self, name: str) -> None:
-        """Track a step name. If the run has used it before, warn or, with ``STRICT_STEPS``, raise."""
+        """Track a step name. If the run has used it before, report that or, with ``STRICT_STEPS``, raise."""
         marker = object()
         # setdefault() is atomic, so reuse by concurrent steps is detected too.
-        earlier = self._used.setdefault(name, marker)
-        if earlier is marker or earlier is _WARNED:
+        if self._used.setdefault(name, marker) is marker:
             return
         if self._services.options.strict_steps:
             raise StepReused(
                 f"Job {self._run.job.id} used the step name {name!r} twice in one run, so the second step "
-                "would return the first step's result. Give each step a unique name, or set "
-                'BELAY["STRICT_STEPS"] = False to log a warning instead.'
+                "would return the first step's result. Give each step a unique name."
             )
-        self._used[name] = _WARNED
-        worker_log.warning(
-            "Job %s used the step name %r twice in one run; reusing the first step's result.",
-            self._run.job.id,
-            name,
-            extra=job_log_fields(self._run.job),
+        self.divergences.add(
+            f"It used the step name {name!r} twice in one run, and got the first step's result.",
+            "Give each step a unique name.",
         )
+
+    def is_tracked(self, name: str) -> bool:
+        return name in self._used
 
     def untrack_name(self, name: str) -> None:
         """Allow a failed step to be retried under the same name in this run."""

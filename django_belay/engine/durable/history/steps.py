@@ -124,11 +124,15 @@ class Steps(StepCosts):
         """
         if not self._cost_errors:
             return
-        is_open = any(
-            self._uncommitted[name] and not self._is_rolled_back(name) for name in list(self._rollbacks)
-        )
-        if not is_open or (len(self._cost_errors) > 1 and budgets.has_budget(self._run.job)):
+        if not self.find_uncommitted() or (len(self._cost_errors) > 1 and budgets.has_budget(self._run.job)):
             raise self._cost_errors[0]
+
+    def find_uncommitted(self) -> str | None:
+        """Return a finished step that wrote in a transaction which is still open."""
+        names = list(self._rollbacks)
+        return next(
+            (name for name in names if self._uncommitted[name] and not self._is_rolled_back(name)), None
+        )
 
     def record_result(self, spec: StepSpec, value: Any, transactions: Sequence[WatchedTransaction]) -> Any:
         """Record a step's result and cost, and return the value as later runs will read it."""

@@ -150,22 +150,28 @@ def reply(attempt: Attempt, message: Message, value: JSON) -> None:
             effects.replies[call] = False
 
 
-def send_once(attempt: Attempt, content: str, send: Callable[[str], T], skip: Callable[[str], T]) -> T:
+def send_once(
+    attempt: Attempt, description: str, content: str, send: Callable[[str], T], skip: Callable[[str], T]
+) -> T:
     """Call ``send``, or ``skip`` if an earlier run has recorded this call. Both receive an idempotency key."""
-    attempt.calls.check_stop()
+    attempt.calls.check_suspended()
     effects, watch = attempt.effects, attempt.services.hooks.watch_transactions
     call, found = effects.find(content)
-    key, remember, effects.has_keys = effects.last_snooze + call, effects.begin(call), True
+    key, remember, effects.has_keys = effects.last_snooze + call, effects.begin(call, is_send=True), True
     if found and found[0]:
         raise NoRecipient(found[0])
-    if found or attempt.steps.is_read_only:
+    if found:
+        return skip(key)
+    transactions = watch() if watch else ()
+    effects.check_new(description, in_transaction=bool(transactions))
+    if attempt.steps.is_read_only:
         return skip(key)
     try:
         value = send(key)
     except NoRecipient as error:
         remember([str(error)], error)
         raise
-    if not (transactions := watch() if watch else ()):
+    if not transactions:
         remember([None])
     elif len(transactions) == 1:  # Otherwise, only the key keeps the message from being repeated.
         transactions[0].on_commit(partial(remember, [None]))

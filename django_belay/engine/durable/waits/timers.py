@@ -11,7 +11,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
 from django_belay.engine.durable.waits.base import Wait, as_timeout
 from django_belay.records.reserved import WOKE
-from django_belay.records.step_history import Header
+from django_belay.records.step_history import VERSION, Header
 from django_belay.records.wait_record import parse_utc_timestamp
 
 
@@ -54,7 +54,9 @@ class Sleep(Timer):
         self._header = Header(parents=attempt.calls.frame.parents)
         step = steps.find(self.start)
         # The job may have got past this call under a version that did not repeat sleeps.
-        may_be_old = occurrence > 1 and not attempt.run.definition.is_async
+        may_be_old = (
+            occurrence > 1 and steps.history.version != VERSION and not attempt.run.definition.is_async
+        )
         if step is None and not (may_be_old and steps.history.has_later_calls()):
             step = steps.record_step(self.start, iso(wake_time))
         if step is not None:

@@ -1,0 +1,64 @@
+"""Detect that a run has taken another path than its step history shows."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from django_belay.contract.job import Job
+from django_belay.engine.durable.waits.base import in_branch
+from django_belay.records.fork import failed_steps
+from django_belay.records.reserved import AWAIT, CHILDREN_WAIT
+from django_belay.records.step_history import without_until
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.calls.matching import Calls
+
+CURE = "Read changing values, such as a model's status, a query's results or the time, in a step. Guard a code change with patched()."
+
+
+def is_concurrent(calls: Calls) -> bool:
+    """Return whether the next record may belong to another task or branch than the caller's."""
+    return bool(calls.root.live_tasks) or calls.frame.is_task or in_branch.get()
+
+
+def check_new_call(calls: Calls, call: str) -> None:
+    """Report a call that has no record, although an earlier run got past this point."""
+    parents = calls.frame.parents
+    if not is_concurrent(calls) and (later := calls.history.find_unreached(parents[-1] if parents else None)):
+        calls.diverge(f"It made {call} that its earlier runs did not make before {later!r}.", CURE)
+
+
+def check_park(calls: Calls) -> None:
+    """Report a run that waits at a point that an earlier run got past."""
+    if call := calls.history.find_unreached():
+        calls.diverge(f"It started to wait without reaching {call!r}, which an earlier run reached.", CURE)
+
+
+def check_return(calls: Calls, job: Job) -> None:
+    """Report a run that has returned before the point that an earlier run reached."""
+    if call := calls.history.find_unreached() or _find_skipped_wait(calls) or _find_skipped_retry(calls, job):
+        calls.diverge(f"It returned without reaching {call!r}, which an earlier run reached.", CURE)
+
+
+def _find_skipped_wait(calls: Calls) -> str | None:
+    """Return the signal wait that the job was in. Skipping it to make further calls is a way of polling."""
+    last = calls.history.get_last_call()
+    is_wait = last.startswith(AWAIT) and not last.startswith(CHILDREN_WAIT)
+    return without_until(last) if is_wait and calls.history.is_replaying() else None
+
+
+def _find_skipped_retry(calls: Calls, job: Job) -> str | None:
+    """Return the ``@step`` call in which the last attempt failed. It has no record, but the error names it."""
+    match = re.fullmatch(r"[^/]+#([0-9]+)", next(iter(failed_steps(job)), ""))
+    is_skipped = match and int(match[1]) > calls.root.steps and match[0] not in calls.history.used
+    return match[0] if match and is_skipped else None
+
+
+def check_transaction(calls: Calls) -> None:
+    """Report a suspension that is about to roll back a finished step."""
+    if step := calls.steps.find_uncommitted():
+        calls.diverge(
+            f"It waited inside atomic(), which rolls back the finished step {step!r} and makes it run again.",
+            "End the block before the wait, or move the transaction into the step.",
+        )

@@ -1,0 +1,170 @@
+"""Store the calls of ``ctx.on_abort()``, and run them in a cleanup job once their job has failed or been cancelled."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from inspect import isfunction
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from asgiref.sync import async_to_sync, iscoroutinefunction
+
+from django_belay.contract import envelope
+from django_belay.contract.encryption import decrypt_if_needed, encrypt, is_encrypted
+from django_belay.contract.job import JSON, Step
+from django_belay.contract.state import is_terminal
+from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.cleanup.cancellation import RETRY_DELAY
+from django_belay.engine.run import current_run
+from django_belay.exceptions import Cancel, ConfigurationError, Snooze
+from django_belay.inputs import InputCodec
+from django_belay.records.cleanup import (
+    COMPENSATING,
+    COMPENSATION,
+    DECLARED,
+    WITHDRAWN,
+    Cancellation,
+    list_compensations,
+)
+from django_belay.records.erasure import check_input_not_erased
+from django_belay.records.reserved import CLEANUP
+from django_belay.records.step_history import Header, read_value
+from django_belay.registry import JobDefinition
+from django_belay.storage.base import NewStep
+
+# The name of each @step function that a worker defines without running a job.
+_step_names: WeakKeyDictionary[Callable[..., Any], str] = WeakKeyDictionary()
+
+
+def register_step(function: Callable[..., Any], name: str) -> None:
+    if current_run.get() is None:
+        _step_names[function] = name
+
+
+def _find_step(module: str, name: str) -> Callable[..., Any] | None:
+    """Return the step that a loaded module defines or, if the step has moved, imports."""
+    members = set(map(id, list(getattr(sys.modules.get(module), "__dict__", {}).values())))
+    steps = [step for step, known in list(_step_names.items()) if known == name and id(step) in members]
+    return max(steps, key=lambda step: step.__module__ == module, default=None)
+
+
+@cache
+def _get_codec(step: Callable[..., Any]) -> InputCodec:
+    return InputCodec.for_function(step, skip_first=None)
+
+
+class Compensation:
+    """A call that ``ctx.on_abort()`` has stored."""
+
+    def __init__(self, attempt: Attempt, name: str) -> None:
+        self._attempt, self._name = attempt, name
+
+    def withdraw(self) -> None:
+        """Keep the call from running, because the work is final or has been undone in another way."""
+        attempt = self._attempt
+        with attempt.calls.durable(), attempt.run.engine():
+            if not attempt.steps.find(WITHDRAWN + self._name):
+                _record(attempt, WITHDRAWN + self._name, None)
+
+    async def awithdraw(self) -> None:
+        """Async variant of ``withdraw()``."""
+        await self._attempt.call_durable(self.withdraw)
+
+
+def declare(
+    attempt: Attempt, step: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Compensation:
+    """Store a call of a step, unless an earlier run has."""
+    if (
+        not isfunction(step)
+        or step not in _step_names
+        or _find_step(step.__module__, _step_names[step]) is not step
+    ):
+        raise ConfigurationError(
+            f"ctx.on_abort() cannot store a call of {getattr(step, '__qualname__', type(step).__name__)}. Pass a "
+            "@step function, followed by its arguments. Another worker must be able to find the function, so "
+            "define it at the top level of a module that is imported at startup."
+        )
+    calls, options, name = attempt.calls, attempt.services.options, _step_names[step]
+    input, data = _get_codec(step).encode_json(args, kwargs, path=name, max_depth=options.max_depth)
+    with calls.durable(), attempt.run.engine():
+        while record := attempt.steps.find(COMPENSATION + (call := calls.local_name(f"{name}()"))):
+            if decrypt_if_needed(read_value(record)["input"], options.encryption_keys) == input:
+                break
+            if not calls.frame.parents:  # In a step, each attempt may have done different work to undo.
+                calls.diverge(f"It passed other arguments to ctx.on_abort() for {name!r}.", path_checks.CURE)
+                break
+        else:
+            stored = encrypt(data, options.encryption_keys) if is_encrypted(attempt.job.input) else input
+            _record(attempt, COMPENSATION + call, {"module": step.__module__, "step": name, "input": stored})
+    return Compensation(attempt, call)
+
+
+def _record(attempt: Attempt, name: str, value: JSON) -> None:
+    calls, steps = attempt.calls, attempt.steps
+    if attempt.run.job.kind.startswith(CLEANUP):
+        calls.check_cancel()
+        raise ConfigurationError("A cleanup job cannot declare or withdraw a compensation.")
+    steps.defers_cancel = True
+    calls.record_started(calls.frame)
+    try:
+        if not steps.find(DECLARED):
+            steps.record(DECLARED, None)
+    finally:  # An exceeded budget stops the job at its next record, but the work is already done.
+        steps.record(name, Header(parents=calls.frame.parents).wrap(value))
+
+
+def get_definition(original: JobDefinition) -> JobDefinition:
+    """Return the definition of the cleanup job that runs the compensations of a kind."""
+    options = replace(original.options, retry_on=None, give_up_on=())
+    return JobDefinition(
+        kind=original.kind,
+        function=_compensate,
+        codec=_get_codec(_compensate),
+        options=options,
+        takes_context=False,
+    )
+
+
+def _compensate(**_input: Any) -> None:
+    attempt = current_attempt.get()
+    assert attempt is not None
+    with attempt.run.engine():
+        attempt.steps.check_status()  # If the budget is exceeded, the job can still be retried with a higher one.
+        records = attempt.steps.retry(partial(_take_over, attempt))
+    for call in map(read_value, records):
+        if (step := _find_step(call["module"], call["step"])) is None:
+            raise LookupError(f"The compensation {call['step']!r} is no longer a step of {call['module']}.")
+        input = decrypt_if_needed(call["input"], attempt.services.options.encryption_keys)
+        function = partial(step, **_get_codec(step).decode(input))
+        if iscoroutinefunction(step):
+            async_to_sync(_await)(function)
+        else:
+            function()
+
+
+async def _await(function: Callable[[], Any]) -> None:
+    await function()
+
+
+def _take_over(attempt: Attempt) -> list[Step]:
+    """Keep the aborted job from being retried and return its compensations, unless it has been retried."""
+    own, storage, now = attempt.run.job, attempt.services.storage, attempt.services.clock.now()
+    abort = Cancellation.handled_by(own.kind, own.unique_key)
+    assert abort is not None
+    job = storage.get_job(abort.job_id)
+    check_input_not_erased(job.id, job.input)
+    is_current = job.state in ("failed", "cancelled") and Cancellation.latest(job.id, job.errors) == abort
+    if not (is_current or storage.find_step(job.id, COMPENSATING)):
+        raise Cancel("the job was retried")
+    marker = NewStep(name=COMPENSATING, value=envelope.encode(abort.number))
+    written = storage.put_step(job.id, marker, now=now)
+    if written.value != marker.value or written.status.state == "succeeded":
+        raise Cancel("the job was retried")
+    if not is_terminal(written.status.state):  # It was retried at the same moment, and stops at the marker.
+        raise Snooze(now + RETRY_DELAY)
+    return list_compensations(storage.get_steps(job.id))

@@ -1,0 +1,334 @@
+"""A run that leaves its step history fails or is reported, and other runs are not."""
+
+import asyncio
+import itertools
+from contextlib import suppress
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db import transaction
+from django.db.models.signals import post_save
+
+from django_belay import client, patched, step
+from django_belay.exceptions import LeaseLost, StepMismatch
+from django_belay.testing import drain, override_belay
+from tests.integration.api import programs
+from tests.integration.api.programs import (
+    ado,
+    deploy,
+    do,
+    done,
+    finish,
+    last_error,
+    later,
+    reported,
+    start,
+)
+
+clock = programs.clock
+
+
+def guard(ctx):
+    if not Group.objects.exists():
+        do("paid")
+        Group.objects.create(name="paid")
+        do("shipped", flaky=True)
+
+
+def guard_before_the_first_step(ctx):
+    if Group.objects.get_or_create(name="busy")[1]:
+        do("paid", flaky=True)
+
+
+def guard_before_a_wait(ctx):
+    if Group.objects.get_or_create(name="busy")[1]:
+        ctx.wait_signal("go")
+        do("shipped")
+
+
+def guard_in_a_step(ctx):
+    step(guard)(ctx)
+
+
+def skipped_spawn(ctx):
+    if not done:
+        ctx.map_children("all", later, [{"what": "child"}])
+
+
+def changed_spawn(ctx):
+    ctx.map_children("all", later, [{"what": len(done)}])
+
+
+def other_child(ctx):
+    ctx.call(deploy(lambda what: done.append("other"), "programs.other") if done else later, "child")
+
+
+def changed_enqueue(ctx):
+    later.enqueue(min(len(done), 1))
+    ctx.sleep("pause", 5)
+
+
+def changed_enqueue_before_a_failure(ctx):
+    later.enqueue(ctx.attempt)
+    do("paid", flaky=True)
+
+
+def changed_signal(ctx):
+    client.signal("news", "count", len(done))
+    do("paid")
+    ctx.wait_signal("go")
+
+
+def waits_again(ctx):
+    if done:
+        ctx.wait_signal("never")
+    do("paid")
+    ctx.wait_signal("go")
+
+
+def reused_name(ctx):
+    for what in "ab":
+        with suppress(Exception):
+            ctx.step("same", done.append, what)
+
+
+def wait_in_a_transaction(ctx):
+    with transaction.atomic():
+        step(name="create")(lambda: done.append(Group.objects.create(name="paid").name))()
+        ctx.sleep("settle", 5)
+
+
+async def async_guard(ctx):
+    if not done:
+        await asyncio.gather(ado("paid"), ado("paid"))
+        await ctx.sleep("pause", 5)
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+@pytest.mark.parametrize(
+    ("function", "text", "work"),
+    [
+        (guard, "returned without reaching 'do#1'", ["paid"]),
+        (guard_before_the_first_step, "returned without reaching 'do#1'", []),
+        (guard_before_a_wait, "returned without reaching '$await:go:1'", []),
+        (guard_in_a_step, "returned without reaching 'guard#1/do#1'", ["paid"]),
+        (async_guard, "returned without reaching 'ado#", ["paid", "paid"]),
+        (skipped_spawn, "returned without reaching 'all'", ["child"]),
+        (changed_spawn, "other inputs to spawn 'all'", [0]),
+        (other_child, "'programs.later#1'", ["child", "other"]),
+        (changed_enqueue, "enqueue of programs.later", [0, 1]),
+        (changed_enqueue_before_a_failure, "enqueue of programs.later", [1, "paid", 2]),
+        (changed_signal, "signal() for 'count'", ["paid"]),
+        (waits_again, "started to wait without reaching 'do#1'", ["paid"]),
+        (reused_name, "name 'same' twice", ["a"]),
+        (wait_in_a_transaction, "rolls back the finished step 'create#1'", ["paid", "paid"]),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+def test_divergence_keeps_the_outcome_unless_replay_is_strict(function, text, work, is_strict):
+    with override_belay(STRICT_REPLAY=is_strict):
+        state = finish(handle := start(function))
+    if is_strict:
+        assert (state, reported()) == ("failed", "")
+        assert text in last_error(handle)
+    else:
+        assert (state, done) == ("awaiting" if function is waits_again else "succeeded", work)
+        assert text in reported()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_divergence_is_shown_in_every_place(admin_client, caplog):
+    def main(ctx):
+        changed_spawn(ctx)
+        ctx.sleep("pause", 5)
+
+    finish(handle := start(main))
+    text, output = "other inputs to spawn", StringIO()
+    assert caplog.text.count(text) == 1
+    assert text in reported()
+    assert text in admin_client.get(f"/admin/belay/job/{handle.id}/change/").content.decode()
+    done.clear()  # The current code and data match again.
+    with pytest.raises(SystemExit):
+        call_command("belay_replay", handle.id, stdout=output)
+    assert text in output.getvalue()
+    call_command("belay_signal", "clear", "$diverged", "programs.main", stdout=output)
+    assert not reported()
+
+
+def test_replay_predicts_a_repeated_enqueue():
+    handle = start(lambda ctx: [later.enqueue("a"), ctx.wait_signal("go")])
+    assert handle.replay().agrees
+    deploy(lambda ctx: [later.enqueue("b"), ctx.wait_signal("go")])
+    assert "enqueue of programs.later" in handle.replay().divergences[0]
+    assert not reported()
+
+
+@pytest.mark.parametrize("sleeps", [1, 3])
+@override_belay(STRICT_REPLAY=True)
+def test_polling_and_unread_named_steps_are_not_divergences(clock, sleeps):
+    began = clock.now()
+
+    def poll(ctx, count):
+        while clock.now() < began + timedelta(seconds=5 * count):
+            ctx.sleep("poll", 5)
+
+    def main(ctx):
+        if not done:
+            ctx.step("once", do, "once")
+        Group.objects.update_or_create(name="busy")
+        later.enqueue("export")
+        poll(ctx, sleeps)
+        later.enqueue("notify")
+        poll(ctx, 2 * sleeps)
+        do("end")
+
+    assert (finish(start(main)), done) == ("succeeded", ["once", "export", "notify", "end"])
+
+
+@pytest.mark.parametrize("by_receiver", [True, False])
+@pytest.mark.django_db(transaction=True)
+def test_last_save_of_a_polling_loop(by_receiver, request):
+    group, statuses = Group.objects.create(), ["on its way"]
+    notify = deploy(lambda: done.append(Group.objects.get().name), "programs.notify")
+
+    def saved(**_):
+        transaction.on_commit(notify.enqueue)
+
+    def main(ctx):
+        while True:
+            group.name = statuses[-1]
+            group.save()
+            if not by_receiver:
+                notify.enqueue()
+            if group.name == "delivered":
+                break
+            ctx.sleep("poll", 5)
+        ctx.sleep("survey", 5)
+
+    if by_receiver:
+        post_save.connect(saved, Group)
+        request.addfinalizer(lambda: post_save.disconnect(saved, Group))
+    handle = start(main)
+    statuses.append("delivered")
+    assert finish(handle) == "succeeded"
+    assert (done, bool(reported())) == ((statuses, False) if by_receiver else (statuses[:1], True))
+
+
+def test_two_spawns_cannot_share_a_name():
+    handle = start(lambda ctx: [ctx.map_children("batch", later, [{"what": what}]) for what in "ab"])
+    assert (finish(handle), done) == ("failed", ["a"])
+    assert "two different spawns" in last_error(handle)
+
+
+request_ids = itertools.count()
+
+
+def capture():
+    return {"request": next(request_ids)}
+
+
+DEPLOYMENTS = {
+    "queue": {"queue": "billing"},
+    "alias": {"kind": "programs.invoice", "aliases": ["programs.bill"]},
+    "options": {"meta": {"team": "a"}, "partition_key": "a", "priority": 3},
+    "encryption": {"encrypted": True},
+}
+
+
+@pytest.mark.parametrize("change", DEPLOYMENTS)
+@override_belay(STRICT_REPLAY=True, META=[f"{__name__}.capture"], ENCRYPTION_KEYS=[b"k" * 32])
+def test_deployment_does_not_change_the_identity_of_a_call(change):
+    def main(ctx):
+        for name in ("first", "go"):
+            bill.enqueue("enqueue")
+            ctx.call(bill, "call")
+            ctx.spawn(name, bill, {"what": "spawn"})
+            ctx.wait_signal(name)
+
+    bill = deploy(lambda what: done.append(what), "programs.bill")
+    handle = start(main)
+    bill = deploy(lambda what: done.append(what), **{"kind": "programs.bill", **DEPLOYMENTS[change]})
+    assert handle.replay().agrees
+    handle.signal("first")
+    drain()
+    with override_belay(ENCRYPTION_KEYS=[b"n" * 32, b"k" * 32]):
+        assert (finish(handle), done) == ("succeeded", ["enqueue", "call", "spawn"] * 2)
+
+
+@pytest.mark.needs_owner
+@pytest.mark.parametrize("change", DEPLOYMENTS)
+@override_belay(STRICT_REPLAY=True, ENCRYPTION_KEYS=[b"k" * 32])
+def test_unrecorded_enqueue_is_found_after_a_deployment(change, clock):
+    def main(ctx):
+        do("paid")
+        if ctx.attempt > 1:
+            patched("new")
+        for what in "ab":
+            bill.enqueue(what)
+        if ctx.attempt == 1:
+            raise LeaseLost  # The attempt ends without an ack.
+
+    bill = deploy(lambda what: done.append(what), "programs.bill")
+    handle = start(main)
+    bill = deploy(lambda what: done.append(what), **{"kind": "programs.bill", **DEPLOYMENTS[change]})
+    clock.advance(3600)
+    assert (finish(handle), done) == ("succeeded", ["paid", "a", "b"])
+
+
+def test_interruptions_change_nothing_for_a_deterministic_job():
+    runs = []
+
+    def main(ctx):
+        runs.append(ctx.now())
+        later.enqueue("mail")
+        try:
+            ctx.step("named", done.append, "named")
+            ctx.on_abort(do, "undo")
+            ctx.first(late=lambda: ctx.sleep("late", 60), go=lambda: do(ctx.wait_signal("go")))
+            ctx.call(later, "child")
+        finally:
+            do("end")
+
+    handle = deploy(main, max_attempts=1).enqueue()
+    handle.signal("go", "go")
+    assert drain(interrupt=True).counts == {"await": 1, "succeeded": 3}
+    assert (done, handle.refresh().state) == (["named", "go", "mail", "child", "end"], "succeeded")
+    assert len(runs) > 10
+
+
+def test_interruptions_change_nothing_for_concurrent_tasks():
+    async def main(ctx):
+        async def task(name):
+            await ado(f"{name}1")
+            await later.aenqueue(f"{name}2")
+            await ctx.sleep(name, await ctx.now() + timedelta(seconds=5))
+            await ctx.step(name, done.append, f"{name}3")
+
+        await asyncio.gather(task("a"), task("b"))
+
+    assert finish(deploy(main).enqueue(), interrupt=True) == "succeeded"
+    assert sorted(done) == ["a1", "a2", "a3", "b1", "b2", "b3"]
+
+
+@pytest.mark.parametrize("function", [guard, lambda: do(len(done))])
+def test_interruptions_find_a_job_that_would_not_survive_a_crash(function):
+    deploy(function).enqueue()
+    with pytest.raises(StepMismatch, match="do#1"):
+        drain(interrupt=True)
+
+
+@pytest.mark.parametrize(("ready_after", "result"), [(20, [True, 20]), (99, [False, 30])])
+def test_deadline_from_the_recorded_time_expires(clock, ready_after, result):
+    began = clock.now()
+
+    def main(ctx):
+        deadline = ctx.now() + timedelta(seconds=30)
+        while not (is_ready := (clock.now() - began).seconds >= ready_after) and ctx.now() < deadline:
+            ctx.sleep("poll", 10)
+        return [is_ready, (ctx.now() - began).seconds]
+
+    finish(handle := start(main))
+    assert handle.result(timeout=0) == result
