@@ -11,6 +11,7 @@ import logging
 import os
 import subprocess
 import sys
+import tempfile
 import threading
 import weakref
 from collections.abc import Callable
@@ -24,6 +25,14 @@ find_running_loop = asyncio._get_running_loop
 _set_async_exc: Callable[..., int] = ctypes.pythonapi.PyThreadState_SetAsyncExc
 _get_thread_dict = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyThreadState_GetDict", ctypes.pythonapi))
 _THREAD_CONTEXT = vars(ThreadPoolExecutor).get("prepare_context")  # Python 3.14 and later.
+
+#: The class of the result of ``NamedTemporaryFile()``.
+TemporaryFileWrapper = tempfile._TemporaryFileWrapper
+
+
+def get_spooled_file(file: Any) -> Any:
+    """Return the file inside a ``SpooledTemporaryFile`` without moving it to disk. Other files are unchanged."""
+    return file._file if isinstance(file, tempfile.SpooledTemporaryFile) else file
 
 
 def raise_in_thread(thread_id: int, exception: type[BaseException]) -> None:

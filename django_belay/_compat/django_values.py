@@ -1,0 +1,92 @@
+"""Read the data in Django's objects without using the database.
+
+Step histories store hashes of the results, so changing a result breaks unfinished jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, ValuesView
+from typing import Any
+
+from django.core.mail import EmailMessage
+from django.core.paginator import Page
+from django.db.models import NOT_PROVIDED, F, Manager, Model, QuerySet
+from django.db.models.expressions import BaseExpression, Col, DatabaseDefault
+from django.db.models.lookups import Lookup
+from django.db.models.query import RawQuerySet
+from django.db.models.sql import Query
+from django.db.models.sql.where import ExtraWhere, NothingNode
+from django.utils.functional import Promise
+from django.utils.tree import Node
+
+_QUERY_PARTS = (
+    "where", "annotations", "values_select", "distinct", "order_by", "standard_ordering", "low_mark",
+    "high_mark", "combinator", "combined_queries",
+)  # fmt: skip
+_EXPRESSION_PARTS = ("value", "name", "key_name", "connector", "descending", "sql", "sqls", "params")
+
+
+def split_value(value: Any) -> tuple[object, object] | None:
+    """Return the data that identifies an object and its other data, or ``None`` for an unknown object."""
+    cls = type(value)  # isinstance() would evaluate lazy objects and accept mocks.
+    if issubclass(cls, EmailMessage):
+        recipients = [_unordered(addresses) for addresses in (value.to, value.cc, value.bcc)]
+        content = [value.from_email, value.body, value.attachments, getattr(value, "alternatives", [])]
+        return [value.subject, recipients], content
+    identity = _identify(value, cls) or _identify_query_part(value, cls)
+    return (identity, None) if identity else None
+
+
+def _identify(value: Any, cls: type) -> list[object] | None:
+    if issubclass(cls, Model) and (value._state.adding or value.pk is None):
+        return [value._meta.label_lower, dict(_iter_given_fields(value))]
+    if issubclass(cls, QuerySet):
+        return [value.query, value._db]
+    if issubclass(cls, RawQuerySet):
+        return [value.raw_query, value.params]
+    if issubclass(cls, Manager):
+        return [value.model._meta.label_lower, value.name, getattr(value, "core_filters", None)]
+    if issubclass(cls, Page):  # Reading a page replaces its own queryset with a list.
+        rows = value.paginator.object_list
+        rows = rows if isinstance(rows, QuerySet) else value.object_list
+        return [value.number, value.paginator.per_page, rows]
+    if issubclass(cls, Promise):  # Its text would depend on the language and on the deployed translations.
+        return [value._args, value._kw]
+    return None
+
+
+def _iter_given_fields(instance: Any) -> Iterator[tuple[str, object]]:
+    """Yield the fields that are not generated and differ from their defaults, as a new field does not."""
+    for field in instance._meta.concrete_fields:
+        is_automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
+        is_generated = is_automatic or (
+            callable(field.default) and field.default not in (NOT_PROVIDED, dict, list)
+        )
+        if not is_generated and field.attname in vars(instance):
+            value = getattr(instance, field.attname)
+            if not isinstance(value, DatabaseDefault) and value != field.get_default():
+                yield field.attname, value
+
+
+def _identify_query_part(node: Any, cls: type) -> list[object] | None:
+    """Read a query's tree. Its SQL would list every column, and compiling it can need a connection."""
+    if issubclass(cls, Query):
+        tables = (table for alias, table in node.alias_map.items() if node.alias_refcount[alias])
+        joins = {table.join_field.name for table in tables if table.join_type}
+        return [node.model._meta.label_lower, joins, *(getattr(node, name) for name in _QUERY_PARTS)]
+    if issubclass(cls, Node):
+        return [node.connector, node.negated, _unordered(node.children)]
+    if issubclass(cls, Lookup):
+        is_set = node.lookup_name == "in" and isinstance(node.rhs, list | tuple)
+        return [node.lookup_name, node.lhs, _unordered(node.rhs) if is_set else node.rhs]
+    if issubclass(cls, Col):
+        return [str(node.target)]
+    if issubclass(cls, BaseExpression | F | ExtraWhere | NothingNode):
+        sources: list[object] = getattr(node, "get_source_expressions", list)()
+        return [cls.__name__, [vars(node).get(name) for name in _EXPRESSION_PARTS], *filter(None, sources)]
+    return None
+
+
+def _unordered(items: Iterable[object]) -> ValuesView[object]:
+    """Return a collection that is compared like a set, but whose items need not be hashable."""
+    return dict(enumerate(items)).values()

@@ -1,0 +1,145 @@
+"""Describe what the fingerprint of a step's argument leaves out, and what the step does to the argument.
+
+The hashes are stored in step histories. Changing the result for any value breaks unfinished jobs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections import deque
+from collections.abc import Callable, MappingView
+from contextlib import suppress
+from datetime import date, time
+from decimal import Decimal
+from logging import LoggerAdapter
+from types import SimpleNamespace
+from typing import Any
+from uuid import UUID
+from weakref import WeakValueDictionary
+
+from django_belay.engine.durable.history.fingerprints import context_types, fingerprint
+from django_belay.engine.durable.history.streams import Stream, describe_file, find_streams, is_file
+
+#: The common types that a fingerprint describes fully and that a step cannot change.
+SCALARS = frozenset([str, int, float, bool, bytes, Decimal, UUID, type(None)])
+_NOT_DATA = fingerprint(object())
+# The objects that steps have changed, by ID. Their data depends on which steps this process has run.
+_changed: WeakValueDictionary[int, object] = WeakValueDictionary()
+
+
+class Argument:
+    """An argument at the time of the call. ``split`` reads the objects that the engine cannot import.
+
+    Attributes:
+        hashes: A hash of the data that identifies the work and one of the other data, if there is either.
+        streams: The files and iterators that the step can use through the argument.
+    """
+
+    def __init__(self, value: object, split: Callable[[Any], tuple[object, object] | None]) -> None:
+        self._value, self._split = value, split
+        self._details: list[str] = []
+        self._objects: dict[int, tuple[object, list[str]]] = {}
+        self._containers: list[tuple[object, dict[Any, Any]]] = []
+        self.streams: list[Stream] = []
+        self.hashes: list[str] | None = None
+        with suppress(Exception):  # An argument that is cyclic or unreadable is not compared.
+            identity = self._describe(value, (), is_hidden=False)
+            ids = (id(one) for item, _ in self._objects.values() for one in (item, type(item)))
+            if (identity or self._details) and not any(key in _changed for key in ids):
+                self.hashes = [identity, fingerprint(sorted(self._details))]
+
+    def find_effects(self) -> dict[str, Any]:
+        """Return what the step has done to the argument, and stop comparing the objects that it has changed."""
+        after = Argument(self._value, self._split)._objects if self._objects else {}
+        for key, (item, texts) in self._objects.items():
+            if key not in after or after[key][1] != texts:
+                holder = item if type(item).__weakrefoffset__ else type(item)
+                _changed[id(holder)] = holder
+        effects: dict[str, Any] = {}
+        if any(_has_changed(*container) for container in self._containers):
+            effects["changed"] = True
+        if any(uses := [stream.find_use() for stream in self.streams]):
+            effects["streams"] = uses
+        return effects
+
+    def _describe(self, value: Any, parents: tuple[int, ...], *, is_hidden: bool) -> str:
+        """Return the hash of the identifying data that is hidden from ``fingerprint()``, or an empty string."""
+        cls = type(value)
+        if cls in SCALARS or cls in context_types:
+            return fingerprint(value) if is_hidden else ""
+        if id(value) in parents:
+            raise RecursionError
+        parents, start = (*parents, id(value)), len(self._details)
+        if (items := _read_items(value)) is not None:
+            if not is_hidden:
+                self._containers.append((value, items))
+            is_hidden = is_hidden or issubclass(cls, deque | MappingView)
+            texts = {key: self._describe(item, parents, is_hidden=is_hidden) for key, item in items.items()}
+            texts = {key: text for key, text in texts.items() if text}
+            is_unordered = issubclass(cls, set | frozenset | MappingView)
+            return (
+                fingerprint(sorted(texts.values()) if is_unordered else texts) if texts or is_hidden else ""
+            )
+        if is_hidden and issubclass(cls, date | time):
+            self._details.append(fingerprint(value))
+            return _NOT_DATA
+        if not is_hidden:
+            self.streams += find_streams(value)
+        if (parts := self._split(value) or _split_object(value)) is None:
+            return fingerprint(value) if is_hidden else ""
+        identity, detail = (
+            "" if part is None else self._describe(part, parents, is_hidden=True) for part in parts
+        )
+        self._details += filter(None, [detail])
+        if detail or not is_hidden:  # The parts of a query are shared with other queries.
+            self._objects[id(value)] = value, [identity, *self._details[start:]]
+        return identity or (_NOT_DATA if is_hidden else "")
+
+
+def _read_items(value: Any) -> dict[Any, Any] | None:
+    """Return a shallow copy of the contents of a collection, dataclass or pydantic model."""
+    cls = type(value)
+    if issubclass(cls, dict):
+        return dict(dict.items(value))
+    if issubclass(cls, list | tuple | set | frozenset | deque | MappingView):
+        return dict(enumerate(list(value)))
+    if dataclasses.is_dataclass(cls):
+        names = [field.name for field in dataclasses.fields(cls) if field.compare]
+    elif isinstance(getattr(cls, "model_fields", None), dict):
+        names = list(cls.model_fields)
+    else:
+        return None
+    return {name: getattr(value, name, None) for name in names if not name.startswith("_")}
+
+
+def _has_changed(container: object, before: dict[Any, Any]) -> bool:
+    after = _read_items(container) or {}
+    return after.keys() != before.keys() or any(
+        item is not before[key] and fingerprint(item) != fingerprint(before[key])
+        for key, item in after.items()
+    )
+
+
+def _split_object(value: Any) -> tuple[object, object] | None:
+    """Return an object's identifying and other data. It is data if it holds only its constructor's arguments."""
+    cls = type(value)
+    if cls is range:
+        return [value.start, value.stop, value.step], None
+    if is_file(value):
+        return None, describe_file(value)
+    if cls is SimpleNamespace:
+        return None, vars(value)
+    if (
+        not inspect.isfunction(cls.__init__)
+        or issubclass(cls, LoggerAdapter)
+        or fingerprint(value) != _NOT_DATA
+    ):
+        return None
+    state: Any = object.__getstate__(value) or {}
+    if isinstance(state, tuple):  # The class has slots.
+        state = (state[0] or {}) | state[1]
+    state = {name.lstrip("_"): item for name, item in state.items()}
+    return (
+        (None, state) if state and state.keys() <= inspect.signature(cls.__init__).parameters.keys() else None
+    )
