@@ -13,6 +13,7 @@ from weakref import ref
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.engine.durable.calls.blocks import block
+from django_belay.engine.durable.calls.unawaited import Unawaited
 from django_belay.exceptions import Cancel
 from django_belay.records.step_history import Header, join_path
 
@@ -61,6 +62,7 @@ class Frame:
         handles_cancel: Whether the frame is a task that was started while handling ``Cancel``.
         live_frames: The frames of the run that still exist.
         live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
+        unawaited: The async step calls of the innermost ``@step`` function, or else of the job's function.
     """
 
     outer: Frame | None = None
@@ -77,8 +79,10 @@ class Frame:
     handles_cancel: bool = field(init=False)
     live_frames: set[ref[Frame]] = field(init=False, repr=False)
     live_tasks: set[asyncio.Task[Any]] = field(init=False, repr=False)
+    unawaited: Unawaited = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
+        self.unawaited = self.outer.unawaited if self.outer and self.outer.step is self.step else Unawaited()
         self.handles_cancel = self.is_task and is_handling(Cancel)
         self.live_tasks = set() if self.outer is None else self.outer.live_tasks
         self.live_frames = set() if self.outer is None else self.outer.live_frames
@@ -90,6 +94,7 @@ class Frame:
         for reference in list(self.live_frames):
             if frame := reference():
                 frame.owner = None
+                frame.unawaited.clear()
 
     @property
     def base(self) -> Frame:

@@ -21,6 +21,7 @@ from django_belay.engine.durable.cleanup.cancellation import Cleanup
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
+from django_belay.engine.durable.history.streams import SkippedStreams
 from django_belay.engine.durable.waits.base import Blocked
 from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
 from django_belay.engine.outcomes import RECORDED_FAILURE
@@ -113,6 +114,7 @@ class Calls:
         self.begun = 0
         self.effects: SideEffects | None = None
         self.is_polling = False
+        self.skipped_streams = SkippedStreams()
         self.receiving: set[MessageWait] = set()
 
     @property
@@ -138,6 +140,7 @@ class Calls:
         if error is None or not (error is self.stop or self._run.is_interrupted):
             self.check_stop()
         if error is None:
+            self.root.unawaited.check()
             self.caught.extend(one for one in self._deferred if one.error or not one.name.startswith(EFFECTS))
             return
         handlers.check_retry(self, error)

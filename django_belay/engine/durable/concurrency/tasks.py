@@ -29,6 +29,7 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
         if (inherited := current_frame.get()) is None:
             return create(loop, coroutine, **options)
         frame = find_frame(inherited).add_task(getattr(coroutine, "__name__", "task").strip("_"))
+        frame.unawaited.hand_over(coroutine)
         token, handler_token = _task_frame.set(frame), started_by_handler.set(is_handling_interrupt())
         try:
             task = frame.owner = create(loop, coroutine, **options)
