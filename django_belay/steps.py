@@ -11,7 +11,9 @@ from datetime import timedelta
 from typing import Any, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+from django.core.files import File
 
+from django_belay._compat.django_values import split_value
 from django_belay._options import merge_options
 from django_belay.contract.money import Cost
 from django_belay.engine.durable.attempt import Attempt, current_attempt
@@ -21,8 +23,10 @@ from django_belay.engine.durable.cleanup.compensations import register_step
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.context.async_context import AsyncJobContext, get_async_context
 from django_belay.engine.durable.context.sync_context import JobContext, get_context
+from django_belay.engine.durable.history.arguments import SCALARS, Argument
 from django_belay.engine.durable.history.fingerprints import fingerprint_argument
 from django_belay.engine.durable.history.steps import CostOption, check_step_name
+from django_belay.engine.durable.history.streams import file_types
 from django_belay.engine.options import Backoff
 from django_belay.engine.run import current_run
 from django_belay.engine.telemetry import worker_log
@@ -51,6 +55,8 @@ definitions: list[StepDefinition] = []
 #: Whether this process exists to run jobs, so that an unknown thread was probably started by one.
 is_worker = False
 
+file_types.add(File)
+
 
 @overload
 def step(function: F, /) -> F: ...
@@ -78,8 +84,8 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``cost``: A ``Cost`` to charge to the job's budget, or a callable that computes it from the result.
     - ``atomic``: Commit the function's ORM writes and the step's record in one transaction. Requires the
       PostgreSQL backend and a synchronous function.
-    - ``ignore_args``: The parameters whose values may differ between runs. A difference in any other
-      argument raises ``StepMismatch``.
+    - ``ignore_args``: The parameters that are not compared between runs. A recorded call is
+      replayed whatever their values are.
     - ``timeout``: Seconds or a timedelta after which an attempt is interrupted and raises ``StepTimeout``.
     - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 1.
     - ``backoff``, ``retry_on``, ``give_up_on``: As for ``@job``, but for the step's own attempts.
@@ -146,11 +152,16 @@ def _decorate(
             attempt,
             definition,
             {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
+            {
+                key: Argument(value, split_value)
+                for key, value in arguments.items()
+                if type(value) not in SCALARS and key not in ignored
+            },
         )
         if retries.timeout is not None:
             limit = await_with_timeout if is_async else functools.partial(call_with_timeout, attempt)
             body = functools.partial(limit, body, retries.timeout, call.get_waited_s)
-        return call.run_async(body) if is_async else call.run(body)
+        return call.create_coroutine(body) if is_async else call.run(body)
 
     register_step(wrapper, name)
     return markcoroutinefunction(wrapper) if is_async else wrapper

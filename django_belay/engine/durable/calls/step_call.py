@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
@@ -19,6 +19,7 @@ from django_belay.engine.durable.calls.frames import Frame, RunningStep, current
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
+from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
@@ -32,6 +33,9 @@ from django_belay.inputs.scalars import TypeCodec
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 from django_belay.registry import JobOptions
+
+_IDENTITY, _DETAILS = range(2)
+_COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,8 +64,14 @@ class _BackOff(Interrupt):
 class StepCall:
     """A call, which is numbered when it is created. For an async function, that is before it is awaited."""
 
-    def __init__(self, attempt: Attempt, definition: StepDefinition, arguments: dict[str, str]) -> None:
-        self._attempt, self._definition = attempt, definition
+    def __init__(
+        self,
+        attempt: Attempt,
+        definition: StepDefinition,
+        arguments: dict[str, str],
+        objects: dict[str, Argument],
+    ) -> None:
+        self._attempt, self._definition, self._objects = attempt, definition, objects
         calls = self._calls = attempt.calls
         self._steps, self._run = calls.steps, attempt.run
         self._codec = definition.codec  # This rejects an invalid annotation before any work is done.
@@ -73,9 +83,12 @@ class StepCall:
             position = outer.position
             outer.steps += 1
             name = self._name = join_path(outer.path, f"{definition.name}#{outer.steps}")
-        self._header = Header(parents=outer.parents, call=name, position=position, arguments=arguments)
+        hashes = {key: argument.hashes for key, argument in objects.items() if argument.hashes}
+        self._header = Header(
+            parents=outer.parents, call=name, position=position, arguments=arguments, hashes=hashes
+        )
         self._inner_header = Header(
-            parents=(*outer.parents, name), call=name, position=position, arguments=arguments
+            parents=(*outer.parents, name), call=name, position=position, arguments=arguments, hashes=hashes
         )
         handlers.note_call(calls, name)
         self._number = 1
@@ -115,18 +128,31 @@ class StepCall:
 
     def _perform(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
-            value = function()
+            try:
+                value = function()
+            finally:
+                self._note_effects()
             self._has_returned = True
+            frame.unawaited.check()
             return value
 
         self._prepare()
+        frame = self._new_frame()
         try:
-            with self._attempt.in_step(self._new_frame()):
+            with self._attempt.in_step(frame):
                 self._attempt.admit(self._definition.function)
+                self._check_streams()
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
             self._retry(error)
             raise
+
+    def create_coroutine(self, function: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
+        """Return the call's coroutine, which must be awaited unless an earlier run has done so."""
+        coroutine = self.run_async(function)
+        if self._header.position not in self._history.calls:
+            self._outer.unawaited[coroutine] = self._name, get_caller()
+        return coroutine
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         coordinator = self._attempt.coordinator
@@ -150,15 +176,21 @@ class StepCall:
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         async def body() -> Any:
-            value = await function()
+            try:
+                value = await function()
+            finally:
+                self._note_effects()
             self._has_returned = True
+            frame.unawaited.check()
             return value
 
         call = self._attempt.coordinator.call
         await call(self._prepare)
+        frame = self._new_frame()
         try:
-            with self._attempt.in_step(self._new_frame()):
+            with self._attempt.in_step(frame):
                 await self._attempt.admit_async(self._definition.function)
+                self._check_streams()
                 return self._decode(await self._attempt.perform_async(self._spec, body))
         except Exception as error:
             await call(partial(self._retry, error))
@@ -202,13 +234,51 @@ class StepCall:
                 "That run may have taken another branch, such as an exception handler. ",
             )
         before, now = recorded.arguments or {}, self._header.arguments or {}
+        different = self._compare(recorded, _IDENTITY)
         for parameter in sorted({*before, *now} - self._definition.ignored):
-            if before.get(parameter) != now.get(parameter):
+            if before.get(parameter) != now.get(parameter) or parameter in different:
                 self._raise_mismatch(
-                    f"an earlier run passed a different value for {parameter!r}",
-                    "Compute changing values, such as the time or a query's results, in a step, or list the "
-                    "parameter in ignore_args. ",
+                    f"an earlier run passed a different value for {parameter!r}", f"{_COMPUTE_IN_STEP} "
                 )
+        for parameter in self._compare(recorded, _DETAILS):
+            problem = f"Step {self._name!r} got different data in {parameter!r} than in an earlier run."
+            self._calls.diverge(problem, _COMPUTE_IN_STEP)
+
+    def _compare(self, recorded: Header, part: int) -> list[str]:
+        """Return the parameters for which both calls have a hash of this part, and a different one."""
+        before, now = recorded.hashes or {}, self._header.hashes or {}
+        return [key for key in now if key in before and before[key][part] != now[key][part]]
+
+    def _note_effects(self) -> None:
+        if self._objects:
+            effects = {key: found for key, one in self._objects.items() if (found := one.find_effects())}
+            self._header.effects = self._inner_header.effects = effects
+
+    def _replay_effects(self) -> None:
+        """Move the call's files as its function did, and note or report what cannot be repeated."""
+        recorded = self._history.calls.get(self._header.position)
+        for parameter, argument in self._objects.items():
+            effects = (recorded.effects or {}).get(parameter, {}) if recorded else {}
+            is_changed = "changed" in effects
+            for stream, use in zip(argument.streams, effects.get("streams", ()), strict=False):
+                if use and ((is_written := stream.lacks_writes(use)) or not stream.repeat(use)):
+                    self._calls.skipped_streams.add(stream, self._name, is_written=is_written)
+                    is_changed |= is_written
+            if is_changed:
+                self._calls.diverge(
+                    f"Step {self._name!r} changed its argument {parameter!r}, which a replay does not repeat.",
+                    "Change a copy in the step, and return it.",
+                )
+
+    def _check_streams(self) -> None:
+        for parameter, argument in self._objects.items():
+            for earlier in filter(None, map(self._calls.skipped_streams.find_step, argument.streams)):
+                self._calls.stop = StepMismatch(
+                    f"Job {self._run.job.id} called step {self._name!r} with an iterator or file in {parameter!r} "
+                    f"that step {earlier!r} used in an earlier run, which a replay does not repeat. "
+                    "Pass each step a list, or open the file in the step."
+                )
+                raise self._calls.stop
 
     def _delays_for_tasks(self) -> Iterator[float]:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""
@@ -250,6 +320,7 @@ class StepCall:
             for header in self._history.calls.values():
                 other, _, later = header.call.rpartition("#")
                 is_equal = (other, header.arguments) == (prefix, self._header.arguments)
+                is_equal = is_equal and not self._compare(header, _IDENTITY)
                 if is_equal and int(later) > int(number) and header.call in self._history.steps:
                     return self._history.steps[header.call]
         return None
@@ -269,6 +340,7 @@ class StepCall:
         self._steps.skip(self._name)
 
     def _replay(self) -> Any:
+        self._replay_effects()
         # A failure takes precedence over a value that was recorded too late for the job to see it.
         if failure := self._steps.find(FAILED + self._name):
             if "error" not in (value := read_value(failure)):
