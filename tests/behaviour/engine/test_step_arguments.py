@@ -65,7 +65,7 @@ def day(number):
 
 
 def run_with(driver, make, number):
-    return driver.deploy(lambda ctx: [use(make(number)), ctx.sleep("a", 1), ctx.sleep("b", 1)]).run()
+    return driver.deploy(lambda ctx: [use(make(number)), use(0), ctx.sleep("a", 1), ctx.sleep("b", 1)]).run()
 
 
 def evolving_model(version):

@@ -1,6 +1,7 @@
 """A run that leaves its step history fails or is reported, and other runs are not."""
 
 import asyncio
+import inspect
 import itertools
 from contextlib import suppress
 from datetime import timedelta
@@ -8,6 +9,7 @@ from io import StringIO
 
 import pytest
 from django.contrib.auth.models import Group
+from django.core.mail import EmailMessage
 from django.core.management import call_command
 from django.db import transaction
 from django.db.models.signals import post_save
@@ -332,3 +334,23 @@ def test_deadline_from_the_recorded_time_expires(clock, ready_after, result):
 
     finish(handle := start(main))
     assert handle.result(timeout=0) == result
+
+
+def test_only_call_of_a_step_may_get_a_changed_email():
+    def main(ctx):
+        step(name="send")(lambda email: done.append("sent"))(EmailMessage(f"{len(done)} items"))
+        ctx.wait_signal("go")
+
+    assert (finish(start(main)), done) == ("succeeded", ["sent"])
+    assert "different data in 'email'" in reported()
+
+
+@pytest.mark.parametrize(
+    ("name", "args"), [("step", ["a", list]), ("sleep", ["a", 5]), ("on_abort", [do, "a"])]
+)
+def test_context_method_that_is_never_awaited_fails_the_job(name, args):
+    async def main(ctx):
+        assert inspect.iscoroutinefunction(getattr(ctx, name))
+        getattr(ctx, name)(*args)
+
+    assert f"ctx.{name}() was called but never awaited" in last_error(start(main))

@@ -52,6 +52,8 @@ class Plain:
             elif kind == "backlog":
                 for what in self.list_pending(path):
                     if what.endswith("b"):
+                        if body == "enqueue":  # A retry repeats the enqueues after the last durable call.
+                            self.call("step", path, path)
                         self.pause("retry", path)
                     self.call(body, what, what)
             elif kind == "if" and value % 2:

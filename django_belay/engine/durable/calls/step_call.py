@@ -30,6 +30,7 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
+from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 from django_belay.registry import JobOptions
@@ -151,7 +152,7 @@ class StepCall:
         """Return the call's coroutine, which must be awaited unless an earlier run has done so."""
         coroutine = self.run_async(function)
         if self._header.position not in self._history.calls:
-            self._outer.unawaited[coroutine] = self._name, get_caller()
+            self._outer.unawaited[coroutine] = f"Step {self._name!r}", get_caller()
         return coroutine
 
     async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
@@ -236,13 +237,25 @@ class StepCall:
         before, now = recorded.arguments or {}, self._header.arguments or {}
         different = self._compare(recorded, _IDENTITY)
         for parameter in sorted({*before, *now} - self._definition.ignored):
-            if before.get(parameter) != now.get(parameter) or parameter in different:
+            if before.get(parameter) != now.get(parameter) or (
+                parameter in different and self._may_be_in_loop()
+            ):
                 self._raise_mismatch(
                     f"an earlier run passed a different value for {parameter!r}", f"{_COMPUTE_IN_STEP} "
                 )
-        for parameter in self._compare(recorded, _DETAILS):
+        for parameter in (*different, *self._compare(recorded, _DETAILS)):
             problem = f"Step {self._name!r} got different data in {parameter!r} than in an earlier run."
             self._calls.diverge(problem, _COMPUTE_IN_STEP)
+
+    def _may_be_in_loop(self) -> bool:
+        """Return false if the job called this step once and moved on, so that no other item can get its record."""
+        calls = {
+            *(header.call for header in self._history.calls.values()),
+            *(failed := failed_steps(self._run.job)),
+        }
+        steps = [call.rpartition("/")[2].rpartition("#")[0] for call in calls]
+        has_moved_on = failed or self._history.get_last_call() != self._name
+        return steps.count(self._definition.name) != 1 or not has_moved_on
 
     def _compare(self, recorded: Header, part: int) -> list[str]:
         """Return the parameters for which both calls have a hash of this part, and a different one."""

@@ -1,4 +1,4 @@
-"""Detect calls of async steps that are never awaited."""
+"""Detect calls of async steps and ``ctx`` methods that are never awaited."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_belay.exceptions import ConfigurationError
 
 
 class Unawaited(dict[Coroutine[Any, Any, Any], tuple[str, object]]):
-    """The coroutines of the step calls in a job's or step's function, each with its name and its caller."""
+    """The coroutines of the step calls in a job's or step's function, each with its description and its caller."""
 
     def hand_over(self, coroutine: object) -> None:
         """Forget the calls that a new task's coroutine holds. The task may be cancelled before it gets to them."""
@@ -33,6 +33,6 @@ class Unawaited(dict[Coroutine[Any, Any, Any], tuple[str, object]]):
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED and not is_cancelled:
                 coroutine.close()
                 raise ConfigurationError(
-                    f"Step {name!r} was called but never awaited, so it did not run. "
+                    f"{name} was called but never awaited, so it did not run. "
                     "Await the call or, in synchronous code, use async_to_sync()."
                 )

@@ -16,6 +16,7 @@ from django_belay.engine.durable.calls import recorded_time
 from django_belay.engine.durable.calls.child_calls import ChildCall
 from django_belay.engine.durable.cleanup.compensations import Compensation, declare
 from django_belay.engine.durable.concurrency.blocking import call_sync
+from django_belay.engine.durable.context.awaited import must_await
 from django_belay.engine.durable.context.sync_context import get_context
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
@@ -66,6 +67,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         """The logger of the job's module, adapted to add the job's id to each message."""
         return self._context.log
 
+    @must_await
     async def step(
         self,
         name: str,
@@ -117,6 +119,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         calls.begin_call()
         return await coordinator.run_step(frame.path, body)
 
+    @must_await
     async def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
         """Store a call that runs if the job is cancelled or fails for good. See ``JobContext.on_abort()``."""
         return await self._attempt.call_durable(partial(declare, self._attempt, step, args, kwargs))
@@ -125,6 +128,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         """Return the time at which the job first reached this call. See ``JobContext.now()``."""
         return await self._attempt.call_durable(partial(recorded_time.now, self._attempt, sys._getframe(1)))
 
+    @must_await
     async def wait_signal(
         self,
         name: str,
@@ -143,6 +147,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         """Reply to the sender of a message. See ``JobContext.reply()``."""
         await self._attempt.coordinator.call(lambda: self._context.reply(message, value))
 
+    @must_await
     async def clear_signal(self, name: str, scope: str | None = None) -> bool:
         """Delete a signal and return whether one was deleted. See ``JobContext.clear_signal()``."""
         return await self._attempt.call_durable(lambda: self._context.clear_signal(name, scope=scope))
@@ -151,6 +156,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         """Return the latest payload sent with ``steer()``, or ``None``. See ``JobContext.steering()``."""
         return await self._attempt.coordinator.call(self._context.steering)
 
+    @must_await
     async def sleep(self, name: str, seconds: float | timedelta | datetime) -> None:
         """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
         await self._attempt.wait_async(partial(Sleep, self._attempt, name, seconds))
@@ -168,25 +174,30 @@ class AsyncJobContext(DeprecatedAsyncMethods):
     ) -> T: ...
     @overload
     async def call(self, job: JobFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @must_await
     async def call(self, job: JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a job as a child job and return its typed result. See ``JobContext.call()``."""
         call = ChildCall(self._attempt, job, args, kwargs)
         await self._call_enqueuing(call.spawn)
         return await call.wait_async()
 
+    @must_await
     async def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id. See ``JobContext.spawn()``."""
         return await self._call_enqueuing(lambda: self._context.spawn(name, job, input))
 
+    @must_await
     async def spawn_many(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
         """Enqueue a child job for each input and return their ids. See ``JobContext.spawn_many()``."""
         return await self._call_enqueuing(lambda: self._context.spawn_many(name, job, inputs))
 
+    @must_await
     async def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
         """Wait for child jobs to finish and return their results. See ``JobContext.wait_children()``."""
         create = partial(ChildrenWait, self._attempt, name, return_exceptions=return_exceptions)
         return await self._attempt.wait_async(create)
 
+    @must_await
     async def map_children(
         self,
         name: str,
@@ -212,19 +223,23 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         """Count actual usage against a rate limit. See ``JobContext.debit()``."""
         return await self._attempt.coordinator.call(lambda: self._context.debit(amount, resource=resource))
 
+    @must_await
     async def continue_as_new(self, /, **arguments: Any) -> NoReturn:
         """Finish the job and enqueue it with an empty history. See ``JobContext.continue_as_new()``."""
         await self._attempt.call_durable(lambda: self._context.continue_as_new(**arguments))
         raise AssertionError("unreachable")
 
+    @must_await
     async def cancel(self, reason: str) -> NoReturn:
         """Stop the job and mark it as cancelled, recording ``reason``."""
         self._context.cancel(reason)
 
+    @must_await
     async def fail(self, reason: str) -> NoReturn:
         """Stop the job and mark it as failed without further retries, recording ``reason``."""
         self._context.fail(reason)
 
+    @must_await
     async def snooze(self, delay: float | timedelta) -> NoReturn:
         """Stop the job and run it again after ``delay``, without consuming an attempt."""
         try:

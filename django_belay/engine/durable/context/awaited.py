@@ -1,0 +1,28 @@
+"""Fail a job that forgets to await a durable method of its ``ctx``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, update_wrapper
+from typing import Any, TypeVar, cast
+
+from django_belay.engine.durable.calls.frames import current_frame, get_caller
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def must_await(method: F) -> F:
+    return cast(F, update_wrapper(_Method(method), method))
+
+
+class _Method(partial[Any]):
+    """An async method that notes its calls. As a ``partial``, it still counts as a coroutine function."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self.func if instance is None else must_await(self.func.__get__(instance))
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        coroutine = self.func(*args, **kwargs)
+        if frame := current_frame.get():
+            frame.unawaited[coroutine] = f"ctx.{self.func.__name__}()", get_caller()
+        return coroutine
