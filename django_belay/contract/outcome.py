@@ -23,7 +23,7 @@ class Succeeded:
 
 @dataclass(slots=True, frozen=True)
 class Continued(Succeeded):
-    """The job succeeded, and the job that its ack enqueues takes over its unique key."""
+    """The job succeeded, and the job that its ack enqueues takes over its unique key and unread signals."""
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

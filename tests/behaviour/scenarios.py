@@ -9,11 +9,16 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from django_belay.contract.actions import Cancel, Freeze, Unfreeze
+from django_belay.contract.actions import Cancel, Freeze, Retry, Unfreeze
 from django_belay.contract.admission import Limits
+from django_belay.contract.job import Job, NewJob
 from django_belay.contract.names import job_scope, workflow_scope
-from django_belay.contract.outcome import Failed, Outcome, Succeeded
-from django_belay.storage.base import ClaimRound, Demand, Storage
+from django_belay.contract.outcome import Continued, Failed, Outcome, Succeeded
+from django_belay.exceptions import JobNotFound
+from django_belay.records.cleanup import COMPENSATING, DECLARED
+from django_belay.records.messages import CONTINUED, Inbox
+from django_belay.records.reserved import FIRST_KEY
+from django_belay.storage.base import ClaimRound, Demand, NewStep, Storage
 from django_belay.storage.postgres.transitions import MAX_SCOPE_LOCKS
 from django_belay.testing.clock import SimClock
 from tests.behaviour.interleaving import Operation
@@ -249,8 +254,60 @@ def last_slot(store: Storage, clock: SimClock) -> Scenario:
     )
 
 
+def continue_job(store: Storage, clock: SimClock, job: Job) -> None:
+    inbox = Inbox.of(job)
+    meta = {FIRST_KEY: inbox.first_id}
+    new = NewJob(kind="k", queue=job.queue, meta=meta, unique_key=inbox.address, unique_mode="incomplete")
+    store.ack(make_ack(job, Continued(CONTINUED), new), now=clock.now())
+
+
+def signal_while_continuing(store: Storage, clock: SimClock, method: str = "put_signal") -> Scenario:
+    """A job continues while a signal is sent. The signal is either rejected or reaches the new job."""
+    [job] = add_running(store, clock, queue=f"queue {next(_numbers)}")
+
+    def send(store: Storage) -> None:
+        try:
+            getattr(store, method)(job_scope(job.id), "go", 1, to_job=True, now=clock.now())
+        except JobNotFound:
+            scenario.results["sender"] = "rejected"
+        else:
+            if method == "write_signal":
+                store.wake_awaiting(job_scope(job.id), "go", now=clock.now())
+
+    def count(store: Storage) -> None:
+        latest = store.find_last_job(Inbox.of(job)) or job
+        scenario.results["carried"] = str(len(store.list_signals(job_scope(latest.id))))
+
+    scripts = {"the job": [lambda store: continue_job(store, clock, job)], "the sender": [send]}
+    scenario = Scenario(jobs=[job.id], scripts=scripts, final_poll=count)
+    return scenario
+
+
+def transactional_signal_while_continuing(store: Storage, clock: SimClock) -> Scenario:
+    """The same as ``signal_while_continuing``, but the signal is written without the scope's lock."""
+    return signal_while_continuing(store, clock, "write_signal")
+
+
+def retry_while_compensating(store: Storage, clock: SimClock) -> Scenario:
+    """A job is retried while its compensations start. One of the two sees the other."""
+    [job] = add_running(store, clock, queue=f"queue {next(_numbers)}")
+    store.put_step(job.id, NewStep(name=DECLARED, value=b"1"), now=clock.now())
+    ack_job(store, clock, job, Failed(error={}))
+
+    def compensate(store: Storage) -> None:
+        store.get_job(job.id)  # Actors do not pause before a step.
+        written = store.put_step(job.id, NewStep(name=COMPENSATING, value=b"1"), now=clock.now())
+        scenario.results["seen"] = written.status.state
+
+    def retry(store: Storage) -> None:
+        store.control(Retry(), [job.id], now=clock.now())
+
+    scenario = Scenario(jobs=[job.id], scripts={"the operator": [retry], "the cleanup": [compensate]})
+    return scenario
+
+
 SCENARIOS: Final[tuple[MakeScenario, ...]] = (
     late_ack, late_child_ack, signal_to_other_scope, transactional_signal, signal_to_frozen_job,
     last_deps, last_child, cancel_while_parking, last_slot, signal_to_one_of_several, signal_to_one_of_many,
-    crossed_groups,
+    crossed_groups, signal_while_continuing, transactional_signal_while_continuing, retry_while_compensating,
 )  # fmt: skip

@@ -34,7 +34,8 @@ class SignalStorage(Protocol):
     ) -> None:
         """Store a signal in the caller's transaction. Call :meth:`wake_awaiting` after the commit.
 
-        If the caller crashes before that call, the sweeper wakes the waiting jobs.
+        If the caller crashes before that call, the sweeper wakes the waiting jobs. Both also pass the signal on
+        if its job has continued before the commit.
 
         Raises:
             JobNotFound: ``to_job`` is true and the job is missing or has continued. Nothing was written.

@@ -10,7 +10,7 @@ from itertools import chain, count
 from django_belay.contract.fence import is_held
 from django_belay.contract.job import Lease, NewJob, RunStatus
 from django_belay.contract.notification import PokePolicy
-from django_belay.contract.outcome import Awaiting, Changes, Snoozed, apply_outcome
+from django_belay.contract.outcome import Awaiting, Changes, Continued, Snoozed, apply_outcome
 from django_belay.contract.state import is_terminal
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
@@ -33,6 +33,7 @@ from django_belay.storage.postgres.session import (
     atomically,
     run_with_retries,
 )
+from django_belay.storage.postgres.signals import carry_signals
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 
 # Acks per transition. Each locks its workflow, its parent and the signal scopes that it parks on, until commit.
@@ -82,8 +83,11 @@ class AckMixin(BookmarkMixin):
             intents = [_build_intent(ack, now) for ack in acks]
             applied = apply_transition(transaction, intents, wait_ms=wait_ms, poke=self.poke, now=now)
             written = (ack for ack in acks if ack.lease.job_id in applied.changes)
-            follow_ups = [job for ack in written for job in _get_follow_ups(transaction, ack)]
-            insert_follow_ups(transaction, follow_ups, poke=self.poke, now=now)
+            follow_ups = [(ack, job) for ack in written for job in _get_follow_ups(transaction, ack)]
+            inserted = insert_follow_ups(transaction, [job for _, job in follow_ups], poke=self.poke, now=now)
+            for (ack, _), new in zip(follow_ups, inserted, strict=True):
+                if isinstance(ack.outcome, Continued):
+                    carry_signals(transaction, ack.lease.job_id, new.job_id)
             return applied
 
         applied = atomically(self.session, operation, retry_lock_timeout=False)
@@ -156,6 +160,7 @@ def _build_intent(ack: Ack, now: datetime) -> Intent:
         parent_id=lease.parent_id,
         decide=decide,
         park=outcome if isinstance(outcome, Awaiting) else None,
+        locks_scope=isinstance(outcome, Continued),
         likely_state=apply_outcome(outcome, now=now, cancel_requested=False).state,
     )
 

@@ -78,10 +78,11 @@ class InsertMixin(PinMixin):
 
 def insert_follow_ups(
     transaction: Transaction, jobs: Sequence[NewJob], *, poke: PokePolicy, now: datetime
-) -> None:
+) -> list[Inserted]:
     """Insert jobs, if there are any, in an open transaction. Their queues are notified when it commits."""
-    if jobs:
-        insert_rows(transaction.run, jobs, pokes=get_queues_to_poke(jobs, poke=poke, now=now), now=now)
+    if not jobs:
+        return []
+    return insert_rows(transaction.run, jobs, pokes=get_queues_to_poke(jobs, poke=poke, now=now), now=now)
 
 
 def get_queues_to_poke(jobs: Iterable[NewJob], *, poke: PokePolicy, now: datetime) -> list[str]:

@@ -11,12 +11,14 @@ from typing import TypeVar
 
 from django_belay.contract import names, transition
 from django_belay.contract.outcome import Awaiting, Changes
+from django_belay.records.reserved import IN_TRANSIT
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
 from django_belay.storage.postgres.grouping import chunks, create_wait_budget, is_outage, send_grouped
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.storage.postgres.settlement import find_unsettled
+from django_belay.storage.postgres.signals import deliver
 from django_belay.storage.postgres.transitions import Intent, apply_transition
 from django_belay.storage.postgres.waits import read_waits
 from django_belay.utils.log import get_logger
@@ -56,10 +58,16 @@ class ReconcileMixin(StoreMixin):
                 apply_transition(transaction, chosen, wait_ms=wait_ms, poke=self.poke, now=now).changes
             )
 
+        def forward(transaction: Transaction, ids: Sequence[int], wait_ms: int | None) -> int:
+            lock(transaction, scopes=[scope := names.job_scope(ids[0])], wait_ms=wait_ms)
+            return len(deliver(transaction, scope, "", poke=self.poke, now=now))
+
+        next_wait_ms = create_wait_budget(self.session)
+        targets = sorted({row[2] for row in self.session.run("list_signals", {"scope": IN_TRANSIT})})[:limit]
+        woken = self._repair(targets, forward, next_wait_ms, action="pass on the signals of job", size=1)
         intents: dict[int, Intent]
         # A job waiting for a newer payload matches the query but is not woken, so paginate past it.
-        woken, after, after_id = 0, "", 0
-        next_wait_ms = create_wait_budget(self.session)
+        after, after_id = "", 0
         while woken < limit:
             rows = self.session.run("find_signalled", {"after": after, "after_id": after_id, "limit": limit})
             jobs = [JobRow(*row) for row in rows]

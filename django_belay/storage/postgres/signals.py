@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from functools import partial
 from typing import Any
 
 from django_belay.contract import names
-from django_belay.contract.job import JSON, Lease, Signal
+from django_belay.contract.job import JSON, Job, Lease, Signal, Step
 from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import JobNotFound
+from django_belay.records.messages import Inbox
+from django_belay.records.unread_signals import find_unread
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
@@ -73,8 +75,7 @@ class SignalMixin(PinMixin):
     def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
         def operation(transaction: Transaction) -> list[int]:
             transaction.run("lock_scope", {"lock": names.scope_lock(scope)})
-            woken = transaction.run("wake_awaiting", _wake_params(scope, name, now))
-            return _notify_woken(transaction.run, woken, poke=self.poke, now=now)
+            return deliver(transaction, scope, name, poke=self.poke, now=now)
 
         return atomically(self.session, operation)
 
@@ -98,6 +99,36 @@ class SignalMixin(PinMixin):
         params = {**holder_params(lease), "scope": scope, "name": name, "sent_at": sent_at, "step": step}
         [(applied, existed)] = self.session.run("clear_signal_in_run", {**params, "now": now})
         return bool(existed) if applied else None
+
+
+def deliver(transaction: Transaction, scope: str, name: str, *, poke: PokePolicy, now: datetime) -> list[int]:
+    """Wake the jobs that wait for a stored signal, following continuations. The caller holds the scope lock."""
+    params = _wake_params(scope, name, now)
+    rows = transaction.run("wake_awaiting", params)
+    woken = _notify_woken(transaction.run, [row for row in rows if row[0]], poke=poke, now=now)
+    if len(woken) < len(rows) and (latest_id := _find_continuation(transaction.run, params["job_id"])):
+        transaction.send("lock_scope", {"lock": names.scope_lock(names.job_scope(latest_id))})
+        for moved in carry_signals(transaction, params["job_id"], latest_id):
+            woken += deliver(transaction, names.job_scope(latest_id), moved, poke=poke, now=now)
+    return woken
+
+
+def _find_continuation(run: Run, job_id: int) -> int | None:
+    rows = run("get_job", {"id": job_id})
+    rows = rows and run("find_last_job", asdict(Inbox.of(from_row(Job, rows[0]))))
+    return latest_id if rows and (latest_id := from_row(Job, rows[0]).id) > job_id else None
+
+
+def carry_signals(transaction: Transaction, job_id: int, new_id: int) -> list[str]:
+    """Move a job's unread signals to its continuation, and return their names."""
+    run, source = transaction.run, names.job_scope(job_id)
+    unread = find_unread(
+        (from_row(Signal, row) for row in run("list_signals", {"scope": source})),
+        lambda: [from_row(Step, row) for row in run("get_steps", {"job_id": job_id, "pinned_at": None})],
+    )
+    if moved := [signal.name for signal in unread]:
+        transaction.send("move_signals", {"source": source, "scope": names.job_scope(new_id), "names": moved})
+    return moved
 
 
 def create_signal_reader(session: Session) -> Coalescer[SignalQuery, Signal | None]:

@@ -41,7 +41,7 @@ class Intent:
     ``workflow_id`` and ``parent_id`` never change, so their locks can be taken before the row is locked.
     ``decide`` receives the row and whether the signal in ``park`` exists. It returns the changes, or ``None``
     to leave the row unchanged, and may be called both before and after the row is locked. A correct
-    ``likely_state`` saves a round trip.
+    ``likely_state`` saves a round trip. ``locks_scope`` keeps signals from being sent to the job meanwhile.
     """
 
     job_id: int
@@ -50,6 +50,7 @@ class Intent:
     decide: Decide
     park: Awaiting | None = None
     likely_state: State | None = None
+    locks_scope: bool = False
 
 
 @dataclass(slots=True)
@@ -90,9 +91,10 @@ def apply_transition(
     parents |= plan.moved_parents
     parent_scopes = [names.job_scope(parent) for parent in parents]
     parks = {intent.job_id: intent.park for intent in intents if intent.park is not None}
-    is_shared = not parks and len({intent.parent_id for intent in intents} | parents) == 1
+    own_scopes = [names.job_scope(intent.job_id) for intent in intents if intent.locks_scope]
+    is_shared = not (parks or own_scopes) and len({intent.parent_id for intent in intents} | parents) == 1
     with _group_contention(is_shared):
-        scopes_locked = _lock_scopes(transaction, parent_scopes, parks, wait_ms=wait_ms)
+        scopes_locked = _lock_scopes(transaction, parent_scopes + own_scopes, parks, wait_ms=wait_ms)
     present = _find_present_signals(transaction, parks)
     ids = [*(intent.job_id for intent in intents), *plan.moved]
     with _group_contention(is_shared, unless=scopes_locked):

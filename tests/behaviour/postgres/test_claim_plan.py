@@ -480,3 +480,14 @@ def test_sliced_claim_reads_only_its_own_counters(
         plan = get_plan(connection, name, limited_params(passed=["a"]))
         assert any(node.get("Relation Name") == "belay_rate" and node["Actual Loops"] for node in plan)
         assert_reads_few_rows(plan, name, get_plan.__name__)
+
+
+@pytest.mark.slow
+def test_cleanup_scan_does_not_read_older_jobs(connection: psycopg.Connection[Any]) -> None:
+    connection.execute(
+        "INSERT INTO belay_jobs (kind, queue, state, inserted_at, started_at, finished_at) "
+        "SELECT 'k', 'q', 'failed', 'epoch', 'epoch', 'epoch' FROM generate_series(1, %s)",
+        [BACKLOG],
+    )
+    connection.execute("ANALYZE belay_jobs")
+    assert_reads_few_rows(explain(connection, "find_needing_cleanup", {"since": NOW, "limit": 200}))

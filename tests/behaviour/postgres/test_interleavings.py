@@ -23,7 +23,7 @@ from tests.behaviour.scenarios import SCENARIOS, MakeScenario
 
 pytestmark = pytest.mark.usefixtures("long_lock_timeouts")
 
-LOCKS = ("lock_advisory", "lock_scope", "lock_queue")
+LOCKS = ("lock_advisory", "lock_scope", "lock_queue", "lock_with_steps")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,6 +94,8 @@ def test_every_interleaving_is_serializable(runner: ScenarioRunner, make: MakeSc
         scenarios.crossed_groups,
         scenarios.last_child,
         scenarios.last_slot,
+        scenarios.signal_while_continuing,
+        scenarios.retry_while_compensating,
     ],
     ids=lambda make: make.__name__,
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -14,12 +15,14 @@ from django.core.management import CommandError, call_command
 from django.utils import timezone
 from mcp import Client
 
-from django_belay import Workflow, approvals, client, job
+from django_belay import Budget, Workflow, approvals, client, job
 from django_belay.contract.outcome import Failed, Retried
 from django_belay.management.mcp_server import build_server
+from django_belay.records.cleanup import UNDONE
+from django_belay.storage.base import NewStep
 from django_belay.testing import drain
 from tests.app import jobs
-from tests.integration.manual_worker import park, run
+from tests.integration.manual_worker import park, run, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -211,3 +214,21 @@ def test_command_checks_the_user_before_serving(arguments: str, message: str) ->
     create_user("view_job", "retry_job")
     with pytest.raises(CommandError, match=message):
         call_command("belay_mcp", *arguments.split())
+
+
+def test_every_retry_of_an_undone_job_points_to_a_fork(capsys: pytest.CaptureFixture[str]) -> None:
+    create_user("view_job", "retry_job")
+    flow, reason = Workflow("order"), "its work was undone, so fork it instead"
+    flow.add("first", jobs.echo, 1)
+    workflow, job_id = flow.enqueue(), run(Failed(error=ERROR)).id
+    storage().put_step(job_id, NewStep(name=UNDONE, value=b"1"), now=timezone.now())
+    results = [
+        client.get(job_id).retry(),
+        client.retry(job_id, budget=Budget(tokens=9)),
+        *workflow.retry_failed(),
+    ]
+    assert [result.reason for result in results] == [reason] * 3
+    assert call("retry_jobs", job_ids=[job_id])["jobs"][0]["reason"] == reason
+    with suppress(CommandError):
+        call_command("belay_jobs", "retry", job_id)
+    assert reason in "".join(capsys.readouterr())

@@ -104,6 +104,8 @@ class SignalWait(Wait[JSON]):
     def find(self) -> WaitOutcome | None:
         """Return the signal that ends the wait, if it has arrived."""
         signal = _find(self._attempt, self.signal.read_scopes, self.signal.name, self.signal.newer_than)
+        if signal and signal.scope == names.job_scope(self._attempt.run.job.id):
+            self.is_exclusive = True  # A continuation does not inherit a signal that a wait has recorded.
         return WaitOutcome(payload=signal.payload, inserted_at=signal.inserted_at) if signal else None
 
     def get_end_time(self) -> datetime:

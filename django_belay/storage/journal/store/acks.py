@@ -6,13 +6,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
+from typing import cast
 
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.fence import Fence, is_held
 from django_belay.contract.job import Lease
-from django_belay.contract.outcome import Awaiting, Snoozed, Succeeded, apply_outcome
+from django_belay.contract.names import job_scope
+from django_belay.contract.outcome import Awaiting, Continued, Snoozed, Succeeded, apply_outcome
 from django_belay.exceptions import PayloadTooLarge
-from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
+from django_belay.records.unread_signals import find_unread
+from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale, Storage
 
 from . import transitions
 from .insert import Inserter
@@ -76,8 +79,21 @@ class AckOperations(Operations):
         """Apply an ack and insert its follow-up jobs."""
         [result] = self._apply_acks(txn, [ack])
         if ack.enqueue and (row := txn.rows.get(ack.lease.job_id)):
-            Inserter(txn).insert(ack.get_follow_ups(lambda: to_run_status(row)))
+            inserted = Inserter(txn).insert(ack.get_follow_ups(lambda: to_run_status(row)))
+            if inserted and isinstance(ack.outcome, Continued):
+                self._carry_signals(txn, row["id"], job_scope(inserted[0].job_id))
         return result
+
+    def _carry_signals(self, txn: Transaction, job_id: int, scope: str) -> None:
+        """Move a job's unread signals to its continuation's scope, with their timestamps."""
+        storage = cast(Storage, self)
+        for signal in find_unread(
+            storage.list_signals(job_scope(job_id)), partial(storage.get_steps, job_id)
+        ):
+            key = transitions.signal_key(signal.scope, signal.name)
+            moved = {**txn.memory.state.signals[key], "scope": scope}
+            txn.put("signals", transitions.signal_key(scope, signal.name), moved)
+            txn.drop("signals", key)
 
     def _apply_acks(self, txn: Transaction, acks: Sequence[Ack]) -> list[AckResult]:
         """Apply the outcomes of different jobs, then settle their workflows and signal their parents."""

@@ -12,6 +12,8 @@ WITH there AS MATERIALIZED (
   ON CONFLICT (scope, name) DO UPDATE
      SET payload = EXCLUDED.payload,
          inserted_at = {signal_timestamp}
+), marked AS (  -- The snapshot may be older than the lock.
+{mark_in_transit} AND current_setting('transaction_isolation') <> 'read committed' ON CONFLICT DO NOTHING
 ), waiting AS (
   SELECT j.id FROM belay_jobs AS j
    WHERE EXISTS (SELECT FROM there WHERE there.is_there)
