@@ -5,17 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
 
 from django_belay.contract.actions import Action, Retry
 from django_belay.contract.admission import Limits
-from django_belay.contract.job import Job, Lease, Signal
-from django_belay.contract.names import job_scope
-from django_belay.contract.outcome import Continued
-from django_belay.exceptions import Contended, JobNotFound
+from django_belay.contract.job import Job, Lease
+from django_belay.exceptions import Contended
 from django_belay.records.cleanup import NOT_RESUMABLE
-from django_belay.records.messages import Inbox, has_continued
-from django_belay.records.unread_signals import find_unread
 from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Controlled, Demand, LimitedDemand
 from django_belay.storage.journal.legacy.actions import call_released_operations
 from django_belay.storage.journal.rpc.connection import UnknownOperation
@@ -37,26 +32,6 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return True
         return False
-
-    def _carry_after_acks(self, acks: Sequence[Ack], now: datetime) -> None:
-        """Send the unread signals that an older owner has left behind to the jobs' continuations."""
-        ids = [ack.lease.job_id for ack in acks if isinstance(ack.outcome, Continued)]
-        for pk in ids if ids and self._is_owner_older(now) else ():
-            for signal in find_unread(self.list_signals(job_scope(pk)), partial(self.get_steps, pk)):
-                with suppress(JobNotFound):
-                    self._resend(self.get_job(pk), signal, signal.inserted_at or now)
-
-    def _resend(self, job: Job, signal: Signal, sent_at: datetime) -> None:
-        while has_continued(job) and (latest := self.find_last_job(Inbox.of(job))) and latest.id > job.id:
-            scope = job_scope(latest.id)
-            if self.find_signal([scope], signal.name, newer_than=sent_at) is None:
-                try:
-                    self.put_signal(scope, signal.name, signal.payload, to_job=True, now=sent_at)
-                except JobNotFound:  # That job has continued too.
-                    job = self.get_job(latest.id)
-                    continue
-            self.clear_signal(signal.scope, signal.name)
-            return
 
     def _ack_and_claim(
         self,

@@ -23,7 +23,6 @@ from django_belay.contract.outcome import Cancelled, Failed, Retried
 from django_belay.exceptions import JournalFull
 from django_belay.storage.base import (
     Ack,
-    AckGroupError,
     AckResult,
     Backoff,
     Claimed,
@@ -183,17 +182,11 @@ class RemoteStore(OlderOwnerFallbacks, _Forwarder):
     def ack(self, ack: Ack, *, now: datetime) -> AckResult:
         result = super().ack(_sanitize_ack(ack), now=now)
         self._held_leases.drop([ack.lease])
-        self._carry_after_acks([ack], now)
         return result
 
     def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
-        try:
-            results = super().ack_group([_sanitize_ack(ack) for ack in acks], now=now)
-        except AckGroupError:
-            self._carry_after_acks(acks, now)
-            raise
+        results = super().ack_group([_sanitize_ack(ack) for ack in acks], now=now)
         self._held_leases.drop([ack.lease for ack in acks])
-        self._carry_after_acks(acks, now)
         return results
 
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
