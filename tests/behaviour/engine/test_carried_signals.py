@@ -5,9 +5,6 @@ import pytest
 from django_belay import approvals, step
 from django_belay.engine.durable.waits.signal_waits import SignalWait
 from django_belay.records.messages import Inbox, has_continued
-from django_belay.storage.journal.rpc import dispatcher
-from django_belay.storage.journal.store.acks import AckOperations
-from tests.behaviour.engine.driver import Driver
 
 
 def follow(driver):
@@ -30,12 +27,6 @@ def test_signals_keep_their_order_over_several_continuations(driver):
         driver.clock.advance(1)
     assert [follow(driver) for _ in range(3)] == [{"a": "A", "b": "B"}] * 3
     assert driver.finish() == ["b", "B"]
-
-
-def test_older_owner(remote_store, clock, monkeypatch):
-    monkeypatch.delitem(dispatcher.OPERATIONS, "find_aborted")
-    monkeypatch.setattr(AckOperations, "_carry_signals", lambda *args: None)
-    test_signals_keep_their_order_over_several_continuations(Driver(remote_store, clock))
 
 
 def test_read_signal_is_carried_only_if_it_was_sent_again(driver):

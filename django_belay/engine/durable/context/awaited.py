@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial, update_wrapper
+from types import MethodType
 from typing import Any, TypeVar, cast
 
 from django_belay.engine.durable.calls.frames import current_frame, get_caller
@@ -19,7 +20,7 @@ class _Method(partial[Any]):
     """An async method that notes its calls. As a ``partial``, it still counts as a coroutine function."""
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        return self.func if instance is None else must_await(self.func.__get__(instance))
+        return self.func if instance is None else MethodType(self, instance)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         coroutine = self.func(*args, **kwargs)
