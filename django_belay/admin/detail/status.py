@@ -31,7 +31,7 @@ from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE, STATES
-from django_belay.models import Job, Signal
+from django_belay.models import Job
 from django_belay.records import reserved
 from django_belay.records.cleanup import Cancellation
 from django_belay.records.debounce import current_key, is_debounced, is_next, next_key
@@ -315,10 +315,7 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
             "pk", flat=True
         ):
             rows.append((_("Cleanup job"), link(str(pk), "job_change", pk)))
-    if job.started_at is not None:
-        report = Signal.objects.filter(scope=job_scope(job.pk), name=reserved.DIVERGED)
-        for payload in report.values_list("payload", flat=True):
-            rows += [(_("Divergence"), sanitize(text)) for text in read_divergences(payload)]
+    rows += [(_("Divergence"), sanitize(text)) for text in read_divergences(job.divergences)]  # type: ignore[attr-defined]
     if job.state in INCOMPLETE and is_debounced(job.unique_key):
         is_waiting = is_next(job.unique_key)
         other = Job.objects.filter(unique_key=(current_key if is_waiting else next_key)(job.unique_key))

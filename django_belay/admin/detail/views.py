@@ -31,10 +31,10 @@ from django_belay.admin.payload import Payload, build_payload, decode, get_argum
 from django_belay.admin.urls import JobUrls, parse_digits
 from django_belay.contract.names import job_scope
 from django_belay.exceptions import BelayError
-from django_belay.models import Job, retrying_condition
+from django_belay.models import Job, Signal, retrying_condition
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import CONTINUED
-from django_belay.records.reserved import STATE_SIGNAL, Place, Trait, select
+from django_belay.records.reserved import DIVERGED, STATE_SIGNAL, Place, Trait, select
 
 from .buttons import JobButtons
 from .limits import describe_obstacle
@@ -177,6 +177,7 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     has_request = Exists(unanswered_requests().filter(job_id=OuterRef("pk")))
     queryset = queryset.annotate(
         is_erased=Q(input=ERASED),
+        divergences=Signal.objects.filter(scope=job_scope(job_id), name=DIVERGED).values("payload"),
         was_retried=WAS_RETRIED,
         is_retrying=retrying_condition(),
         needs_approval=Q(has_request, ~Q(ready_at__lte=get_now()), state="awaiting"),

@@ -11,6 +11,7 @@ from django_belay.contract import envelope
 from django_belay.contract.actions import Move
 from django_belay.contract.job import NewJob
 from django_belay.contract.names import STEER_SIGNAL, spawn_key
+from django_belay.engine.durable.calls.child_jobs import ChildJobs
 from django_belay.exceptions import JobNotFound, Unavailable
 from django_belay.records.reserved import ANCESTORS_KEY
 from django_belay.storage.base import NewStep
@@ -95,7 +96,7 @@ def test_lost_run_spawns_no_children(failover, is_reissued, monkeypatch):
             failover.reissue(ctx.id) if is_reissued else failover.lose_from(ctx.id)
             failover.before = failover.dump()
 
-        monkeypatch.setattr(ctx._attempt.steps, "check_status", lose)
+        monkeypatch.setattr(ChildJobs, "_begin", lose)
         ctx.spawn("more", "echo", {"value": "alice"})
 
     failover.bench.define(report)

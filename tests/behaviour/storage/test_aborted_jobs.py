@@ -90,9 +90,7 @@ def test_higher_shared_budget_does_not_retry_an_undone_child(store, clock):
 
 def test_older_owner(remote_store, clock, monkeypatch):
     monkeypatch.delitem(dispatcher.OPERATIONS, "find_aborted")
-    monkeypatch.setattr("django_belay.storage.journal.store.control.NOT_RESUMABLE", ())
     add_finished(remote_store, clock, FAILED, NEEDED, DECLARED)
     add_finished(remote_store, clock, CANCELLED, DECLARED)
     replayed = add_finished(remote_store, clock, CANCELLED, NEEDED)
     assert find(remote_store, clock, limit=1) == [replayed]  # An older client gets the same response.
-    test_undone_jobs_are_not_retried(remote_store, clock, FAILED, Retry())

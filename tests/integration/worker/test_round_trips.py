@@ -18,7 +18,7 @@ BOUNDS = {
     "tenants": 0.22,
     "noisy": 0.22,
     "small-flows": 0.7,
-    "children": 2.1,
+    "children": 2.35,  # Each spawn also records a digest of its inputs.
     # These jobs run one at a time, so each has a claim of its own.
     "steps": 3 + lockstep.STEPS,
     "paid": 3 + 2 * lockstep.STEPS,  # Each step first reads the budget again.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import logging
-import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
@@ -126,7 +125,9 @@ class AsyncJobContext(DeprecatedAsyncMethods):
 
     async def now(self) -> datetime:
         """Return the time at which the job first reached this call. See ``JobContext.now()``."""
-        return await self._attempt.call_durable(partial(recorded_time.now, self._attempt, sys._getframe(1)))
+        return await self._attempt.call_durable(
+            partial(recorded_time.now, self._attempt, recorded_time.locate_call())
+        )
 
     @must_await
     async def wait_signal(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, MutableMapping
 from datetime import datetime, timedelta
 from functools import partial
@@ -135,7 +134,7 @@ class JobContext(DeprecatedMethods):
 
     def now(self) -> datetime:
         """Return the time, in UTC, at which the job first reached this call. Use it to compute a deadline."""
-        return recorded_time.now(self._attempt, sys._getframe(1))
+        return recorded_time.now(self._attempt, recorded_time.locate_call())
 
     def wait_signal(
         self,

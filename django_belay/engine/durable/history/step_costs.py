@@ -14,8 +14,8 @@ from django_belay.engine.durable.history.step_records import StepRecords
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Fail
-from django_belay.records.reserved import COST, TRANSACTION
-from django_belay.records.step_history import Header
+from django_belay.records.reserved import ABORT, CHILDREN_WAIT, COST, NOW, SLEEP, TRANSACTION
+from django_belay.records.step_history import Header, without_until
 from django_belay.storage.base import NewStep
 
 CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
@@ -71,6 +71,13 @@ class StepCosts(StepRecords):
         for step in self._to_restore:
             if self._services.storage.find_step(self._run.job.id, step.name) is None:
                 self._write(step)
+
+    def record_once(self, name: str, value: Any) -> Any:
+        stored = super().record_once(name, value)
+        is_deadline = without_until(name) != name and not name.startswith(CHILDREN_WAIT)
+        if name.startswith((ABORT, NOW, SLEEP)) or is_deadline:
+            self._keep_for_restore(NewStep(name=name, value=envelope.encode(stored)))
+        return stored
 
     def _keep_for_restore(self, step: NewStep) -> None:
         """Note a record that must outlast any transaction that is open."""

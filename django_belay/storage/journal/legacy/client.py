@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 
-from django_belay.contract.actions import Action, Retry
+from django_belay.contract.actions import Action
 from django_belay.contract.admission import Limits
 from django_belay.contract.job import Job, Lease
 from django_belay.exceptions import Contended
-from django_belay.records.cleanup import NOT_RESUMABLE
 from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Controlled, Demand, LimitedDemand
 from django_belay.storage.journal.legacy.actions import call_released_operations
 from django_belay.storage.journal.rpc.connection import UnknownOperation
@@ -24,14 +23,6 @@ class OlderOwnerFallbacks(JournalOperations):
 
     def _forget_owner_version(self) -> None:
         self._can_ack_and_claim = True
-
-    def _is_owner_older(self, now: datetime) -> bool:
-        """Return whether the owner predates compensations, and so the rules that came with them."""
-        try:
-            super().find_needing_cleanup(since=now, limit=0)
-        except UnknownOperation:
-            return True
-        return False
 
     def _ack_and_claim(
         self,
@@ -62,19 +53,8 @@ class OlderOwnerFallbacks(JournalOperations):
             raise Contended(str(error)) from error
 
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
-        undone = self._find_undone(job_ids) if isinstance(action, Retry) and self._is_owner_older(now) else {}
-        results = call_released_operations(self, action, [pk for pk in job_ids if pk not in undone], now)
-        if results is None:
-            return super().control(action, job_ids, now=now)
-        return [undone.get(pk) or results.pop(0) for pk in job_ids] if undone else results
-
-    def _find_undone(self, job_ids: Sequence[int]) -> dict[int, Controlled]:
-        short = self.get_short_histories(job_ids)
-        histories = ((pk, short[pk] if pk in short else self.get_steps(pk)) for pk in job_ids)
-        jobs = (
-            self.get_job(pk) for pk, steps in histories if any(one.name in NOT_RESUMABLE for one in steps)
-        )
-        return {job.id: Controlled.undone(job.id, job.state) for job in jobs if job.state in Retry.states}
+        results = call_released_operations(self, action, job_ids, now)
+        return super().control(action, job_ids, now=now) if results is None else results
 
     def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
         try:
