@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Iterator
+import inspect
+from collections.abc import Container, Iterator
 from contextvars import Context
-from types import AsyncGeneratorType, CoroutineType, FrameType
-from typing import Any, Literal, TypeAlias
+from itertools import pairwise
+from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, MethodType, ModuleType
+from typing import Any
 
-#: ``blocked`` means that only another task can end the wait. ``sync`` is a call of ``sync_to_async()``, and
-#: ``thread`` is a call in any other thread. ``busy`` covers timers and the network.
-Activity: TypeAlias = Literal["blocked", "sync", "thread", "busy"]
-
-_BLOCKING_MODULES = ("asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.tasks")
-_ANYIO_WAITS = ("__aexit__", "acquire", "acquire_on_behalf_of")
-_TIMEOUT_CALLBACKS = ("_on_timeout", "_handle_timeout", "_release_waiter")
+_PRIMITIVES = (asyncio.Lock, asyncio.Semaphore, asyncio.Event, asyncio.Condition, asyncio.Queue)
 
 
 def get_awaited(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
@@ -28,32 +24,76 @@ def list_callbacks(future: asyncio.Future[Any]) -> list[Any]:
     return [callback for callback, _ in future._callbacks or ()]
 
 
-def get_activity(task: asyncio.Task[Any]) -> Activity:
-    """Return what a task is waiting for."""
+def get_context(source: asyncio.Task[Any] | asyncio.Handle) -> Context:
+    """Return the context variables of a task or a callback. Python 3.11 has no method for this."""
+    return getattr(source, "_context", None) or next(iter(list_held(source, Context)), Context())
+
+
+def list_held(holder: object, kind: Any) -> list[Any]:
+    """Return the instances of a class among an object's attributes or a coroutine's variables."""
+    held = gc.get_referents(holder)
+    held += gc.get_referents(*(one for one in held if type(one) in (dict, CellType)))
+    return [one for one in held if issubclass(type(one), kind)]  # isinstance() evaluates lazy objects.
+
+
+def unwrap(coroutine: Any) -> Any:
+    """Look through wrappers that hold one unstarted coroutine, in a variable or in an attribute of ``self``."""
+    seen = [coroutine]
+    while isinstance(coroutine, CoroutineType) and coroutine.cr_frame:
+        held = list_held(coroutine, CoroutineType)
+        if not held and "self" in coroutine.cr_code.co_varnames:
+            held = list_held(coroutine.cr_frame.f_locals.get("self"), CoroutineType)
+        inner = {one for one in held if inspect.getcoroutinestate(one) == inspect.CORO_CREATED} - {*seen}
+        if len(inner) != 1:
+            break
+        seen.append(coroutine := inner.pop())
+    return coroutine
+
+
+def is_eager(factory: Any) -> bool:
+    eager = getattr(asyncio, "eager_task_factory", None)
+    return eager is not None and getattr(factory, "__code__", None) is eager.__code__
+
+
+def is_joining(future: object, tasks: Container[object]) -> bool:
+    """Return whether a future is one of these tasks, or gathers nothing else."""
+    children = getattr(future, "_children", None)
+    return all(one.done() or is_joining(one, tasks) for one in children) if children else future in tasks
+
+
+def is_waiting_in(task: asyncio.Task[Any], *modules: ModuleType) -> bool:
+    """Return whether a task is suspended in the code of one of these modules."""
     future, frames = get_awaited(task), list(list_frames(task.get_coro()))
-    if future is None or future.done() or not frames:
-        return "busy"
-    module, function = frames[-1].f_globals.get("__name__", ""), frames[-1].f_code.co_name
-    if module == "asgiref.sync":
-        return "sync"
-    if module == "asyncio.threads" or function == "run_sync_in_worker_thread":
-        return "thread"
-    # AnyIO reads from a socket by waiting for an event.
-    if function == "sleep" or any(frame.f_code.co_qualname.startswith("SocketStream.") for frame in frames):
-        return "busy"
-    is_shield = any("shield" in getattr(callback, "__qualname__", "") for callback in list_callbacks(future))
-    is_blocked = (
-        isinstance(future, asyncio.Task | asyncio.tasks._GatheringFuture)  # type: ignore[attr-defined]
-        or module in _BLOCKING_MODULES
-        or (module.startswith("anyio.") and function in _ANYIO_WAITS)
-        or (is_shield and not module.startswith("django_belay."))
-    )
-    return "blocked" if is_blocked else "busy"
+    is_waiting = future is not None and not future.done()
+    return is_waiting and any(frame.f_globals is vars(module) for frame in frames[-1:] for module in modules)
+
+
+def find_primitive(task: asyncio.Task[Any]) -> object:
+    """Return the lock, semaphore, event or queue of asyncio that a task is waiting for, if any."""
+    if not is_waiting_in(task, asyncio.locks, asyncio.queues):
+        return None
+    return next(iter(list_held(list(walk_stack(task.get_coro()))[-1][0], _PRIMITIVES)), None)
+
+
+def list_acquired(task: asyncio.Task[Any]) -> list[object]:
+    """Return the locks and semaphores whose ``async with`` blocks a task has entered."""
+    stack: list[object] = []
+    for one in gc.get_referents(*(coroutine for coroutine, _ in walk_stack(task.get_coro()))):
+        stack += (
+            (one.__func__, one.__self__) if type(one) is MethodType else (one,)
+        )  # Python 3.14 does not bind it.
+    locks = (lock for function, lock in pairwise(stack) if function is asyncio.Lock.__aexit__)
+    return [lock for lock in locks if lock is not find_primitive(task)]
 
 
 def list_frames(awaitable: Any) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine, outermost first."""
-    while awaitable is not None:
+    return (frame for _, frame in walk_stack(awaitable))
+
+
+def walk_stack(awaitable: Any) -> Iterator[tuple[object, FrameType]]:
+    """Yield a suspended coroutine and those that it awaits, each with its frame."""
+    while (current := awaitable) is not None:
         if isinstance(awaitable, CoroutineType):
             frame, awaitable = awaitable.cr_frame, awaitable.cr_await
         elif isinstance(awaitable, AsyncGeneratorType):
@@ -65,7 +105,7 @@ def list_frames(awaitable: Any) -> Iterator[FrameType]:
             )
             continue
         if frame is not None:
-            yield frame
+            yield current, frame
 
 
 def list_ready_contexts(loop: asyncio.AbstractEventLoop) -> list[Context] | None:
@@ -74,11 +114,29 @@ def list_ready_contexts(loop: asyncio.AbstractEventLoop) -> list[Context] | None
     return None if ready is None else [handle._context for handle in list(ready)]
 
 
-def list_timeout_contexts(loop: asyncio.AbstractEventLoop) -> list[Context]:
-    """Return the context of each pending timeout of ``asyncio.timeout()``, ``wait_for()`` and the like."""
-    return [
-        handle._context
-        for handle in getattr(loop, "_scheduled", ())
-        if getattr(handle._callback, "__name__", "") in _TIMEOUT_CALLBACKS
-        and handle._callback.__module__.startswith("asyncio.")
-    ]
+def index_timers(loop: asyncio.AbstractEventLoop) -> dict[int, asyncio.TimerHandle]:
+    """Return the timers that are yet to run, by ID. A loop such as uvloop's does not show them."""
+    due = [one for one in list(getattr(loop, "_ready", ())) if isinstance(one, asyncio.TimerHandle)]
+    handles = (*getattr(loop, "_scheduled", ()), *due)
+    return dict(zip(map(id, handles), handles, strict=True))
+
+
+def is_asyncio_timeout(timer: Any) -> bool:
+    namespace = getattr(timer._callback, "__globals__", None)
+    return namespace is vars(asyncio.tasks) or namespace is vars(asyncio.timeouts)
+
+
+def find_timed_task(timer: Any, creator: object) -> object:
+    """Return the task that a timer interrupts, if any. A cancel scope is an object that holds its task."""
+    if is_asyncio_timeout(timer) and timer._args:  # The argument is the future that the task awaits.
+        return next(
+            (task for one in list_callbacks(timer._args[0]) for task in list_held(one, asyncio.Task)), None
+        )
+    held = list_held(getattr(timer._callback, "__self__", None), asyncio.Task)
+    return held[0] if held else creator if is_asyncio_timeout(timer) else None
+
+
+def expire(timer: asyncio.TimerHandle) -> None:
+    """Run a timer ahead of its time."""
+    timer._run()
+    timer.cancel()

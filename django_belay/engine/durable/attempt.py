@@ -184,6 +184,7 @@ class Attempt:
 
     def __enter__(self) -> None:
         self.started, self.has_returned, self.root.owner = monotonic(), False, get_caller()
+        self.root.is_legacy = self.has_calls and not self.calls.stop and self.steps.history.version == 1
         self._tokens = current_attempt.set(self), current_frame.set(self.root)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:

@@ -54,6 +54,7 @@ def test_traits_that_stored_histories_depend_on():
         "$await:", "$clear:", "$sleep:", "$spawn:", "$failed:", "$retry:", "$started:",
     }  # fmt: skip
     assert set(select(Place.STEP, Trait.HIDDEN)) == {
+        "$woke:$timeout:",
         "$cleanup:", "$started:", "$nested:", "$nested:$call:", "$transaction:", "$child:", "$children:", "$woke:",
         "$effects:", "$effects:snoozed:", "$returned:", "$wake:", "$nested:$spawn:input:", "$abort:", "$now:",
     }  # fmt: skip

@@ -60,6 +60,7 @@ class Frame:
         counts: The number of other calls so far, by name.
         tasks: The paths of the tasks that the frame has created.
         handles_cancel: Whether the frame is a task that was started while handling ``Cancel``.
+        is_legacy: Whether the run's history was started under version 1 of the rules.
         live_frames: The frames of the run that still exist.
         live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
         unawaited: The async step calls of the innermost ``@step`` function, or else of the job's function.
@@ -77,6 +78,7 @@ class Frame:
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
     handles_cancel: bool = field(init=False)
+    is_legacy: bool = field(init=False)
     live_frames: set[ref[Frame]] = field(init=False, repr=False)
     live_tasks: set[asyncio.Task[Any]] = field(init=False, repr=False)
     unawaited: Unawaited = field(init=False, repr=False)
@@ -84,6 +86,7 @@ class Frame:
     def __post_init__(self) -> None:
         self.unawaited = self.outer.unawaited if self.outer and self.outer.step is self.step else Unawaited()
         self.handles_cancel = self.is_task and is_handling(Cancel)
+        self.is_legacy = self.outer is not None and self.outer.is_legacy
         self.live_tasks = set() if self.outer is None else self.outer.live_tasks
         self.live_frames = set() if self.outer is None else self.outer.live_frames
         self.live_frames.add(ref(self, self.live_frames.discard))

@@ -295,6 +295,9 @@ class Calls:
     def is_deferred(self, record: DeferredRecord) -> bool:
         return record in self._deferred
 
+    def withdraw(self, record: DeferredRecord) -> None:
+        self._deferred.pop(record, None)
+
     def drop_deferred(self, parent: str) -> None:
         """Discard the deferred records inside a step whose function has ended."""
         for record in list(self._deferred):

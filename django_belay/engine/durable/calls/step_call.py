@@ -18,6 +18,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
+from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
 from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import fingerprint
@@ -307,7 +308,7 @@ class StepCall:
                     f"an earlier run started {min(unreached)!r} at this point",
                     "The job must create the same tasks in every run. ",
                 )
-            yield 0.05
+            yield TICK_S
 
     def _raise_mismatch(self, problem: str, advice: str = "") -> NoReturn:
         recorded = self._history.calls.get(self._header.position)

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from time import monotonic
 from typing import Any
 
-from django_belay._compat.event_loop import Activity, get_activity, get_awaited
-from django_belay.contract.job import Job, Step
-from django_belay.engine.durable.calls.frames import Frame
+from django_belay._compat.event_loop import get_awaited
+from django_belay._compat.references import collect_garbage
+from django_belay.contract.job import Step
+from django_belay.engine.durable.calls.matching import Calls
 from django_belay.engine.durable.concurrency import tasks
+from django_belay.engine.durable.concurrency.dependencies import Task, continues_alone, find_busy, is_working
 from django_belay.engine.durable.waits.base import Wait
-from django_belay.engine.telemetry import job_log_fields, worker_log
-
-Task = asyncio.Task[Any]
+from django_belay.exceptions import ReplayDiverged
 
 #: How long a call in a thread, such as a query, counts as part of the reaction to the preceding outcome.
 REACTION_S = 0.25
@@ -78,8 +80,8 @@ class JobActivity:
         replay_timeout_s: How long to wait for a task during a replay. It becomes 0 after the first timeout.
     """
 
-    def __init__(self, job: Job, root: Frame, loop: asyncio.AbstractEventLoop) -> None:
-        self._job, self._root, self._loop = job, root, loop
+    def __init__(self, calls: Calls, loop: asyncio.AbstractEventLoop) -> None:
+        self._calls, self._root, self._loop = calls, calls.root, loop
         self.turns: dict[Turn, None] = {}
         self.steps: dict[str, Task | None] = {}
         self.progressed_at = monotonic()
@@ -125,10 +127,9 @@ class JobActivity:
 
     def _get_reaction_time(self, reaction: Reaction, next_record: Step | None) -> float:
         task = reaction.task
-        if task.done() or (activity := get_activity(task)) == "blocked" or task in self.steps.values():
+        if task.done() or task in self.steps.values():
             return 0
-        is_in_thread = activity != "busy"
-        if activity == "sync" and self._thread_turns and get_awaited(task) is not reaction.awaited:
+        if self._thread_turns and tasks.is_in_job_thread(task) and get_awaited(task) is not reaction.awaited:
             return 0  # The task's next call may be queued behind a thread that waits for its turn.
         gap_s = 0.0
         if next_record and next_record.inserted_at and reaction.recorded_at:
@@ -136,12 +137,14 @@ class JobActivity:
             gap_s = min(
                 (next_record.inserted_at - reaction.recorded_at).total_seconds(), self.replay_timeout_s
             )
-        return max(gap_s, REACTION_S if is_in_thread else 0)
+        if tasks.is_in_thread(task):
+            return max(gap_s, REACTION_S)
+        return gap_s if gap_s > 0 and is_working(self._calls, task) else 0
 
     def may_continue(self, *, has_timeout: bool) -> bool:
         """Return whether a replay should wait for the tasks to reach the next record."""
-        is_working = self.has_running_step() and not self._thread_turns  # Otherwise it may need the thread.
-        if not (has_timeout or is_working or self._find_busy()):
+        is_in_step = self.has_running_step() and not self._thread_turns  # Otherwise it may need the thread.
+        if not (has_timeout or is_in_step or self._find_busy()):
             return False
         if monotonic() >= self.progressed_at + self.replay_timeout_s:
             self.replay_timeout_s = 0
@@ -168,37 +171,44 @@ class JobActivity:
     def is_starving(self) -> bool:
         """Return whether a wait in synchronous code holds the job's thread while another task needs it."""
         is_held = any(turn.waits for turn in self._thread_turns)
-        return is_held and list(self._list_activities().values()).count("sync") > 1
+        return is_held and sum(map(tasks.is_in_job_thread, tasks.list_tasks(self._root, self._loop))) > 1
 
     def is_busy(self) -> bool:
-        """Return whether work outside steps keeps the job from suspending."""
-        busy, idle_s = self._find_busy(), monotonic() - self.progressed_at
-        awaited = [task for task in busy if task is self._root.owner or tasks.is_awaited(task)]
-        if idle_s < (GRACE_S if awaited else BACKGROUND_GRACE_S):
-            return bool(busy)
-        if awaited:
-            worker_log.warning(
-                "Job %s is suspending although %s has been busy outside a step for %.0f s. It will start again "
-                "when the job resumes. Put long work in a step, and use ctx.sleep() for long delays.",
-                self._job.id,
-                getattr(awaited[0].get_coro(), "__qualname__", "a task"),
-                idle_s,
-                extra=job_log_fields(self._job),
-            )
-        return False
+        """Return whether work outside steps keeps the job from suspending. Report work that it abandons."""
+        is_recent = monotonic() < self.progressed_at + BACKGROUND_GRACE_S
+        busy = self._find_busy() if is_recent else self.find_needed()
+        if busy and self.is_overdue():
+            self._report_abandoned()
+            return False
+        needed = [task for task in busy if tasks.is_needed(self._root, task)]
+        if needed and not any(map(continues_alone, needed)):
+            collect_garbage(since=(self.progressed_at + monotonic()) / 2)
+        return bool(busy)
 
-    def _find_busy(self) -> list[Task]:
-        """Return the tasks that can continue without a turn."""
+    def _report_abandoned(self) -> None:
+        gc.collect()
+        if self._calls.stop is None and (paths := sorted(map(tasks.get_path, self.find_needed()))):
+            subject = f"task {paths[-1]!r}" if paths[-1] else "its code"
+            with suppress(ReplayDiverged):  # The coordinator stops all tasks with it.
+                self._calls.diverge(
+                    f"It parked while {subject} was still busy outside a step.",
+                    "Put long work and waits for shared locks in a step, and use ctx.sleep() for long delays.",
+                )
+
+    def find_needed(self, *, with_timeouts: bool = True) -> set[Task]:
+        """Return the busy tasks, other than those in the background."""
+        return {task for task in self._find_busy(with_timeouts) if tasks.is_needed(self._root, task)}
+
+    def _find_busy(self, with_timeouts: bool = True) -> set[Task]:
+        """Return the tasks that may continue without a turn."""
         blocked = {task for turn in self.turns for task in turn.owners[:1]}
         callers = {task for turn in self.turns for task in turn.owners}
-        activities = self._list_activities()
+        own = tasks.find_all(self._root)
         # Synchronous code that is blocked holds the thread that other tasks may be queued for.
-        is_held = self._thread_turns or "sync" in map(activities.get, callers)
-        idle = ("blocked", "sync") if is_held else ("blocked",)
-        return [task for task, activity in activities.items() if activity not in idle and task not in blocked]
-
-    def _list_activities(self) -> dict[Task, Activity]:
-        return {task: get_activity(task) for task in tasks.list_tasks(self._root, self._loop)}
+        if self._thread_turns or any(map(tasks.is_in_job_thread, callers)):
+            blocked.update(filter(tasks.is_in_job_thread, own))
+        timed = tasks.find_timed(self._root) - callers - blocked if with_timeouts else set()
+        return timed | find_busy(self._calls, own - blocked, blocked)
 
 
 def release(counts: Counter[str], names: Iterable[str]) -> None:

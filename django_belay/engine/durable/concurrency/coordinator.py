@@ -26,9 +26,10 @@ from django_belay.engine.durable.concurrency import tasks
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S, JobActivity, Turn, release
 from django_belay.engine.durable.concurrency.blocking import SharedThread, call_sync
 from django_belay.engine.durable.concurrency.polling import POLL_S, Poller
+from django_belay.engine.durable.concurrency.timeouts import Timeouts
 from django_belay.engine.durable.waits.base import Wait, build_suspension, prepare_to_park
 from django_belay.exceptions import ConfigurationError, LeaseLost, Park, Snooze
-from django_belay.records.reserved import FAILED
+from django_belay.records.reserved import FAILED, TIMED_OUT
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
@@ -39,8 +40,8 @@ T = TypeVar("T")
 TICK_S = 0.005
 
 TIMEOUT_REFUSED = (
-    "An asyncio timeout, such as asyncio.wait_for(), cannot fire while the job is suspended. Use the wait's own "
-    "timeout argument, or race the wait against ctx.sleep() with ctx.first()."
+    "An asyncio timeout, such as asyncio.wait_for() or an AnyIO deadline, cannot fire while the job is suspended. "
+    "Use the wait's own timeout argument, or race the wait against ctx.sleep() with ctx.first()."
 )
 
 
@@ -52,7 +53,7 @@ class Coordinator:
         self._thread = SharedThread()
         self._order = asyncio.Lock()
         self._short_calls: set[object] = set()
-        self.activity = JobActivity(attempt.run.job, attempt.root, loop)
+        self.activity = JobActivity(attempt.calls, loop)
         # The records that open calls will observe.
         self._claims: Counter[str] = Counter()
         # The turns that have an outcome, by its position in the history, and those that have none yet.
@@ -64,6 +65,7 @@ class Coordinator:
         self._is_stopping = self._has_ended = False
         self._stopped_by: BaseException | None = None
         self._changed = asyncio.Event()
+        self._timeouts = Timeouts(self._calls, self.activity, self._changed.set)
         self._task: asyncio.Task[Any] | None = None
 
     def is_alone(self) -> bool:
@@ -105,6 +107,9 @@ class Coordinator:
                 value = await body()
             except (Park, Snooze) as request:
                 await self.suspend(request, name)
+            except asyncio.CancelledError:
+                self._timeouts.note_cancelled(name)
+                raise
             except Exception:
                 await self._take_turn(record if record in self._calls.history.steps else None, name)
                 raise
@@ -141,6 +146,10 @@ class Coordinator:
     def _open(self, name: str, record: str, task: asyncio.Task[Any] | None) -> Generator[None, None, None]:
         self.activity.steps[name] = task
         self._claims[record] += 1
+        if task is None:
+            self._call_soon(self._start, tasks.find_owners(self._calls.frame)[1:])
+        elif not self.is_alone():
+            self._start(tasks.find_owners(self._calls.frame)[1:])
         try:
             yield
         finally:
@@ -247,14 +256,20 @@ class Coordinator:
             self._waiting[turn] = None
         elif is_queued:
             self._enqueue(turn)
+        self._start(turn.owners[1:])
+        self._note_progress()
+
+    def _start(self, creators: Sequence[asyncio.Task[Any]]) -> None:
+        self._timeouts.creators.update(creators)
+        self._changed.set()
         if self._task is None:
+            self._timeouts.watch()
             # A thread's variables would make sync_to_async() use an executor that is no longer served.
             owner, variables = self._attempt.root.owner, self._attempt.variables
             is_main_loop = isinstance(owner, asyncio.Task) and owner.get_loop() is self._loop
             context = variables.copy() if variables and is_main_loop else copy_context()
             # Bypass the task factory, because this is not one of the job's own tasks.
             self._task = asyncio.Task(self._serve(), loop=self._loop, context=context)
-        self._note_progress()
 
     def _enqueue(self, turn: Turn, position: int | None = None) -> None:
         self._waiting.pop(turn, None)
@@ -279,10 +294,13 @@ class Coordinator:
 
     async def _serve(self) -> None:
         try:
-            while self.activity.turns:
+            while self.activity.turns or (self.activity.steps and not self._has_ended):
                 await tasks.let_run(self._attempt.root)
                 self._changed.clear()
-                if self.activity.turns and (delay_s := await self._advance()):
+                self._timeouts.watch()
+                idle_s = POLL_S if self.activity.steps and not self._has_ended else 0
+                if delay_s := await self._advance() if self.activity.turns else idle_s:
+                    self._timeouts.follow()
                     timer = self._loop.call_later(delay_s, self._changed.set)
                     await self._changed.wait()
                     timer.cancel()
@@ -291,6 +309,7 @@ class Coordinator:
                 self._fail(turn, error)
         finally:
             self._task = None
+            self._timeouts.clear()
 
     async def _advance(self) -> float:
         """Take the next action, and return how long to wait for a change before the one after it."""
@@ -301,7 +320,7 @@ class Coordinator:
         while self._queue and self._queue[0][2] not in self.activity.turns:
             heapq.heappop(self._queue)
         if self.activity.is_reacting(history.get_next_step()):
-            return TICK_S
+            return self._get_tick()
         has_outcome = bool(self._queue) and self._queue[0][0] <= history.position
         turns: dict[Wait[object], Turn] = {}
         is_live = history.is_replayed and not (self._calls.stop or self._attempt.has_returned)
@@ -320,11 +339,15 @@ class Coordinator:
             or self._attempt.has_returned
             or (self.activity.has_running_step() and not is_starving)
         ):
-            return max(self._poller.delay_s, 4 * TICK_S) if is_live and self._waiting else POLL_S
+            return max(self._poller.delay_s, TICK_S) if is_live and self._waiting else POLL_S
         if not is_starving and self.activity.is_busy():
-            return 4 * TICK_S
+            return self._get_tick()
         await self._park()
         return 0
+
+    def _get_tick(self) -> float:
+        """Return when to look at busy tasks again. The interval doubles while the job makes no progress."""
+        return min(TICK_S + monotonic() - self.activity.progressed_at, self._poller.delay_s or POLL_S)
 
     def _give(self, turn: Turn) -> None:
         history = self._calls.history
@@ -379,8 +402,10 @@ class Coordinator:
         is_cancelling = self._calls.cleanup.is_at_cancellation()
         if is_claimed and not (name.startswith(FAILED) and (is_cancelling or name not in history.placed)):
             return POLL_S
+        if name.startswith(TIMED_OUT) and self._timeouts.replay(name):
+            return self._get_tick()
         if not is_claimed and self.activity.may_continue(has_timeout=self._has_timeout()):
-            return TICK_S
+            return self._get_tick()
         # An outcome that has no record may lead to this one: a sleep in an older history, or a failed ctx.step().
         implied = {
             wait: turn
@@ -403,6 +428,8 @@ class Coordinator:
             return POLL_S
         else:
             history.position += 1
+            if name.startswith(TIMED_OUT):
+                history.used.add(name)
         return 0
 
     def _is_new(self, turn: Turn) -> bool:
@@ -417,12 +444,12 @@ class Coordinator:
         """Return whether an asyncio timeout is pending around a wait. A step's backoff does not count."""
         turns = [turn for turn in self._waiting if any(wait.name for wait in turn.waits)]
         owners = {task for turn in turns for task in turn.owners}
-        return bool(owners) and tasks.has_timeout(self._attempt.root, owners)
+        return bool(owners) and not owners.isdisjoint(tasks.find_timed(self._attempt.root))
 
     def refuse_timeouts(self, waits: Sequence[Wait[object]]) -> None:
         """Fail the job instead of suspending it if the caller, its only task, has set an asyncio timeout."""
         root = self._attempt.root
-        if any(wait.name for wait in waits) and tasks.has_timeout(root, {root.owner}):
+        if any(wait.name for wait in waits) and root.owner in tasks.find_timed(root):
             self._calls.stop = ConfigurationError(TIMEOUT_REFUSED)
             raise self._calls.stop from None
 
@@ -473,11 +500,12 @@ class Coordinator:
         await asyncio.sleep(0)  # Let tasks start that were created together with the one that failed.
         self._note_progress()
         while self.activity.has_unfinished_step(prefixes) and not self.activity.is_overdue():
-            await asyncio.sleep(2 * TICK_S)
+            await asyncio.sleep(TICK_S)
 
     async def end(self) -> None:
         """Cancel the remaining waits and steps, and wait for the steps and the storage calls to stop."""
         self._has_ended = True
+        self._changed.set()
         for turn in list(self.activity.turns):
             self._fail(turn, LeaseLost() if turn.is_thread else asyncio.CancelledError())
         for task in set(self.activity.steps.values()):

@@ -3,33 +3,47 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Iterable
 from contextvars import Context, ContextVar
-from typing import Any
+from types import BuiltinMethodType
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from django_belay._compat.event_loop import list_callbacks, list_ready_contexts, list_timeout_contexts
+import asgiref.sync
+
+from django_belay._compat import event_loop
 from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
 from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt, started_by_handler
 
 # This becomes the current frame at the task's first @step call. Until then, ctx calls ignore it.
 _task_frame: ContextVar[Frame | None] = ContextVar("belay_task_frame", default=None)
 _tracked_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
-# The most event loop iterations to allow for a job's reaction, and the number for a loop that cannot be inspected.
-_MAX_ITERATIONS, _GUESSED_ITERATIONS = 100, 10
+# The most event loop iterations to allow for a job's reaction.
+_MAX_ITERATIONS = 100
+
+
+class Timeout(NamedTuple):
+    """The task that a timer interrupts, and the frame that set the timer."""
+
+    task: asyncio.Task[Any]
+    frame: Frame
 
 
 def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
     """Wrap the loop's task factory, unless that has been done."""
     if loop in _tracked_loops:
         return
-    create: Any = loop.get_task_factory() or _create_task
+    original: Any = loop.get_task_factory() or _create_task
+    # An eager task would run before it owns its frame, and libraries cannot see that a wrapped factory is eager.
+    lazy: Any = _create_task if event_loop.is_eager(original) else original
 
     def factory(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
         if (inherited := current_frame.get()) is None:
-            return create(loop, coroutine, **options)
-        frame = find_frame(inherited).add_task(getattr(coroutine, "__name__", "task").strip("_"))
+            return lazy(loop, coroutine, **options)
+        create, named = (original, coroutine) if inherited.is_legacy else (lazy, event_loop.unwrap(coroutine))
+        frame = find_frame(inherited).add_task(getattr(named, "__name__", "task").strip("_"))
         frame.unawaited.hand_over(coroutine)
+        frame.unawaited.hand_over(named)
         token, handler_token = _task_frame.set(frame), started_by_handler.set(is_handling_interrupt())
         try:
             task = frame.owner = create(loop, coroutine, **options)
@@ -80,9 +94,38 @@ def list_tasks(root: Frame, loop: asyncio.AbstractEventLoop) -> list[asyncio.Tas
     ]
 
 
-def is_awaited(task: asyncio.Task[Any]) -> bool:
-    """Return whether anything other than ``watch()`` is waiting for a task."""
-    return len(list_callbacks(task)) > 1
+def find_all(root: Frame) -> set[asyncio.Task[Any]]:
+    """Like ``list_tasks()``, but also search a loop that the job has started, which has no task factory."""
+    loop = asyncio.get_running_loop()
+    others = set() if loop in _tracked_loops else asyncio.all_tasks() - {asyncio.current_task()}
+    return {*list_tasks(root, loop), *(task for task in others if _is_in(root, event_loop.get_context(task)))}
+
+
+def is_needed(root: Frame, task: asyncio.Task[Any]) -> bool:
+    """Return whether a task is awaited or is queued for a lock, unlike a heartbeat."""
+    return (
+        task is root.owner
+        or isinstance(event_loop.find_primitive(task), asyncio.Lock | asyncio.Semaphore)
+        # A callback such as set.discard() only keeps track of the task.
+        or any(
+            not isinstance(callback, BuiltinMethodType) or isinstance(callback.__self__, asyncio.Future)
+            for callback in event_loop.list_callbacks(task)
+        )
+    )
+
+
+def get_path(task: asyncio.Task[Any]) -> str:
+    """Return a task's name in the step history, or an empty string if it got none when it was created."""
+    frame = event_loop.get_context(task).get(_task_frame)
+    return frame.path if frame else ""
+
+
+def is_in_thread(task: asyncio.Task[Any]) -> bool:
+    return event_loop.is_waiting_in(task, asgiref.sync, asyncio.threads)
+
+
+def is_in_job_thread(task: asyncio.Task[Any]) -> bool:
+    return event_loop.is_waiting_in(task, asgiref.sync)
 
 
 def find_owners(frame: Frame) -> list[asyncio.Task[Any]]:
@@ -95,23 +138,32 @@ def find_owners(frame: Frame) -> list[asyncio.Task[Any]]:
 async def let_run(root: Frame) -> None:
     """Yield to the event loop until the code of a run has nothing more to do at once."""
     loop = asyncio.get_running_loop()
-    for iteration in range(_MAX_ITERATIONS):
-        contexts = list_ready_contexts(loop)
-        if (
-            iteration >= _GUESSED_ITERATIONS
-            if contexts is None
-            else not any(_is_in(root, c) for c in contexts)
-        ):
+    for _ in range(_MAX_ITERATIONS):
+        contexts = event_loop.list_ready_contexts(loop)
+        if contexts is not None and not any(_is_in(root, context) for context in contexts):
             return
         await asyncio.sleep(0)
 
 
-def has_timeout(root: Frame, owners: Collection[object]) -> bool:
-    """Return whether one of these tasks of a run is inside an asyncio timeout."""
-    contexts = list_timeout_contexts(asyncio.get_running_loop())
-    return any(
-        _is_in(root, context) and (context.get(_task_frame) or root).owner in owners for context in contexts
-    )
+def find_timeouts(
+    root: Frame, among: Iterable[asyncio.TimerHandle] | None = None
+) -> dict[asyncio.TimerHandle, Timeout]:
+    """Return the pending timeouts of a run. Version 1 of the rules only knows those of asyncio."""
+    found = {}
+    for timer in event_loop.index_timers(asyncio.get_running_loop()).values() if among is None else among:
+        if timer.cancelled():
+            continue
+        context = event_loop.get_context(timer)
+        if _is_in(root, context) and (not root.is_legacy or event_loop.is_asyncio_timeout(timer)):
+            frame, inner = context[current_frame] or root, context.get(_task_frame) or root
+            if isinstance(task := event_loop.find_timed_task(timer, inner.owner), asyncio.Task):
+                found[timer] = Timeout(task, inner if inner.base is frame.base else frame)
+    return found
+
+
+def find_timed(root: Frame) -> set[asyncio.Task[Any]]:
+    """Return the tasks of a run that are inside a timeout."""
+    return {timeout.task for timeout in find_timeouts(root).values()}
 
 
 def _is_in(root: Frame, context: Context) -> bool:

@@ -1,0 +1,95 @@
+"""Give a timeout that expires beside durable calls a place among their outcomes, which later runs keep."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from weakref import WeakSet
+
+from django_belay._compat.event_loop import expire, get_awaited, index_timers, is_asyncio_timeout
+from django_belay.engine.durable.calls.matching import Calls, DeferredRecord
+from django_belay.engine.durable.concurrency import tasks
+from django_belay.engine.durable.concurrency.activity import JobActivity
+from django_belay.engine.durable.concurrency.dependencies import Task, is_working
+from django_belay.records.reserved import TIMED_OUT
+from django_belay.records.step_history import Header
+
+
+class Timeouts:
+    """The timeouts of one run in one event loop. ``creators`` are the tasks whose subtasks have called steps."""
+
+    def __init__(self, calls: Calls, activity: JobActivity, notify: Callable[[], None]) -> None:
+        self._calls, self._activity, self._notify = calls, activity, notify
+        self._seen: dict[int, asyncio.TimerHandle] = {}
+        self._alarms: dict[int, asyncio.TimerHandle] = {}
+        self._wake = lambda _: notify()
+        self._last: DeferredRecord | None = None
+        self.creators: WeakSet[Task] = WeakSet()
+
+    def watch(self) -> None:
+        """Set an alarm just ahead of each pending timeout."""
+        loop = asyncio.get_running_loop()
+        known, self._seen = self._seen, index_timers(loop)
+        new = [self._seen[key] for key in self._seen.keys() - known.keys()]
+        for key in self._alarms.keys() - self._seen.keys():
+            self._alarms.pop(key).cancel()
+        for timer, timeout in tasks.find_timeouts(self._calls.root, new).items():
+            self._alarms[id(timer)] = loop.call_at(
+                math.nextafter(timer.when(), 0), self._note, timer, timeout
+            )
+
+    def follow(self) -> None:
+        """Notify the coordinator when a creator continues, because it may then set a timeout."""
+        for future in filter(None, map(get_awaited, self.creators)):
+            future.remove_done_callback(self._wake)
+            future.add_done_callback(self._wake)
+
+    def clear(self) -> None:
+        self._seen = {}
+        while self._alarms:
+            self._alarms.popitem()[1].cancel()
+
+    def note_cancelled(self, step: str) -> None:
+        """Forget a timeout that has cancelled a ``ctx.step()`` call, because a retry makes that call again."""
+        if self._last and step in self._calls.named_frames:
+            self._calls.withdraw(self._last)
+
+    def _note(self, timer: asyncio.TimerHandle, timeout: tasks.Timeout) -> None:
+        calls, history, frame = self._calls, self._calls.history, timeout.frame
+        self._notify()
+        if timer.cancelled() or calls.stop or not self._is_in_race(timeout):
+            return
+        while (name := f"{TIMED_OUT}{frame.path}#{frame.count(TIMED_OUT)}") in history.used:
+            pass
+        history.used.add(name)
+        if name not in history.steps:
+            header = Header(parents=frame.parents, observed=history.locate_outcome())
+            self._last = calls.defer_record(name, header, None, frame=frame)
+
+    def _is_in_race(self, timeout: tasks.Timeout) -> bool:
+        """Return whether a task waits for an outcome, and not for its own step or work, or in the background."""
+        task, frame = timeout
+        if frame.parents and frame.base.owner not in self.creators:
+            return False
+        steps = [name for name, owner in list(self._activity.steps.items()) if owner is task]
+        if not set(steps) <= set(frame.parents):
+            return False
+        if any(turn.owners[:1] == [task] for turn in self._activity.turns):
+            return True
+        is_needed = task in self.creators or tasks.is_needed(self._calls.root, task)
+        return is_needed and not is_working(self._calls, task)
+
+    def replay(self, name: str) -> bool:
+        """Return whether a record is that of a pending timeout. Skip the delay if nothing else can happen."""
+        timeouts, prefix = tasks.find_timeouts(self._calls.root), name.rpartition("#")[0]
+        timers = [timer for timer, one in timeouts.items() if TIMED_OUT + one.frame.path == prefix]
+        if (
+            len(timers) == 1
+            and is_asyncio_timeout(timers[0])
+            and not self._activity.find_needed(with_timeouts=False)
+        ):
+            self._calls.history.used.add(name)
+            expire(timers[0])
+            self._notify()
+        return bool(timers)
