@@ -1,7 +1,7 @@
 """Notice that a replayed enqueue follows a save of different data.
 
 The last pass of a polling loop looks like a replay of its first pass, until it leaves out the sleep. So does an
-enqueue in front of the loop, which must not be repeated. Only a ``save()`` that enqueues is certain to be new.
+enqueue in front of the loop, which must not be repeated. Only a ``save()`` that enqueues is taken to be new.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
-from django.db.models import Model
+from django.db.models import DateTimeField, Model
 from django.db.models.signals import pre_save
 from django.dispatch import receiver
 
@@ -27,7 +27,8 @@ def _note_save(instance: Any = None, update_fields: Collection[str] | None = Non
         values = {
             field.attname: vars(instance).get(field.attname)
             for field in instance._meta.concrete_fields
-            if field.editable and (update_fields is None or {field.name, field.attname} & set(update_fields))
+            if not isinstance(field, DateTimeField)
+            and (update_fields is None or {field.name, field.attname} & set(update_fields))
         }
         attempt.saved = attempt.calls.begun if attempt.has_calls else 0, values
 

@@ -62,7 +62,8 @@ def _iter_given_fields(instance: Any) -> Iterator[tuple[str, object]]:
         is_generated = is_automatic or (
             callable(field.default) and field.default not in (NOT_PROVIDED, dict, list)
         )
-        if not is_generated and field.attname in vars(instance):
+        is_salted = field.name == "password" and hasattr(instance, "set_password")
+        if not (is_generated or is_salted) and field.attname in vars(instance):
             value = getattr(instance, field.attname)
             if not isinstance(value, DatabaseDefault) and value != field.get_default():
                 yield field.attname, value

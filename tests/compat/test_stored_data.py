@@ -85,13 +85,14 @@ REPORT_STUDIO = """
     }))
 """
 RESUME_MARKET = """
-    import json
+    import json, time
     stored = {handle.job.kind: handle for handle in reversed(client.list_jobs())}
     states = [handle.state for handle in client.list_jobs(kind="market.recount")]
     for scope, name in (("auction", "closed 1"), ("auction", "closed 2"), ("series", "resume"), ("bank", "refunded")):
         client.signal(scope, name, version())
     for name in "ba":
         stored["market.task_race"].signal(name, name)
+        time.sleep(0.002)  # The journal cannot order signals within a millisecond.
     client.send("mailbox", "four")
     print(json.dumps({
         "debounced": states,

@@ -8,6 +8,7 @@ import io
 import logging
 import sys
 import tempfile
+import threading
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -136,7 +137,7 @@ def test_other_data_is_a_divergence(driver, make):
     new_column=lambda n: evolving_model(n).objects.filter(name="a"),
     set_order=lambda n: User.objects.filter(Q(pk=n) | Q(pk=3 - n), pk__in=[n, 3 - n]),
     compiled=lambda n: compiled(Permission.objects.select_related("content_type"), n),
-    client=lambda n: Box(Plain(Client(n))),
+    client=lambda n: Box(Plain(Client([n, threading.Lock()]))),
     logger=lambda n: logging.LoggerAdapter(logging.getLogger("shop"), {"attempt": n}),
     lazy=lambda n: SimpleLazyObject(pytest.fail),
 )

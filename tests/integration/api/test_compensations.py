@@ -85,9 +85,12 @@ def test_parked_async_job_is_compensated_beside_its_finally_block():
 
 
 def test_step_during_which_the_job_is_cancelled_is_compensated():
+    def undo_later(ctx, booking):
+        ctx.on_abort(do, booking)
+
     def main(ctx):
         booking = ctx.step("book", lambda: client.cancel(ctx.id) and 7)
-        ctx.on_abort(do, booking)
+        undo_later(ctx, booking)
         do("ship")
 
     assert (finish(start(main)), done) == ("cancelled", [7])
@@ -172,17 +175,20 @@ def test_job_with_compensations_cannot_continue_as_new():
 
 
 @pytest.mark.parametrize("source", [fail_once, step(fail_once)], ids=["plain code", "step"])
-@pytest.mark.parametrize("ending", ["raise", "raise from", "fail"])
+@pytest.mark.parametrize("ending", ["raise", "raise from", "raise another", "fail"])
 def test_refunded_order_is_not_shipped(source, ending):
     def main(ctx):
         do("charge")
         try:
             source()
             done.append("ship")
-        except ConnectionError as error:
+        except (ConnectionError, Cancel) as error:
+            ctx.step("log", list)
             do("refund")
             if ending == "fail":
                 ctx.fail("no")
+            if ending == "raise another":
+                raise ValueError from None
             if ending == "raise from":
                 raise ValueError from error
             raise

@@ -6,16 +6,17 @@ import itertools
 from contextlib import suppress
 from datetime import timedelta
 from io import StringIO
+from tempfile import NamedTemporaryFile
 
 import pytest
-from django.contrib.auth.models import Group
+from django.contrib.auth.models import Group, User
 from django.core.mail import EmailMessage
 from django.core.management import call_command
 from django.db import transaction
 from django.db.models.signals import post_save
 
 from django_belay import client, patched, step
-from django_belay.exceptions import LeaseLost, StepMismatch
+from django_belay.exceptions import InvalidInput, LeaseLost, StepMismatch
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
 from tests.integration.api.programs import (
@@ -23,6 +24,7 @@ from tests.integration.api.programs import (
     deploy,
     do,
     done,
+    fail_once,
     finish,
     last_error,
     later,
@@ -103,6 +105,21 @@ def wait_in_a_transaction(ctx):
         ctx.sleep("settle", 5)
 
 
+async def guard_with_a_heartbeat(ctx):
+    asyncio.create_task(asyncio.Event().wait())  # noqa: RUF006 - it is meant to be left behind
+    await async_guard(ctx)
+
+
+class Invoice:
+    def __init__(self, n):
+        self.number, self.lines = n, []
+
+
+def changed_object(ctx):
+    step(name="bill")(lambda invoice: done.append(invoice.number))(Invoice(len(done)))
+    ctx.sleep("pause", 5)
+
+
 async def async_guard(ctx):
     if not done:
         await asyncio.gather(ado("paid"), ado("paid"))
@@ -118,6 +135,8 @@ async def async_guard(ctx):
         (guard_before_a_wait, "returned without reaching '$await:go:1'", []),
         (guard_in_a_step, "returned without reaching 'guard#1/do#1'", ["paid"]),
         (async_guard, "returned without reaching 'ado#", ["paid", "paid"]),
+        (guard_with_a_heartbeat, "returned without reaching 'ado#", ["paid", "paid"]),
+        (changed_object, "different data in 'invoice'", [0]),
         (skipped_spawn, "returned without reaching 'all'", ["child"]),
         (changed_spawn, "other inputs to spawn 'all'", [0]),
         (other_child, "'programs.later#1'", ["child", "other"]),
@@ -180,7 +199,7 @@ def test_polling_and_unread_named_steps_are_not_divergences(clock, sleeps):
     def main(ctx):
         if not done:
             ctx.step("once", do, "once")
-        Group.objects.update_or_create(name="busy")
+        User(pk=1, last_login=clock.now()).save()
         later.enqueue("export")
         poll(ctx, sleeps)
         later.enqueue("notify")
@@ -326,13 +345,13 @@ def test_interruptions_find_a_job_that_would_not_survive_a_crash(function):
 def test_deadline_from_the_recorded_time_expires(clock, ready_after, result):
     began = clock.now()
 
-    def main(ctx):
+    def poll(ctx):
         deadline = ctx.now() + timedelta(seconds=30)
         while not (is_ready := (clock.now() - began).seconds >= ready_after) and ctx.now() < deadline:
             ctx.sleep("poll", 10)
-        return [is_ready, (ctx.now() - began).seconds]
+        return is_ready
 
-    finish(handle := start(main))
+    finish(handle := start(lambda ctx: [poll(ctx), (ctx.now() - began).seconds]))
     assert handle.result(timeout=0) == result
 
 
@@ -354,3 +373,18 @@ def test_context_method_that_is_never_awaited_fails_the_job(name, args):
         getattr(ctx, name)(*args)
 
     assert f"ctx.{name}() was called but never awaited" in last_error(start(main))
+
+
+@override_belay(STRICT_REPLAY=True)
+def test_salts_temporary_names_and_rejected_spawns_are_not_divergences():
+    def main(ctx):
+        for name in "ab":
+            (user := User(username=name)).set_unusable_password()
+            with NamedTemporaryFile() as file:
+                step(name="create")(lambda user, file: None)(user, file)
+        fail_once()
+        with suppress(InvalidInput):
+            ctx.spawn("child", later, {})
+        ctx.spawn("child", later, {"what": 1})
+
+    assert finish(start(main)) == "succeeded"

@@ -18,7 +18,7 @@ from django_belay.engine.durable.calls.frames import Frame, current_frame, get_c
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
-from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
+from django_belay.engine.durable.concurrency.tasks import find_frame, get_path, is_caller
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.durable.history.streams import SkippedStreams
@@ -88,7 +88,8 @@ class Calls:
         stop: The suspension or mismatch that ends the run, even if the job's code catches it.
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that the job has moved past, so that a retry cannot help.
-        handled: The latest exception whose handler has called a step or spawn, and the name of that call.
+        handled: The latest exception whose handler has called a step or spawn.
+        background: The prefixes of the calls in the tasks that were still running when the job returned.
         begun: A number that grows with each durable call.
         receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
@@ -110,8 +111,9 @@ class Calls:
         self.stop: BaseException | None = None
         self.caught: list[DeferredRecord] = []
         self.recorded_errors: list[BaseException] = []
-        self.handled: tuple[Exception, str] | None = None
+        self.handled: handlers.Handled | None = None
         self.begun = 0
+        self.background: tuple[str, ...] = ()
         self.effects: SideEffects | None = None
         self.is_polling = False
         self.skipped_streams = SkippedStreams()
@@ -141,6 +143,7 @@ class Calls:
             self.check_stop()
         if error is None:
             self.root.unawaited.check()
+            self.background = tuple(f"{get_path(task)}/" for task in list(self.root.live_tasks))
             self.caught.extend(one for one in self._deferred if one.error or not one.name.startswith(EFFECTS))
             return
         handlers.check_retry(self, error)
@@ -163,14 +166,14 @@ class Calls:
                 self._end_returned()
             elif isinstance(error, Park | Snooze):
                 self._end_suspended(error, is_parking)
-            elif isinstance(error, Exception | Fail) and handlers.forbids_retry(self, self._run, error):
+            elif isinstance(error, Exception | Fail) and self.is_recorded(error):
                 self.cleanup.mark(UNDONE)
         self._save_divergences()
 
     def _end_returned(self) -> None:
         if self.cleanup.is_cleanup_job:
             self.cleanup.check_complete()
-        elif not self.root.live_tasks:  # A background task may not have replayed all its calls.
+        else:
             path_checks.check_return(self, self._run.job)
 
     def _end_suspended(self, error: Park | Snooze, is_parking: bool) -> None:
@@ -335,10 +338,10 @@ class Calls:
                         self.recorded_errors.append(error)
 
     def is_recorded(self, error: BaseException) -> bool:
-        """Return whether an exception is, contains or was directly caused by a recorded failure."""
+        """Return whether an exception is, contains or stands for one that the job has moved past."""
         if isinstance(error, BaseExceptionGroup) and any(map(self.is_recorded, error.exceptions)):
             return True
-        return any(error is recorded or error.__cause__ is recorded for recorded in self.recorded_errors)
+        return any(handlers.stands_for(error, recorded) for recorded in self.recorded_errors)
 
     def record_started(self, frame: Frame) -> None:
         """Record the unfinished calls around a frame, so that a different call cannot reuse their records."""

@@ -37,7 +37,11 @@ def check_park(calls: Calls) -> None:
 
 def check_return(calls: Calls, job: Job) -> None:
     """Report a run that has returned before the point that an earlier run reached."""
-    if call := calls.history.find_unreached() or _find_skipped_wait(calls) or _find_skipped_retry(calls, job):
+    if calls.background:  # Those tasks may not have replayed their calls, and a wait does not name its task.
+        call = calls.history.find_unreached(ignored=(*calls.background, AWAIT))
+    else:
+        call = calls.history.find_unreached() or _find_skipped_wait(calls)
+    if call := call or _find_skipped_retry(calls, job):
         calls.diverge(f"It returned without reaching {call!r}, which an earlier run reached.", CURE)
 
 

@@ -249,7 +249,7 @@ class StepCall:
             self._calls.diverge(problem, _COMPUTE_IN_STEP)
 
     def _may_be_in_loop(self) -> bool:
-        """Return false if the job called this step once and moved on, so that no other item can get its record."""
+        """Return false if the job called this step once and moved on. Released programs vary such a call's data."""
         calls = {
             *(header.call for header in self._history.calls.values()),
             *(failed := failed_steps(self._run.job)),

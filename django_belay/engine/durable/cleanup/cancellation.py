@@ -25,6 +25,7 @@ from django_belay.engine.durable.cleanup.cleanup_code import (
     EXIT_METHODS,
     get_package,
     has_cleanup,
+    has_compensations,
     is_unwinding,
 )
 from django_belay.engine.durable.cleanup.progress import find_last_outcome, find_stop
@@ -48,9 +49,6 @@ from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.reserved import CLEANUP, RETRY
 from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import NewStep
-
-#: How long a cleanup job waits for a job that was retried at the same moment.
-RETRY_DELAY = timedelta(seconds=5)
 
 # Whether the code that began the current durable call was handling the cancellation. Threads inherit this.
 _is_handling: ContextVar[bool] = ContextVar("belay_is_handling", default=False)
@@ -148,7 +146,7 @@ class Cleanup:
         if self.is_requested or not self._may_mark:
             return []
         depth, may_declare = stack.examine(frame)
-        self._steps.defers_cancel |= may_declare
+        self._steps.defers_cancel |= may_declare or has_compensations(self._run.definition.function)
         if depth is None and not has_cleanup(self._run.definition.function):
             return []
         self._steps.defers_cancel = True
@@ -265,7 +263,7 @@ class Cleanup:
             lambda: services.storage.put_step(self.job.id, step, now=services.clock.now())
         )
         if not is_terminal(written.status.state) or written.status.state == "succeeded":
-            raise Snooze(services.clock.now() + RETRY_DELAY)
+            raise Snooze(services.clock.now() + timedelta(seconds=services.options.sweep_interval_s))
 
     def finish(self, *, is_done: bool) -> None:
         """Record whether the job needs a cleanup job if it ends as cancelled. This blocks."""

@@ -1,4 +1,4 @@
-"""Recognize ``finally`` blocks and other cleanup code from the source, for programs without ``ctx.on_abort()``.
+"""Recognize ``finally`` blocks and other cleanup code from the source.
 
 Released programs rely on two things that no run shows: a job that is killed in a ``try`` block gets a cleanup job,
 and a cancellation does not interrupt a ``finally`` block.
@@ -31,6 +31,13 @@ def has_cleanup(function: Callable[..., Any]) -> bool:
     return any(_handles_cancel(found, package) for found in functions if not _is_step(found))
 
 
+@lru_cache(maxsize=1024)
+def has_compensations(function: Callable[..., Any]) -> bool:
+    """Return whether a job's function, or any project code that it names, uses ``on_abort()``."""
+    functions = _follow([function], set(), get_package(function))
+    return any("on_abort" in _list_names(found.__code__) for found in functions)
+
+
 def get_package(function: Callable[..., Any]) -> str:
     """Return a function's top-level package, which counts as project code even if it is installed."""
     return (getattr(function, "__module__", None) or "").partition(".")[0]
@@ -41,6 +48,15 @@ def is_unwinding(frame: FrameType, package: str) -> bool:
     statements = (
         _list_cleanup(frame.f_code) if _is_project(frame.f_globals.get("__name__", ""), package) else []
     )
+    return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in statements)
+
+
+def is_in_finally(frame: FrameType) -> bool:
+    """Return whether a frame is in code that runs whether or not there was an exception."""
+    code = frame.f_code
+    if code.co_name in EXIT_METHODS or not code.co_exceptiontable:
+        return code.co_name in EXIT_METHODS
+    statements = (one for block in _find_try_blocks(code) for one in block.finalbody)
     return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in statements)
 
 

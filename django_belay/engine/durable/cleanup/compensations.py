@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from functools import cache, partial
 from inspect import isfunction
 from typing import Any
@@ -18,7 +19,6 @@ from django_belay.contract.job import JSON, Step
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls import path_checks
-from django_belay.engine.durable.cleanup.cancellation import RETRY_DELAY
 from django_belay.engine.run import current_run
 from django_belay.exceptions import Cancel, ConfigurationError, Snooze
 from django_belay.inputs import InputCodec
@@ -166,5 +166,5 @@ def _take_over(attempt: Attempt) -> list[Step]:
     if written.value != marker.value or written.status.state == "succeeded":
         raise Cancel("the job was retried")
     if not is_terminal(written.status.state):  # It was retried at the same moment, and stops at the marker.
-        raise Snooze(now + RETRY_DELAY)
+        raise Snooze(now + timedelta(seconds=attempt.services.options.sweep_interval_s))
     return list_compensations(storage.get_steps(job.id))

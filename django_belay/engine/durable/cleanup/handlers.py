@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from traceback import walk_tb
+from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.names import is_reserved
-from django_belay.engine.outcomes import is_final
-from django_belay.engine.run import Run
-from django_belay.exceptions import BelayError, Fail
+from django_belay.engine.durable.cleanup.cleanup_code import is_in_finally
+from django_belay.engine.durable.cleanup.stack import list_callers
+from django_belay.exceptions import Fail
 from django_belay.records.reserved import SPAWN
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
+
+
+class Handled(NamedTuple):
+    """An exception, the first call that its handler made, and whether there was work to undo at that time."""
+
+    error: Exception
+    call: str
+    has_work: bool
 
 
 def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
@@ -23,11 +32,11 @@ def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
     work to undo, the job is not retried. A ``finally`` block or a named call may be meant to precede a retry.
     """
     error = sys.exception()
-    if not isinstance(error, Exception) or (calls.handled and calls.handled[0] is error):
+    if not isinstance(error, Exception) or calls.is_recorded(error):
         return
-    calls.handled = error, name
-    may_retry = is_named or not _has_work(calls) or calls.cleanup.is_caller(calls.frame)
-    if not may_retry:
+    if not (calls.handled and calls.handled.error is error):
+        calls.handled = Handled(error, name, _has_work(calls))
+    if calls.handled.has_work and not is_named and not any(map(is_in_finally, list_callers(calls.frame))):
         calls.recorded_errors.append(error)
 
 
@@ -40,29 +49,27 @@ def _has_work(calls: Calls) -> bool:
 
 def check_retry(calls: Calls, error: BaseException) -> None:
     """Report an error that allows a retry although it was raised again after a step. Make it final if strict."""
-    if calls.handled is None or calls.is_recorded(error):
+    if calls.handled is None or isinstance(error, Fail) or calls.is_recorded(error):
         return
-    handled, name = calls.handled
-    if handled is not error and handled is not error.__cause__:
+    handled, name, _ = calls.handled
+    if not stands_for(error, handled):
         return
     if calls.steps.divergences.is_strict:
         calls.recorded_errors.append(error)
     else:
         calls.diverge(
-            f"It called {name!r} while handling {type(handled).__name__}, so a retry continues after that call.",
+            f"It called {name!r} while handling {type(handled).__name__}. A retry does not redo the steps that this may have undone.",
             "Declare the call with ctx.on_abort(), or put the code that can fail in a step with max_attempts.",
         )
 
 
-def forbids_retry(calls: Calls, run: Run, error: BaseException) -> bool:
-    """Return whether the job fails with an error that it has handled, or with one that its handler raised."""
-    if calls.is_recorded(error):
+def stands_for(error: BaseException, handled: BaseException) -> bool:
+    """Return whether an exception is a handled one, or its handler has raised it in that one's place."""
+    if error is handled or error.__cause__ is handled:
         return True
-    if isinstance(error, BelayError) or not (handled := error.__context__) or not calls.is_recorded(handled):
+    if error.__context__ is not handled or not (error.__traceback__ and handled.__traceback__):
         return False
-    if step_field(error) not in (
-        {},
-        step_field(handled),
-    ):  # A step of the handler has failed, and can run again.
-        return False
-    return isinstance(error, Fail) or is_final(error, run.job, run.definition.options)
+    if isinstance(error, Fail):  # A step of the handler that has failed can run again.
+        return step_field(error) in ({}, step_field(handled))
+    *_, (raised_in, _) = walk_tb(error.__traceback__)
+    return isinstance(error, Exception) and raised_in is handled.__traceback__.tb_frame

@@ -22,7 +22,7 @@ def examine(frame: Frame) -> tuple[int | None, bool]:
     Also return whether a function uses ``on_abort()``, and so needs the result of a step that is cancelled.
     """
     depth, found, may_declare = len(frame.parents), None, False
-    for caller in _list_callers(frame):
+    for caller in list_callers(frame):
         code, namespace = caller.f_code, caller.f_globals
         if namespace.get("__name__", "").startswith("django_belay."):
             depth -= code.co_qualname in _STEP_CALLERS
@@ -34,7 +34,7 @@ def examine(frame: Frame) -> tuple[int | None, bool]:
     return found, may_declare
 
 
-def _list_callers(frame: Frame) -> Iterator[FrameType]:
+def list_callers(frame: Frame) -> Iterator[FrameType]:
     yield from list_own_frames()
     for task in find_owners(frame):
         yield from takewhile(_is_in_job, reversed(list(list_frames(task.get_coro()))))

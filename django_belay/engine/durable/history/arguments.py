@@ -12,13 +12,12 @@ from collections.abc import Callable, MappingView
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
-from logging import LoggerAdapter
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 from weakref import WeakValueDictionary
 
-from django_belay.engine.durable.history.fingerprints import context_types, fingerprint
+from django_belay.engine.durable.history.fingerprints import context_types, fingerprint, is_model
 from django_belay.engine.durable.history.streams import Stream, describe_file, find_streams, is_file
 
 #: The common types that a fingerprint describes fully and that a step cannot change.
@@ -86,7 +85,7 @@ class Argument:
             return _NOT_DATA
         if not is_hidden:
             self.streams += find_streams(value)
-        if (parts := self._split(value) or _split_object(value)) is None:
+        if (parts := self._split(value) or self._split_object(value)) is None:
             return fingerprint(value) if is_hidden else ""
         identity, detail = (
             "" if part is None else self._describe(part, parents, is_hidden=True) for part in parts
@@ -95,6 +94,27 @@ class Argument:
         if detail or not is_hidden:  # The parts of a query are shared with other queries.
             self._objects[id(value)] = value, [identity, *self._details[start:]]
         return identity or (_NOT_DATA if is_hidden else "")
+
+    def _split_object(self, value: Any) -> tuple[object, object] | None:
+        """Return an object's identifying and other data. Of a client, only the model instances count."""
+        if type(value) is range:
+            return [value.start, value.stop, value.step], None
+        if is_file(value):
+            return None, describe_file(value)
+        state = _read_attributes(value)
+        if state and not self._is_data(state, (id(value),)):
+            state = {name: item for name, item in state.items() if is_model(item)}
+        return (None, state) if state else None
+
+    def _is_data(self, value: Any, parents: tuple[int, ...]) -> bool:
+        """Return whether a value holds nothing but data, unlike a client with its lock, socket or function."""
+        if id(value) in parents:
+            return False
+        if type(value) in SCALARS or self._split(value):
+            return True
+        if (items := _read_items(value) or _read_attributes(value)) is None:
+            return fingerprint(value) != _NOT_DATA
+        return all(self._is_data(item, (*parents, id(value))) for item in items.values())
 
 
 def _read_items(value: Any) -> dict[Any, Any] | None:
@@ -121,25 +141,12 @@ def _has_changed(container: object, before: dict[Any, Any]) -> bool:
     )
 
 
-def _split_object(value: Any) -> tuple[object, object] | None:
-    """Return an object's identifying and other data. It is data if it holds only its constructor's arguments."""
+def _read_attributes(value: Any) -> dict[str, Any] | None:
+    """Return the attributes of an instance of a Python class, unless a fingerprint describes it."""
     cls = type(value)
-    if cls is range:
-        return [value.start, value.stop, value.step], None
-    if is_file(value):
-        return None, describe_file(value)
     if cls is SimpleNamespace:
-        return None, vars(value)
-    if (
-        not inspect.isfunction(cls.__init__)
-        or issubclass(cls, LoggerAdapter)
-        or fingerprint(value) != _NOT_DATA
-    ):
+        return dict(vars(value))
+    if cls in context_types or not inspect.isfunction(cls.__init__) or fingerprint(value) != _NOT_DATA:
         return None
     state: Any = object.__getstate__(value) or {}
-    if isinstance(state, tuple):  # The class has slots.
-        state = (state[0] or {}) | state[1]
-    state = {name.lstrip("_"): item for name, item in state.items()}
-    return (
-        (None, state) if state and state.keys() <= inspect.signature(cls.__init__).parameters.keys() else None
-    )
+    return dict((state[0] or {}) | state[1] if isinstance(state, tuple) else state)  # A tuple includes slots.

@@ -48,7 +48,7 @@ class Divergences:
         found, stored = list(self.found), self.read_stored()
         if new := [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]:
             with self._services.gate:
-                latest = {"job": job.id, "text": new[0]}
+                latest = {"job": job.id, "text": (stored + new)[0]}
                 storage.write_signal(DIVERGED_SCOPE, self._run.definition.kind, latest, now=now)
                 storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
         for text in new:

@@ -33,12 +33,12 @@ def fingerprint_argument(name: str, value: object) -> str:
     if name == "self" and _describe(value, ()) == _NOT_DATA:
         attributes = getattr(value, "__dict__", {}).items()
         value = {
-            key: item for key, item in attributes if key.rpartition("_")[2] in ("id", "pk") or _is_model(item)
+            key: item for key, item in attributes if key.rpartition("_")[2] in ("id", "pk") or is_model(item)
         }
     return fingerprint(value)
 
 
-def _is_model(value: object) -> bool:
+def is_model(value: object) -> bool:
     return hasattr(getattr(type(value), "_meta", None), "concrete_model")
 
 
@@ -83,7 +83,7 @@ def _describe_by_type(value: Any, parents: tuple[int, ...]) -> str:
         return f"p{value // timedelta.resolution}"
     if issubclass(cls, UUID | PurePath):
         return _describe(str(value), parents)
-    if _is_model(value):
+    if is_model(value):
         return "m" + _describe([value._meta.label_lower, value.pk], parents)
     if cls in context_types:
         return _NOT_DATA

@@ -167,7 +167,7 @@ class History:
             names = [name for call in self.nested_in(parent) for name in (call, f"{call}:until")]
         return (name for name in names if name in self._loaded and self._is_unused_call(name))
 
-    def find_unreached(self, parent: str | None = None) -> str | None:
+    def find_unreached(self, parent: str | None = None, ignored: tuple[str, ...] = ()) -> str | None:
         """Return the first recorded ``@step`` call, spawn or message that this run has not reached.
 
         Other records may stay unread: a loop that polls can end at once, and ``ctx.step()`` matches by name.
@@ -175,7 +175,8 @@ class History:
         while self._expected and self._is_reached(*self._expected[-1]):
             self._expected.pop()
         for name, call in reversed(self._expected):
-            if (parent is None or name in self._nested.get(parent, ())) and not self._is_reached(name, call):
+            is_included = parent is None or name in self._nested.get(parent, ())
+            if is_included and not call.startswith(ignored) and not self._is_reached(name, call):
                 return call
         return None
 

@@ -80,8 +80,9 @@ def is_file(value: object) -> bool:
 
 
 def describe_file(file: Any) -> list[object]:
-    """Return a file's name and, if it is in memory, its content."""
-    name, file = getattr(file, "name", None), _unwrap(file)
+    """Return a file's name, unless that is random, and, if it is in memory, its content."""
+    name = None if isinstance(file, TemporaryFileWrapper) else getattr(file, "name", None)
+    file = _unwrap(file)
     is_in_memory = isinstance(file, io.StringIO | io.BytesIO) and not file.closed
     return [name if isinstance(name, str) else None, file.getvalue() if is_in_memory else None]
 
