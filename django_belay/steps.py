@@ -153,7 +153,7 @@ def _decorate(
             definition,
             {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
             {
-                key: Argument(value, split_value)
+                key: Argument(value, split_value, is_self=key == "self")
                 for key, value in arguments.items()
                 if type(value) not in SCALARS and key not in ignored
             },

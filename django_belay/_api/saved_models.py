@@ -1,7 +1,8 @@
-"""Notice that a replayed enqueue follows a save of different data.
+"""Tell the engine about the models that a job saves.
 
-The last pass of a polling loop looks like a replay of its first pass, until it leaves out the sleep. So does an
-enqueue in front of the loop, which must not be repeated. Only a ``save()`` that enqueues is taken to be new.
+A replayed enqueue can follow a save of different data. The last pass of a polling loop looks like a replay of its
+first pass, until it leaves out the sleep. So does an enqueue in front of the loop, which must not be repeated. Only
+a ``save()`` that enqueues is taken to be new.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ from functools import partial
 from typing import Any
 
 from django.db.models import DateTimeField, Model
-from django.db.models.signals import pre_save
+from django.db.models.signals import post_save, pre_save
 from django.dispatch import receiver
 
 from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.frames import current_frame
+from django_belay.engine.durable.history import arguments
 from django_belay.engine.durable.history.fingerprints import fingerprint
 
 
@@ -31,6 +34,19 @@ def _note_save(instance: Any = None, update_fields: Collection[str] | None = Non
             and (update_fields is None or {field.name, field.attname} & set(update_fields))
         }
         attempt.saved = attempt.calls.begun if attempt.has_calls else 0, values
+
+
+@receiver(post_save)
+def _note_saved(instance: Any = None, created: bool = False, **_: Any) -> None:
+    attempt, frame = current_attempt.get(), current_frame.get()
+    if not (attempt and frame and isinstance(instance, Model)):
+        return
+    if frame.parents:
+        arguments.saved[id(instance)] = instance
+    elif created and not attempt.run.is_first:
+        watch = attempt.services.hooks.watch_transactions
+        if watch and not watch():  # An earlier run may have rolled a transaction back.
+            path_checks.note_insert(attempt.calls, attempt.run.job, instance._meta.label)
 
 
 def get_fingerprint(attempt: Attempt) -> str | None:

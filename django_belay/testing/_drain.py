@@ -32,12 +32,12 @@ from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, St
 from django_belay.queues import QueueInfo
 from django_belay.registry import registry
 from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand, JobFilter, Storage
+from django_belay.testing._interruptions import Interruptions
 from django_belay.testing._isolation import emulate_autocommit
 from django_belay.testing.clock import SimClock
 
 #: Prevents an endless loop when jobs keep enqueueing more jobs.
 MAX_RUNS = 10_000
-MAX_INTERRUPTIONS = 1_000
 _MAX_LISTED = 10_000
 _READY: tuple[State, ...] = ("ready",)
 
@@ -118,7 +118,7 @@ def drain(
 
     Raises:
         ConfigurationError: ``drain()`` was called from a job that it is running.
-        StepMismatch: ``interrupt`` is true, and a job did not follow its step history.
+        StepMismatch: ``interrupt`` is true, and a job did not follow its step history or repeated an effect.
         RuntimeError: 10,000 attempts have run and there is no ``limit``.
     """
     if _thread.is_draining:
@@ -189,8 +189,7 @@ class _Drain:
         self._storage = storage
         self._runs: list[DrainedRun] = []
         self._rounds = 0
-        self._interrupt, self._has_crashed = interrupt, False
-        self._crash_points: set[str] = set()
+        self._interrupt, self._interruptions = interrupt, Interruptions()
         self._error: BaseException | None = None
         options = conf.worker_options()
         self._incarnation = new_incarnation(options.node_name)
@@ -207,7 +206,7 @@ class _Drain:
             ),
             hooks=replace(signal_hooks(), attempt_failed=self._record_error),
             shares_connection=True,
-            should_crash=self._should_crash if interrupt else None,
+            should_crash=self._interruptions.should_crash if interrupt else None,
         )
         self._services.queues.apply(self._storage.list_queues())
         self._written: tuple[Ack, AckResult] | None = None
@@ -274,15 +273,7 @@ class _Drain:
 
     def _run(self, job: Job, claimed_at: datetime) -> None:
         self._error = self._written = None
-        self._crash_points.clear()
-        self._execute(job, claimed_at)
-        while self._has_crashed and self._written is None:
-            if len(self._crash_points) >= MAX_INTERRUPTIONS:
-                raise RuntimeError(
-                    f"drain() interrupted job {job.id} {MAX_INTERRUPTIONS:,} times. Check that its step names "
-                    "are the same in every run, or test it with less data."
-                )
-            self._execute(job, claimed_at)
+        self._interruptions.run(job.id, lambda: self._execute(job, claimed_at))
         ack, result = self._written or (None, None)
         outcome = None if ack is None else ack.outcome
         if self._error is None and isinstance(outcome, Failed | Retried):
@@ -300,31 +291,25 @@ class _Drain:
         )
         self._raise_if_needed(self._runs[-1])
 
-    def _should_crash(self, point: str) -> bool:
-        if point in self._crash_points:
-            return False
-        self._crash_points.add(point)
-        self._has_crashed = True
-        return True
-
-    def _execute(self, job: Job, now: datetime) -> None:
-        self._has_crashed = False
+    def _execute(self, job: Job, now: datetime) -> bool:
+        """Run a job, and return whether its outcome was stored."""
         try:
             prepared = self._runner.prepare(job, claimed_at=now)
         except Exception as error:
             self._error = error
             prepared = build_start_failure(job, error, now=now)
         if isinstance(prepared, Run):
-            prepared.is_first &= not self._crash_points
+            prepared.is_first &= not self._interruptions.counts
             self._runner.execute(prepared)
         else:
             self._written = self._write(prepared)
+        return self._written is not None
 
     def _submit(self, acks: Sequence[Ack], _wait: bool) -> list[StoredOutcome | None]:
         if not acks:
             return []
         [ack] = acks
-        if self._has_crashed and isinstance(ack.outcome, Snoozed):
+        if self._interruptions.point and isinstance(ack.outcome, Snoozed):
             return [None]  # The job resumes under the same claim, which counts toward no limit.
         self._written = self._write(ack)
         return [StoredOutcome.from_ack(*self._written)]

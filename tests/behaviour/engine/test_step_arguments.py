@@ -160,12 +160,15 @@ def test_record_without_hashes_matches(driver):
     assert driver.deploy(lambda: use(Group(name="a")), strict_replay=True).finish() == "old"
 
 
-@pytest.mark.parametrize("is_shared", [True, False])
-def test_clients_and_changed_instances_are_not_reported(driver, is_shared):
-    shared = Plain([])
+fake = Plain([])
 
+
+@pytest.mark.parametrize("is_restarted", [True, False])
+def test_clients_and_changed_instances_are_not_reported(driver, is_restarted, monkeypatch):
     def job(ctx):
-        fake, group = shared if is_shared else Plain([]), Group()
+        if is_restarted:
+            monkeypatch.setitem(globals(), "fake", Plain([]))
+        group = Group()
         clients = [ctx, ctx.log, MagicMock(), logging.getLogger("shop"), sys.stdout]
         for _ in range(3):
             use(clients)

@@ -307,3 +307,11 @@ def test_cleanup_job_does_no_forward_work(error, clock):
     clock.advance(3600)
     assert (finish(handle), done) == ("cancelled", ["book", "release"])
     assert "cancelled in the code after 'do#1'" in reported()
+
+
+def test_compensation_that_is_never_awaited_fails_the_job_before_it_parks():
+    async def main(ctx):
+        ctx.on_abort(do, "undo")
+        await ctx.wait_signal("go")
+
+    assert "never awaited" in last_error(start(main))

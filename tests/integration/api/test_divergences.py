@@ -13,6 +13,8 @@ from django.contrib.auth.models import Group, User
 from django.core.mail import EmailMessage
 from django.core.management import call_command
 from django.db import transaction
+from django.db.models import Value
+from django.db.models.functions import Concat
 from django.db.models.signals import post_save
 
 from django_belay import client, patched, step
@@ -120,6 +122,25 @@ def changed_object(ctx):
     ctx.sleep("pause", 5)
 
 
+def unsaved_change(ctx):
+    step(name="rename")(lambda group: setattr(group, "name", "new"))(Group.objects.get_or_create()[0])
+    ctx.sleep("pause", 5)
+
+
+def changed_by_a_step(ctx):
+    step(name="add")(lambda invoice: invoice.lines.append(1))(Invoice(1))
+    ctx.sleep("pause", 5)
+
+
+def other_retry(ctx):
+    step(name="send")(lambda number: fail_once() or done.append(number))(ctx.attempt)
+
+
+def repeated_insert(ctx):
+    Group.objects.create(name=Group.objects.count())
+    ctx.sleep("pause", 5)
+
+
 async def async_guard(ctx):
     if not done:
         await asyncio.gather(ado("paid"), ado("paid"))
@@ -137,6 +158,10 @@ async def async_guard(ctx):
         (async_guard, "returned without reaching 'ado#", ["paid", "paid"]),
         (guard_with_a_heartbeat, "returned without reaching 'ado#", ["paid", "paid"]),
         (changed_object, "different data in 'invoice'", [0]),
+        (unsaved_change, "changed its argument 'group'", []),
+        (changed_by_a_step, "changed its argument 'invoice'", []),
+        (other_retry, "retried 'send#1' with other arguments", [2]),
+        (repeated_insert, "created a row of auth.Group", []),
         (skipped_spawn, "returned without reaching 'all'", ["child"]),
         (changed_spawn, "other inputs to spawn 'all'", [0]),
         (other_child, "'programs.later#1'", ["child", "other"]),
@@ -388,3 +413,33 @@ def test_salts_temporary_names_and_rejected_spawns_are_not_divergences():
         ctx.spawn("child", later, {"what": 1})
 
     assert finish(start(main)) == "succeeded"
+
+
+@pytest.mark.parametrize(
+    ("effect", "text"),
+    [
+        (lambda: Group.objects.update(name=Concat("name", Value("x"))), "changed auth.Group rows again"),
+        (lambda: EmailMessage(to=["a@example.com"]).send(), "sent an email again"),
+    ],
+)
+def test_interruptions_find_an_effect_outside_steps(effect, text):
+    Group.objects.create()
+    deploy(lambda: [effect(), do("a")]).enqueue()
+    with pytest.raises(StepMismatch, match=text):
+        drain(interrupt=True)
+
+
+def test_interruptions_accept_writes_that_are_safe_to_repeat():
+    @step
+    def activate(user, is_active):
+        user.is_active = is_active
+        user.save()
+
+    def main():
+        user, _ = User.objects.get_or_create()
+        for name in "ab":
+            Group.objects.update_or_create(pk=1, defaults={"name": name})
+            activate(user, name == "b")
+        Group.objects.create(name="last")
+
+    assert finish(deploy(main).enqueue(), interrupt=True) == "succeeded"

@@ -24,7 +24,7 @@ from django_belay.engine.durable.history.steps import RecordedValue, Steps, chec
 from django_belay.engine.durable.history.streams import SkippedStreams
 from django_belay.engine.durable.waits.base import Blocked
 from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
-from django_belay.engine.outcomes import RECORDED_FAILURE
+from django_belay.engine.outcomes import RECORDED_FAILURE, set_call
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
@@ -90,6 +90,7 @@ class Calls:
         recorded_errors: The exceptions that the job has moved past, so that a retry cannot help.
         handled: The latest exception whose handler has called a step or spawn.
         background: The prefixes of the calls in the tasks that were still running when the job returned.
+        early_insert: A model that the job has inserted outside its steps, and the recorded call that was still ahead.
         begun: A number that grows with each durable call.
         receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
@@ -113,6 +114,7 @@ class Calls:
         self.recorded_errors: list[BaseException] = []
         self.handled: handlers.Handled | None = None
         self.begun = 0
+        self.early_insert: tuple[str, str] | None = None
         self.background: tuple[str, ...] = ()
         self.effects: SideEffects | None = None
         self.is_polling = False
@@ -146,6 +148,11 @@ class Calls:
             self.background = tuple(f"{get_path(task)}/" for task in list(self.root.live_tasks))
             self.caught.extend(one for one in self._deferred if one.error or not one.name.startswith(EFFECTS))
             return
+        if isinstance(error, Exception | Cancel | Fail | Park | Snooze) and not self._run.is_interrupted:
+            self.root.unawaited.check("ctx.on_abort")  # Other calls may only have been interrupted.
+        for record in list(self._deferred):
+            if record.error is error and record.header.arguments:
+                set_call(error, path_checks.identify_call(record.header))
         handlers.check_retry(self, error)
         if self.is_recorded(error):
             vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
@@ -160,6 +167,7 @@ class Calls:
         if error is None or isinstance(error, SimulatedCrash):
             self.record_caught()
         if not (self._run.is_interrupted or isinstance(error, SimulatedCrash)):
+            path_checks.check_insert(self)
             if self.effects:
                 self.effects.settle()
             if error is None:
@@ -229,8 +237,8 @@ class Calls:
         ):
             return
         last = next(reversed(self.history.steps), "")
-        is_new = before or not self.history.is_loaded(last)
-        if last and is_new and should_crash(f"before {before}" if before else f"after {last}"):
+        is_reached = before or last in self.history.used
+        if last and is_reached and should_crash(f"before {before}" if before else f"after {last}"):
             self.mark_caught_before_parking()
             self.stop = SimulatedCrash(self._services.clock.now())
             raise self.stop
@@ -245,6 +253,7 @@ class Calls:
         """Check that the job may make a durable call, which moves it past the outcomes that it has observed."""
         self.check_suspended()
         self.begun += 1
+        path_checks.check_insert(self)
         for function in self.effects.before_call if self.effects else ():
             function()
         self.cleanup.begin_call()

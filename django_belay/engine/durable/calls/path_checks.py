@@ -6,10 +6,11 @@ import re
 from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job
+from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import AWAIT, CHILDREN_WAIT
-from django_belay.records.step_history import without_until
+from django_belay.records.step_history import Header, without_until
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
@@ -66,3 +67,32 @@ def check_transaction(calls: Calls) -> None:
             f"It waited inside atomic(), which rolls back the finished step {step!r} and makes it run again.",
             "End the block before the wait, or move the transaction into the step.",
         )
+
+
+def identify_call(header: Header) -> dict[str, str]:
+    """Return what the error entry of an attempt says about the ``@step`` call that failed."""
+    hashes = {name: pair[0] for name, pair in (header.hashes or {}).items() if pair[0]}
+    return {header.call: fingerprint([header.arguments, hashes])}
+
+
+def check_retried_call(calls: Calls, job: Job, header: Header) -> None:
+    """Report a call that takes the place of the one that failed, whose work is then never done."""
+    match job.errors:
+        case [*_, {"call": dict(failed)}] if header.call in failed and failed != identify_call(header):
+            calls.diverge(f"It retried {header.call!r} with other arguments than those that failed.", CURE)
+
+
+def note_insert(calls: Calls, job: Job, model: str) -> None:
+    """Note a row that the job has created outside its steps, at a point that an earlier run may have passed."""
+    history = calls.history
+    later = (
+        without_until(history.get_last_call()) if history.is_replaying() else _find_skipped_retry(calls, job)
+    )
+    if later and not is_concurrent(calls):
+        calls.early_insert = model, later
+
+
+def check_insert(calls: Calls) -> None:
+    if calls.early_insert and calls.early_insert[1] in calls.history.used:
+        problem = f"It created a row of {calls.early_insert[0]} in code that an earlier run had already run."
+        calls.diverge(problem, "Create the row in a step.")

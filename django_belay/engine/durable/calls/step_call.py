@@ -15,6 +15,7 @@ from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
@@ -101,6 +102,8 @@ class StepCall:
             history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
             history.unreached.get(position, set()).discard(name)
             self._check_history()
+        if self._run.job.errors and position not in history.calls:
+            path_checks.check_retried_call(calls, self._run.job, self._header)
 
     def get_waited_s(self) -> float:
         """Return the time that does not count toward the step's timeout."""
@@ -273,7 +276,7 @@ class StepCall:
         recorded = self._history.calls.get(self._header.position)
         for parameter, argument in self._objects.items():
             effects = (recorded.effects or {}).get(parameter, {}) if recorded else {}
-            is_changed = "changed" in effects
+            is_changed = argument.lacks(effects, (self._definition.function, self._run.definition.function))
             for stream, use in zip(argument.streams, effects.get("streams", ()), strict=False):
                 if use and ((is_written := stream.lacks_writes(use)) or not stream.repeat(use)):
                     self._calls.skipped_streams.add(stream, self._name, is_written=is_written)
@@ -281,7 +284,7 @@ class StepCall:
             if is_changed:
                 self._calls.diverge(
                     f"Step {self._name!r} changed its argument {parameter!r}, which a replay does not repeat.",
-                    "Change a copy in the step, and return it.",
+                    "Return the new value from the step or, for a model instance, save it in the step.",
                 )
 
     def _check_streams(self) -> None:
@@ -347,7 +350,9 @@ class StepCall:
             await asyncio.sleep(seconds + TASK_DELAY_S)
         if self._steps.is_uncharged(self._name):
             return await self._attempt.coordinator.call(self._replay)
-        return self._replay()
+        value = self._replay()
+        self._calls.simulate_crash()
+        return value
 
     def _skip_failed(self) -> None:
         self._history.used.add(self._name)

@@ -26,11 +26,15 @@ class Unawaited(dict[Coroutine[Any, Any, Any], tuple[str, object]]):
                 if type(item) is not CoroutineType or self.pop(item, None) is None:
                     queue += gc.get_referents(item)
 
-    def check(self) -> None:
+    def check(self, prefix: str = "") -> None:
         """Raise ``ConfigurationError`` for a call that has not started, unless its task was cancelled."""
         for coroutine, (name, caller) in list(self.items()):
             is_cancelled = isinstance(caller, asyncio.Task) and caller.cancelling()
-            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED and not is_cancelled:
+            if (
+                name.startswith(prefix)
+                and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+                and not is_cancelled
+            ):
                 coroutine.close()
                 raise ConfigurationError(
                     f"{name} was called but never awaited, so it did not run. "

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections import deque
-from collections.abc import Callable, MappingView
+from collections.abc import Callable, Mapping, MappingView, Sequence
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
@@ -25,6 +25,8 @@ SCALARS = frozenset([str, int, float, bool, bytes, Decimal, UUID, type(None)])
 _NOT_DATA = fingerprint(object())
 # The objects that steps have changed, by ID. Their data depends on which steps this process has run.
 _changed: WeakValueDictionary[int, object] = WeakValueDictionary()
+#: The model instances that steps have saved, by ID. A later run loads their changes from the database.
+saved: WeakValueDictionary[int, object] = WeakValueDictionary()
 
 
 class Argument:
@@ -35,11 +37,15 @@ class Argument:
         streams: The files and iterators that the step can use through the argument.
     """
 
-    def __init__(self, value: object, split: Callable[[Any], tuple[object, object] | None]) -> None:
+    def __init__(
+        self, value: object, split: Callable[[Any], tuple[object, object] | None], *, is_self: bool = False
+    ) -> None:
         self._value, self._split = value, split
         self._details: list[str] = []
         self._objects: dict[int, tuple[object, list[str]]] = {}
         self._containers: list[tuple[object, dict[Any, Any]]] = []
+        # The objects whose attributes the step may set, each with a description of them.
+        self._watched = [(value, _snapshot(value))] if is_self and not is_model(value) else []
         self.streams: list[Stream] = []
         self.hashes: list[str] | None = None
         with suppress(Exception):  # An argument that is cyclic or unreadable is not compared.
@@ -58,9 +64,31 @@ class Argument:
         effects: dict[str, Any] = {}
         if any(_has_changed(*container) for container in self._containers):
             effects["changed"] = True
+        for index, (item, before) in enumerate(self._watched):
+            if id(item) not in saved and (names := _list_changes(item, before)):
+                effects.setdefault("set", [index, names, fingerprint([before.get(name) for name in names])])
         if any(uses := [stream.find_use() for stream in self.streams]):
             effects["streams"] = uses
         return effects
+
+    def lacks(self, effects: Mapping[str, Any], functions: Sequence[Callable[..., Any]]) -> bool:
+        """Return whether the argument is without a change that the recorded step made to it.
+
+        An object that is a global of one of the functions, such as a client, belongs to the process and not the job.
+        """
+        match effects.get("set"):
+            case [index, names, before] if index < len(self._watched):
+                item, now = self._watched[index]
+                shared = (
+                    one
+                    for function in functions
+                    for one in list(getattr(function, "__globals__", {}).values())
+                )
+                if before == fingerprint([now.get(name) for name in names]) and not any(
+                    one is item for one in shared
+                ):
+                    return True
+        return "changed" in effects
 
     def _describe(self, value: Any, parents: tuple[int, ...], *, is_hidden: bool) -> str:
         """Return the hash of the identifying data that is hidden from ``fingerprint()``, or an empty string."""
@@ -85,6 +113,11 @@ class Argument:
             return _NOT_DATA
         if not is_hidden:
             self.streams += find_streams(value)
+            if is_model(value) or (
+                not self._split(value) and _read_attributes(value) is not None and self._is_data(value, ())
+            ):
+                saved.pop(id(value), None)
+                self._watched.append((value, _snapshot(value)))
         if (parts := self._split(value) or self._split_object(value)) is None:
             return fingerprint(value) if is_hidden else ""
         identity, detail = (
@@ -139,6 +172,25 @@ def _has_changed(container: object, before: dict[Any, Any]) -> bool:
         item is not before[key] and fingerprint(item) != fingerprint(before[key])
         for key, item in after.items()
     )
+
+
+def _snapshot(value: object) -> dict[str, object]:
+    """Describe an object's public attributes. Private ones are usually caches."""
+    items = getattr(value, "__dict__", {}).items()
+    return {
+        name: item if type(item) in SCALARS else fingerprint(item) for name, item in items if name[0] != "_"
+    }
+
+
+def _list_changes(value: Any, before: dict[str, object]) -> list[str]:
+    """Return the attributes that have changed, other than those that a deferred field or cached property loads."""
+    if is_model(value) and (value.pk is None or before.get(value._meta.pk.attname) is None):
+        return []  # The step may have inserted or deleted it.
+    after = _snapshot(value).items()
+    changed = (name for name, item in after if item != before.get(name) and item != _NOT_DATA)
+    return [
+        name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__")
+    ]
 
 
 def _read_attributes(value: Any) -> dict[str, Any] | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import cache
 
 from django_belay.contract.actions import Action
 from django_belay.contract.admission import Limits
@@ -14,6 +15,7 @@ from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Contr
 from django_belay.storage.journal.legacy.actions import call_released_operations
 from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.store.store import JournalOperations
+from django_belay.utils.log import get_logger
 
 
 class OlderOwnerFallbacks(JournalOperations):
@@ -69,9 +71,11 @@ class OlderOwnerFallbacks(JournalOperations):
             return 0
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
-        for find in (super().find_needing_cleanup, self.find_needing_replay):
-            with suppress(UnknownOperation):
-                return find(since=since, limit=limit)
+        with suppress(UnknownOperation):
+            return super().find_needing_cleanup(since=since, limit=limit)
+        _warn_of_older_owner()
+        with suppress(UnknownOperation):
+            return self.find_needing_replay(since=since, limit=limit)
         return []  # The cleanup waits for an owner that runs a newer version.
 
     def clear_signal_in_run(
@@ -91,3 +95,11 @@ class OlderOwnerFallbacks(JournalOperations):
             if self.find_signal([scope], name, newer_than=sent_at) is not None:
                 name = ""  # No signal has this name, so only the step is recorded.
             return super().clear_signal_in_run(lease, scope, name, step=step, now=now)
+
+
+@cache
+def _warn_of_older_owner() -> None:
+    get_logger("django_belay.journal").warning(
+        "The journal's owner runs an earlier release, so the compensations of ctx.on_abort() are waiting. "
+        "Restart the owner. One that was started automatically is a 'belay_journal serve' process."
+    )
