@@ -37,12 +37,19 @@ def _note_save(instance: Any = None, update_fields: Collection[str] | None = Non
 
 
 @receiver(post_save)
-def _note_saved(instance: Any = None, created: bool = False, **_: Any) -> None:
+def _note_saved(
+    instance: Any = None, created: bool = False, update_fields: Collection[str] | None = None, **_: Any
+) -> None:
     attempt, frame = current_attempt.get(), current_frame.get()
     if not (attempt and frame and isinstance(instance, Model)):
         return
     if frame.parents:
-        arguments.saved[id(instance)] = instance
+        names = (
+            vars(instance)
+            if update_fields is None
+            else (f"{name}{end}" for name in update_fields for end in ("", "_id"))
+        )
+        arguments.saved.setdefault(instance._state, set()).update(names)
     elif created and not attempt.run.is_first:
         watch = attempt.services.hooks.watch_transactions
         if watch and not watch():  # An earlier run may have rolled a transaction back.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from django_belay.engine.clock import Clock
 from django_belay.engine.options import WorkerOptions
@@ -48,6 +48,14 @@ class WriteGate:
             return self._changed.wait_for(lambda: self._active_writes == 0, timeout_s)
 
 
+class CrashTest(Protocol):
+    def should_crash(self, point: str) -> bool:
+        """Return whether the run must end at the point with this name."""
+
+    def check_variables(self, call: str) -> None:
+        """Compare the state of the job's code with its state at the same call in earlier runs."""
+
+
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Services:
     """The storage backend, clock, registry, options, hooks, write gate, recorder and queues of one process.
@@ -56,7 +64,7 @@ class Services:
         reuses_status: Whether a step may use the run status from a write or claim directly before it. That
             depends on timing, so the testing tools leave it off.
         shares_connection: Whether the storage uses the jobs' own connection, as in ``drain()``.
-        should_crash: Returns whether a test wants the run to end at the point with this name.
+        crash_test: Set by ``drain(interrupt=True)``.
     """
 
     storage: Storage
@@ -68,7 +76,7 @@ class Services:
     rollups: Recorder = field(default_factory=Recorder)
     reuses_status: bool = False
     shares_connection: bool = False
-    should_crash: Callable[[str], bool] | None = None
+    crash_test: CrashTest | None = None
     queues: QueueTable = field(default=None)  # type: ignore[assignment]  # Defaults to the options' queues.
 
     def __post_init__(self) -> None:

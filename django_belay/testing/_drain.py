@@ -206,7 +206,7 @@ class _Drain:
             ),
             hooks=replace(signal_hooks(), attempt_failed=self._record_error),
             shares_connection=True,
-            should_crash=self._interruptions.should_crash if interrupt else None,
+            crash_test=self._interruptions if interrupt else None,
         )
         self._services.queues.apply(self._storage.list_queues())
         self._written: tuple[Ack, AckResult] | None = None
@@ -273,7 +273,10 @@ class _Drain:
 
     def _run(self, job: Job, claimed_at: datetime) -> None:
         self._error = self._written = None
-        self._interruptions.run(job.id, lambda: self._execute(job, claimed_at))
+        if self._interrupt:
+            self._interruptions.run(job.id, lambda: self._execute(job, claimed_at))
+        else:
+            self._execute(job, claimed_at)
         ack, result = self._written or (None, None)
         outcome = None if ack is None else ack.outcome
         if self._error is None and isinstance(outcome, Failed | Retried):

@@ -357,6 +357,8 @@ class Attempt:
         is_requested = cleanup.is_requested  # If create() finds the request, the job parks and is cancelled.
         with self.run.engine():
             wait = create()
+            if wait.name:
+                self.calls.note_reached(wait.name)
             wait.is_recorded = wait.has_ended()
             if wait.is_recorded or wait.is_cancelled:
                 return wait
@@ -383,6 +385,7 @@ class Attempt:
         with self.run.engine():
             while not (ready := [wait for wait in waits if wait.poll()]):
                 if prepare_to_park(waits):
+                    self.calls.simulate_crash()
                     self.parked_on = waits
                     raise build_suspension(waits)
             # The event that happened first wins, however late the job resumes.

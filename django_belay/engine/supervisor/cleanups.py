@@ -23,7 +23,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class CleanupScanner:
-    """Compensations get ``min_attempts`` attempts, even if their job had fewer."""
+    """Finds the jobs that need a cleanup. Compensations get ``min_attempts`` attempts, even if their job had fewer."""
 
     def __init__(self, storage: Storage, min_attempts: int = 1) -> None:
         self._storage, self._min_attempts = storage, min_attempts
@@ -46,11 +46,8 @@ class CleanupScanner:
         return len(jobs)
 
     def _enqueue(self, job: Job, now: datetime) -> None:
-        steps, abort, row = (
-            self._storage.get_steps(job.id),
-            Cancellation.latest(job.id, job.errors),
-            build_cleanup_job(job),
-        )
+        steps = self._storage.get_steps(job.id)
+        abort, row = Cancellation.latest(job.id, job.errors), build_cleanup_job(job)
         names = {step.name for step in steps}
         if job.state == "cancelled" and NEEDED in names and abort.handled_step not in names:
             self._insert(job, row, abort.handled_step, now)

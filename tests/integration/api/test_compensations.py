@@ -198,13 +198,14 @@ def test_refunded_order_is_not_shipped(source, ending):
     assert (finish(handle.fork("do#1")), done[2:]) == ("succeeded", ["charge", "ship"])
 
 
-def test_step_that_fails_in_a_fallback_is_retried():
-    def main():
+def test_failure_in_a_fallback_is_retried():
+    def main(ctx):
         do("first")
         try:
             Group.objects.get()
         except Group.DoesNotExist:
             do("create")
+            divmod(1, ctx.attempt - 1)
             do("notify", flaky=True)
 
     assert (finish(start(main)), done, reported()) == ("succeeded", ["first", "create", "notify"], "")

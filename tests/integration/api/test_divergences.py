@@ -114,7 +114,7 @@ async def guard_with_a_heartbeat(ctx):
 
 class Invoice:
     def __init__(self, n):
-        self.number, self.lines = n, []
+        self.number, self.lines, vars(self)[""] = n, [], float("nan")
 
 
 def changed_object(ctx):
@@ -160,7 +160,7 @@ async def async_guard(ctx):
         (changed_object, "different data in 'invoice'", [0]),
         (unsaved_change, "changed its argument 'group'", []),
         (changed_by_a_step, "changed its argument 'invoice'", []),
-        (other_retry, "retried 'send#1' with other arguments", [2]),
+        (other_retry, "retried 'send#1' with different arguments", [2]),
         (repeated_insert, "created a row of auth.Group", []),
         (skipped_spawn, "returned without reaching 'all'", ["child"]),
         (changed_spawn, "other inputs to spawn 'all'", [0]),
@@ -443,3 +443,51 @@ def test_interruptions_accept_writes_that_are_safe_to_repeat():
         Group.objects.create(name="last")
 
     assert finish(deploy(main).enqueue(), interrupt=True) == "succeeded"
+
+
+def sale(ctx):
+    old = Group.objects.get().name
+    Group.objects.update(name="sale")
+    ctx.sleep("sale", 5)
+    Group.objects.update(name=old)
+
+
+def maintenance(ctx):
+    ctx.step("lock", Group.objects.update, name="locked")
+    try:
+        ctx.sleep("work", 5)
+    finally:
+        Group.objects.update(name="open")
+
+
+@pytest.mark.parametrize(
+    ("function", "text"), [(sale, "variable 'old' of sale"), (maintenance, "in a finally")]
+)
+def test_interruptions_find_state_that_a_wait_loses(function, text):
+    Group.objects.create()
+    deploy(function).enqueue()
+    with pytest.raises(StepMismatch, match=text):
+        drain(interrupt=True)
+
+
+def test_interruptions_accept_polling(clock):
+    end = clock.now() + timedelta(seconds=12)
+
+    def main(ctx):
+        while (status := clock.now()) < end:
+            Group.objects.update_or_create(pk=1, defaults={"name": str(status)})
+            ctx.sleep("poll", 5)
+        do("end")
+        Group.objects.update(name="done")
+
+    assert (finish(deploy(main).enqueue(), interrupt=True), done) == ("succeeded", ["end"])
+
+
+def test_change_that_a_partial_save_omits_is_reported():
+    @step
+    def edit(user):
+        user.first_name = user.email = "a"
+        user.save(update_fields=["email"])
+
+    finish(start(lambda ctx: [edit(User.objects.get_or_create()[0]), ctx.sleep("pause", 5)]))
+    assert "changed its argument 'user'" in reported()

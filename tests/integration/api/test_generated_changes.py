@@ -52,7 +52,8 @@ class Plain:
             elif kind == "backlog":
                 for what in self.list_pending(path):
                     if what.endswith("b"):
-                        if body == "enqueue":  # A retry repeats the enqueues after the last durable call.
+                        # A retry repeats the enqueues since the last step or wait.
+                        if body in ("enqueue", "message"):
                             self.call("step", path, path)
                         self.pause("retry", path)
                     self.call(body, what, what)

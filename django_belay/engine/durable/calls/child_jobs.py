@@ -92,7 +92,9 @@ class ChildJobs:
             )
             raise self._calls.stop
         if has_changed:
-            problem = f"It passed another job or other inputs to spawn {name!r}, which keeps its child jobs."
+            problem = (
+                f"It passed other inputs to spawn {name!r}, or another job, but got the original child jobs."
+            )
             self._calls.diverge(problem, path_checks.CURE)
 
     def _begin(self, name: str, identity: str) -> None:

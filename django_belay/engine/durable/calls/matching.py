@@ -12,6 +12,7 @@ from itertools import takewhile
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal
 
+from django_belay.contract.encryption import is_encrypted
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
@@ -151,7 +152,7 @@ class Calls:
         if isinstance(error, Exception | Cancel | Fail | Park | Snooze) and not self._run.is_interrupted:
             self.root.unawaited.check("ctx.on_abort")  # Other calls may only have been interrupted.
         for record in list(self._deferred):
-            if record.error is error and record.header.arguments:
+            if record.error is error and record.header.arguments and not is_encrypted(self._run.job.input):
                 set_call(error, path_checks.identify_call(record.header))
         handlers.check_retry(self, error)
         if self.is_recorded(error):
@@ -174,7 +175,7 @@ class Calls:
                 self._end_returned()
             elif isinstance(error, Park | Snooze):
                 self._end_suspended(error, is_parking)
-            elif isinstance(error, Exception | Fail) and self.is_recorded(error):
+            elif isinstance(error, Exception | Fail) and handlers.forbids_retry(self, self._run, error):
                 self.cleanup.mark(UNDONE)
         self._save_divergences()
 
@@ -228,17 +229,18 @@ class Calls:
             raise
         self.simulate_crash()
 
+    def note_reached(self, call: str) -> None:
+        """Let a test compare the job's variables with those that it had at this call in earlier runs."""
+        if self._services.crash_test and not path_checks.is_concurrent(self):
+            self._services.crash_test.check_variables(call)
+
     def simulate_crash(self, before: str = "") -> None:
         """Let a test end the run after its latest record, or ``before`` a step's function. This does not block."""
-        if (
-            (should_crash := self._services.should_crash) is None
-            or self.stop
-            or self.steps.is_cancel_requested
-        ):
+        if (test := self._services.crash_test) is None or self.stop or self.steps.is_cancel_requested:
             return
         last = next(reversed(self.history.steps), "")
         is_reached = before or last in self.history.used
-        if last and is_reached and should_crash(f"before {before}" if before else f"after {last}"):
+        if last and is_reached and test.should_crash(f"before {before}" if before else f"after {last}"):
             self.mark_caught_before_parking()
             self.stop = SimulatedCrash(self._services.clock.now())
             raise self.stop
@@ -350,7 +352,7 @@ class Calls:
         """Return whether an exception is, contains or stands for one that the job has moved past."""
         if isinstance(error, BaseExceptionGroup) and any(map(self.is_recorded, error.exceptions)):
             return True
-        return any(handlers.stands_for(error, recorded) for recorded in self.recorded_errors)
+        return any(handlers.stands_for(self, error, recorded) for recorded in self.recorded_errors)
 
     def record_started(self, frame: Frame) -> None:
         """Record the unfinished calls around a frame, so that a different call cannot reuse their records."""
@@ -381,6 +383,7 @@ class Calls:
         check_step_name(name)
         outer, name = self.frame, self.qualify(name)
         handlers.note_call(self, name, is_named=True)
+        self.note_reached(name)
         frame = Frame(outer=outer, path=name, parents=(*outer.parents, name), step=outer.step)
         return self.named_frames.setdefault(name, frame)
 

@@ -79,7 +79,7 @@ def check_retried_call(calls: Calls, job: Job, header: Header) -> None:
     """Report a call that takes the place of the one that failed, whose work is then never done."""
     match job.errors:
         case [*_, {"call": dict(failed)}] if header.call in failed and failed != identify_call(header):
-            calls.diverge(f"It retried {header.call!r} with other arguments than those that failed.", CURE)
+            calls.diverge(f"It retried {header.call!r} with different arguments.", CURE)
 
 
 def note_insert(calls: Calls, job: Job, model: str) -> None:

@@ -104,6 +104,7 @@ class StepCall:
             self._check_history()
         if self._run.job.errors and position not in history.calls:
             path_checks.check_retried_call(calls, self._run.job, self._header)
+        calls.note_reached(name)
 
     def get_waited_s(self) -> float:
         """Return the time that does not count toward the step's timeout."""

@@ -46,7 +46,7 @@ def get_package(function: Callable[..., Any]) -> str:
 def is_unwinding(frame: FrameType, package: str) -> bool:
     """Return whether a frame is in code that would handle ``Cancel``, even if it got there in another way."""
     statements = (
-        _list_cleanup(frame.f_code) if _is_project(frame.f_globals.get("__name__", ""), package) else []
+        _list_cleanup(frame.f_code) if is_project(frame.f_globals.get("__name__", ""), package) else []
     )
     return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in statements)
 
@@ -110,17 +110,17 @@ def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[Fu
             pending.append((vars(value).get("__wrapped__"), names))
             if _is_step(value):
                 yield value
-            elif _is_project(value.__globals__.get("__name__", ""), package):
+            elif is_project(value.__globals__.get("__name__", ""), package):
                 yield value
                 names, namespace = _list_names(value.__code__), _get_namespace(value)
                 pending += [(namespace[name], names) for name in names & namespace.keys()]
         elif not issubclass(kind, type):
             pending.append((kind, names))
-        elif isinstance(module := vars(value).get("__module__"), str) and _is_project(module, package):
+        elif isinstance(module := vars(value).get("__module__"), str) and is_project(module, package):
             pending += [(item, names) for item in (*vars(value).values(), *value.__bases__)]
 
 
-def _is_project(module: str, package: str) -> bool:
+def is_project(module: str, package: str) -> bool:
     top, path = module.partition(".")[0], getattr(sys.modules.get(module), "__file__", None) or ""
     is_library = top in sys.stdlib_module_names or "site-packages" in path or "dist-packages" in path
     return top != "django_belay" and (top == package or not is_library)

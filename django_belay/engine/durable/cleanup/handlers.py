@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import sys
-from traceback import walk_tb
+from dis import opmap
 from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.cleanup.cleanup_code import is_in_finally
 from django_belay.engine.durable.cleanup.stack import list_callers
-from django_belay.exceptions import Fail
+from django_belay.engine.outcomes import is_final
+from django_belay.engine.run import Run
+from django_belay.exceptions import BelayError, Fail
 from django_belay.records.reserved import SPAWN
 
 if TYPE_CHECKING:
@@ -32,11 +34,12 @@ def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
     work to undo, the job is not retried. A ``finally`` block or a named call may be meant to precede a retry.
     """
     error = sys.exception()
-    if not isinstance(error, Exception) or calls.is_recorded(error):
+    if not isinstance(error, Exception):
         return
     if not (calls.handled and calls.handled.error is error):
         calls.handled = Handled(error, name, _has_work(calls))
-    if calls.handled.has_work and not is_named and not any(map(is_in_finally, list_callers(calls.frame))):
+    may_undo = calls.handled.has_work and not is_named and not calls.is_recorded(error)
+    if may_undo and not any(map(is_in_finally, list_callers(calls.frame))):
         calls.recorded_errors.append(error)
 
 
@@ -52,24 +55,41 @@ def check_retry(calls: Calls, error: BaseException) -> None:
     if calls.handled is None or isinstance(error, Fail) or calls.is_recorded(error):
         return
     handled, name, _ = calls.handled
-    if not stands_for(error, handled):
+    if not stands_for(calls, error, handled):
         return
     if calls.steps.divergences.is_strict:
         calls.recorded_errors.append(error)
     else:
         calls.diverge(
-            f"It called {name!r} while handling {type(handled).__name__}. A retry does not redo the steps that this may have undone.",
+            f"It called {name!r} while handling {type(handled).__name__}. If that undid earlier steps, a retry will not run them again.",
             "Declare the call with ctx.on_abort(), or put the code that can fail in a step with max_attempts.",
         )
 
 
-def stands_for(error: BaseException, handled: BaseException) -> bool:
-    """Return whether an exception is a handled one, or its handler has raised it in that one's place."""
+def stands_for(calls: Calls, error: BaseException, handled: BaseException) -> bool:
+    """Return whether an exception is a handled one, or a handler that had work to undo raised it instead."""
     if error is handled or error.__cause__ is handled:
         return True
-    if error.__context__ is not handled or not (error.__traceback__ and handled.__traceback__):
+    has_work = calls.handled is not None and calls.handled.error is handled and calls.handled.has_work
+    if not (has_work and isinstance(error, Exception) and error.__context__ is handled):
         return False
-    if isinstance(error, Fail):  # A step of the handler that has failed can run again.
-        return step_field(error) in ({}, step_field(handled))
-    *_, (raised_in, _) = walk_tb(error.__traceback__)
-    return isinstance(error, Exception) and raised_in is handled.__traceback__.tb_frame
+    last = error.__traceback__
+    while last and last.tb_next:
+        last = last.tb_next
+    if not (last and handled.__traceback__ and last.tb_frame is handled.__traceback__.tb_frame):
+        return False
+    return last.tb_frame.f_code.co_code[last.tb_lasti] == opmap["RAISE_VARARGS"]
+
+
+def forbids_retry(calls: Calls, run: Run, error: BaseException) -> bool:
+    """Return whether the job fails for good with an error that it has moved past, or while handling one."""
+    if calls.is_recorded(error):
+        return True
+    if isinstance(error, BelayError) or not (handled := error.__context__) or not calls.is_recorded(handled):
+        return False
+    if step_field(error) not in (
+        {},
+        step_field(handled),
+    ):  # A step of the handler has failed, and can run again.
+        return False
+    return isinstance(error, Fail) or is_final(error, run.job, run.definition.options)

@@ -15,7 +15,7 @@ from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from django_belay.engine.durable.history.fingerprints import context_types, fingerprint, is_model
 from django_belay.engine.durable.history.streams import Stream, describe_file, find_streams, is_file
@@ -25,8 +25,8 @@ SCALARS = frozenset([str, int, float, bool, bytes, Decimal, UUID, type(None)])
 _NOT_DATA = fingerprint(object())
 # The objects that steps have changed, by ID. Their data depends on which steps this process has run.
 _changed: WeakValueDictionary[int, object] = WeakValueDictionary()
-#: The model instances that steps have saved, by ID. A later run loads their changes from the database.
-saved: WeakValueDictionary[int, object] = WeakValueDictionary()
+#: The fields that steps have saved, by the ``_state`` of their instance. A later run loads them from the database.
+saved: WeakKeyDictionary[object, set[str]] = WeakKeyDictionary()
 
 
 class Argument:
@@ -65,7 +65,7 @@ class Argument:
         if any(_has_changed(*container) for container in self._containers):
             effects["changed"] = True
         for index, (item, before) in enumerate(self._watched):
-            if id(item) not in saved and (names := _list_changes(item, before)):
+            if names := _list_changes(item, before):
                 effects.setdefault("set", [index, names, fingerprint([before.get(name) for name in names])])
         if any(uses := [stream.find_use() for stream in self.streams]):
             effects["streams"] = uses
@@ -114,9 +114,10 @@ class Argument:
         if not is_hidden:
             self.streams += find_streams(value)
             if is_model(value) or (
-                not self._split(value) and _read_attributes(value) is not None and self._is_data(value, ())
+                not self._split(value) and _read_attributes(value) is not None and self._is_data(value, set())
             ):
-                saved.pop(id(value), None)
+                if is_model(value):
+                    saved.pop(value._state, None)
                 self._watched.append((value, _snapshot(value)))
         if (parts := self._split(value) or self._split_object(value)) is None:
             return fingerprint(value) if is_hidden else ""
@@ -135,19 +136,21 @@ class Argument:
         if is_file(value):
             return None, describe_file(value)
         state = _read_attributes(value)
-        if state and not self._is_data(state, (id(value),)):
+        if state and not self._is_data(value, set()):
             state = {name: item for name, item in state.items() if is_model(item)}
-        return (None, state) if state else None
+        public = {name: item for name, item in (state or {}).items() if not str(name).startswith("_")}
+        return (None, public) if public else None
 
-    def _is_data(self, value: Any, parents: tuple[int, ...]) -> bool:
-        """Return whether a value holds nothing but data, unlike a client with its lock, socket or function."""
-        if id(value) in parents:
-            return False
+    def _is_data(self, value: Any, seen: set[int]) -> bool:
+        """Return whether a value is a tree of data, unlike a client with its lock, socket or function."""
         if type(value) in SCALARS or self._split(value):
             return True
-        if (items := _read_items(value) or _read_attributes(value)) is None:
-            return fingerprint(value) != _NOT_DATA
-        return all(self._is_data(item, (*parents, id(value))) for item in items.values())
+        if not (items := _read_items(value) or _read_attributes(value)):
+            return items is not None or fingerprint(value) != _NOT_DATA
+        if id(value) in seen:
+            return False
+        seen.add(id(value))
+        return all(self._is_data(item, seen) for item in items.values())
 
 
 def _read_items(value: Any) -> dict[Any, Any] | None:
@@ -176,9 +179,10 @@ def _has_changed(container: object, before: dict[Any, Any]) -> bool:
 
 def _snapshot(value: object) -> dict[str, object]:
     """Describe an object's public attributes. Private ones are usually caches."""
-    items = getattr(value, "__dict__", {}).items()
+    items = list(vars(value).items()) if type(value).__dictoffset__ else []
+    public = ((name, item) for name, item in items if type(name) is str and not name.startswith("_"))
     return {
-        name: item if type(item) in SCALARS else fingerprint(item) for name, item in items if name[0] != "_"
+        name: item if item is None or type(item) in (str, int) else fingerprint(item) for name, item in public
     }
 
 
@@ -186,7 +190,8 @@ def _list_changes(value: Any, before: dict[str, object]) -> list[str]:
     """Return the attributes that have changed, other than those that a deferred field or cached property loads."""
     if is_model(value) and (value.pk is None or before.get(value._meta.pk.attname) is None):
         return []  # The step may have inserted or deleted it.
-    after = _snapshot(value).items()
+    stored = saved.get(value._state, ()) if is_model(value) else ()
+    after = ((name, item) for name, item in _snapshot(value).items() if name not in stored)
     changed = (name for name, item in after if item != before.get(name) and item != _NOT_DATA)
     return [
         name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__")

@@ -100,6 +100,6 @@ class OlderOwnerFallbacks(JournalOperations):
 @cache
 def _warn_of_older_owner() -> None:
     get_logger("django_belay.journal").warning(
-        "The journal's owner runs an earlier release, so the compensations of ctx.on_abort() are waiting. "
+        "The journal's owner runs an earlier release, so the compensations of ctx.on_abort() cannot run. "
         "Restart the owner. One that was started automatically is a 'belay_journal serve' process."
     )
