@@ -44,12 +44,7 @@ def _note_saved(
     if not (attempt and frame and isinstance(instance, Model)):
         return
     if frame.parents:
-        names = (
-            vars(instance)
-            if update_fields is None
-            else (f"{name}{end}" for name in update_fields for end in ("", "_id"))
-        )
-        arguments.saved.setdefault(instance._state, set()).update(names)
+        arguments.note_save(instance, update_fields)
     elif created and not attempt.run.is_first:
         watch = attempt.services.hooks.watch_transactions
         if watch and not watch():  # An earlier run may have rolled a transaction back.

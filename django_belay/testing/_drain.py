@@ -118,7 +118,7 @@ def drain(
 
     Raises:
         ConfigurationError: ``drain()`` was called from a job that it is running.
-        StepMismatch: ``interrupt`` is true, and a job did not follow its step history or repeated an effect.
+        StepMismatch: ``interrupt`` is true, and a job would not survive a crash or a wait unchanged.
         RuntimeError: 10,000 attempts have run and there is no ``limit``.
     """
     if _thread.is_draining:

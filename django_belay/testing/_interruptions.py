@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dis
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from itertools import pairwise
 from types import FrameType
 from typing import Any
 
@@ -18,7 +19,7 @@ from django.db.models import DateTimeField, Model
 from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.cleanup.cleanup_code import get_package, is_project
 from django_belay.engine.durable.cleanup.stack import list_callers
-from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.history.fingerprints import fingerprint, is_model
 from django_belay.exceptions import Park, ReplayDiverged, Snooze
 
 MAX_POINTS = 1_000
@@ -37,8 +38,9 @@ class Interruptions:
         self.point: str | None = None
         self.counts: Counter[str] = Counter()
         self._previous: str | None = None
-        self._tables: dict[tuple[type[Model], str], list[Any]] = {}
-        self._suspended_tables: dict[tuple[type[Model], str], list[Any]] = {}
+        self._tables: dict[tuple[type[Model], str], dict[object, object]] = {}
+        # The rows that this run has changed outside steps, and whether it was suspending when it first did.
+        self._changed: dict[tuple[str, object], bool] = {}
         self._variables: dict[tuple[str, int, str], str] = {}
 
     def should_crash(self, point: str) -> bool:
@@ -63,8 +65,9 @@ class Interruptions:
             for name, value in _list_needed_variables(caller):
                 if self._variables.setdefault((call, depth, name), value) != value:
                     attempt.calls.diverge(
-                        f"The variable {name!r} of {caller.f_code.co_name}() had another value when it resumed at line {caller.f_lineno}.",
-                        "Compute the value in a step, or use ctx.now() for the time.",
+                        f"The variable {name!r} of {caller.f_code.co_name}() had a different value when it resumed at line {caller.f_lineno}.",
+                        "Compute the value in a step, or use ctx.now() for the time. "
+                        "If it may differ, start its name with an underscore.",
                     )
 
     def run(self, job_id: int, execute: Callable[[], bool]) -> None:
@@ -74,16 +77,16 @@ class Interruptions:
         self._variables.clear()
         while len(self.counts) < MAX_POINTS:
             self._previous, self.point, self._tables, sent = self.point, None, {}, _count_emails()
-            self._suspended_tables = {}
+            self._changed = {}
             with ExitStack() as stack:
                 for connection in connections.all():
                     stack.enter_context(connection.execute_wrapper(self._watch))
                 if execute() or self.point is None:
                     return
-            if model := _find_change(self._suspended_tables):
+            if model := next((model for (model, _), is_late in self._changed.items() if is_late), None):
                 raise ReplayDiverged(
                     f"Job {job_id} changed {model} rows in a finally or with block while it was suspending. Such "
-                    "code runs at every wait and shutdown. Move it into a step, which runs only at the block's end."
+                    "code runs at every wait and shutdown. Make the change in a step, which does not run then."
                 )
             if self.point == self._previous and (effect := self._find_effect(sent)):
                 raise ReplayDiverged(
@@ -96,45 +99,59 @@ class Interruptions:
         )
 
     def _watch(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-        """Read a table before the job's code first writes to it."""
-        if (attempt := current_attempt.get()) and isinstance(sql, str) and (match := _WRITE.match(sql)):
-            in_step = bool(attempt.calls.frame.parents)
-            is_suspending = isinstance(attempt.calls.stop, Park | Snooze) and not in_step
-            is_repeat = self.counts[self._previous or ""] == 1
-            for model in apps.get_models(include_auto_created=True) if is_repeat or not in_step else ():
-                key = model, context["connection"].alias
-                if model._meta.db_table == match[1] and model._meta.managed and key not in self._tables:
-                    self._tables[key] = _read_rows(*key)
-                    if is_suspending:
-                        self._suspended_tables[key] = self._tables[key]
-        return execute(sql, params, many, context)
+        """Read a table around a write of the job's code."""
+        attempt, match = current_attempt.get(), isinstance(sql, str) and _WRITE.match(sql)
+        models = apps.get_models(include_auto_created=True) if attempt and match else ()
+        model = next(
+            (one for one in models if match and one._meta.db_table == match[1] and one._meta.managed), None
+        )
+        if not (attempt and model):
+            return execute(sql, params, many, context)
+        key = model, context["connection"].alias
+        if key not in self._tables:
+            self._tables[key] = _read_rows(*key)
+        if attempt.calls.frame.parents:
+            return execute(sql, params, many, context)
+        before, result, after = _read_rows(*key), execute(sql, params, many, context), _read_rows(*key)
+        for pk in before | after:
+            if before.get(pk) != after.get(pk):
+                self._changed.setdefault(
+                    (model._meta.label, pk), isinstance(attempt.calls.stop, Park | Snooze)
+                )
+        return result
 
     def _find_effect(self, sent: int) -> str | None:
-        if model := _find_change(self._tables):
-            return f"changed {model} rows"
+        for (model, alias), rows in self._tables.items():
+            if _read_rows(model, alias) != rows:
+                return f"changed {model._meta.label} rows"
         return "sent an email" if _count_emails() > sent else None
 
 
 def _list_needed_variables(caller: FrameType) -> Iterator[tuple[str, str]]:
-    """Yield the name and fingerprint of each local variable that the rest of a function reads before it sets it."""
-    code, is_read = caller.f_code, dict[str, bool]()
-    for one in dis.get_instructions(code):
-        if one.offset > caller.f_lasti and one.opcode in (*dis.haslocal, *dis.hasfree):
+    """Yield the name and fingerprint of each local variable that the rest of a function, or a closure, reads.
+
+    A model instance includes the fields that are read, if the function does nothing else with it.
+    """
+    code, attributes = caller.f_code, defaultdict[str, set[str]](set)
+    is_read = dict.fromkeys(code.co_cellvars, True)
+    for one, following in pairwise(dis.get_instructions(code)):
+        if one.opcode in (*dis.haslocal, *dis.hasfree):
             names = one.argval if isinstance(one.argval, tuple) else [one.argval]
             for verb, name in zip(re.findall("LOAD|STORE|DELETE", one.opname), names, strict=False):
-                is_read.setdefault(name, verb == "LOAD" and "CLEAR" not in one.opname)
+                if verb == "LOAD":
+                    is_attribute = following.opname == "LOAD_ATTR" and name == names[-1]
+                    attributes[name].add(following.argval if is_attribute else "")
+                if one.offset > caller.f_lasti:
+                    is_read.setdefault(name, verb == "LOAD" and "CLEAR" not in one.opname)
     for name, value in list(caller.f_locals.items()):
-        if is_read.get(name) and name not in code.co_freevars:
-            yield name, fingerprint(value)
+        if is_read.get(name) and not (name in code.co_freevars or name.startswith("_")):
+            fields = vars(value) if is_model(value) and attributes[name] <= {"pk", *vars(value)} else {}
+            yield name, fingerprint([value, {key: fields.get(key) for key in attributes[name]}])
 
 
-def _find_change(tables: dict[tuple[type[Model], str], list[Any]]) -> str | None:
-    return next((key[0]._meta.label for key, rows in tables.items() if _read_rows(*key) != rows), None)
-
-
-def _read_rows(model: type[Model], alias: str) -> list[Any]:
+def _read_rows(model: type[Model], alias: str) -> dict[object, object]:
     names = [field.attname for field in model._meta.concrete_fields if not isinstance(field, DateTimeField)]
-    return list(model._base_manager.using(alias).order_by("pk").values_list(*names))
+    return {row[0]: row for row in model._base_manager.using(alias).order_by().values_list("pk", *names)}
 
 
 def _count_emails() -> int:

@@ -31,7 +31,7 @@ from tests.behaviour.workbench import Workbench
 # The default programs contain every kind of leaf and block. Set BELAY_TEST_PROGRAMS to a number to run more.
 SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (
     22,
-    *(pytest.param(seed, marks=pytest.mark.full) for seed in (0, 2, 29)),
+    *(pytest.param(seed, marks=pytest.mark.full) for seed in (0, 2, 6, 29)),
 )
 LEAVES = [
     "work",
@@ -343,7 +343,9 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
     assert not interpreter.problems, where
     # Only the cleanup of a job that was killed between two calls has something to report.
     reports = [report.payload["text"] for report in store.list_signals(DIVERGED_SCOPE)]
-    assert not [text for text in reports if "cancelled in the code after" not in text], where
+    if interruption == "crash and cancel":
+        reports = [text for text in reports if "was cancelled" not in text]
+    assert not reports, where
     received = sorted(value for path, value in interpreter.observed.items() if path.startswith("message"))
     if job.state == "cancelled":
         assert len(set(received)) == len(received), where

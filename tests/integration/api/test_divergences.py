@@ -452,6 +452,12 @@ def sale(ctx):
     Group.objects.update(name=old)
 
 
+def rename(ctx):
+    group = Group.objects.get()
+    ctx.step("rename", Group.objects.update, name="new")
+    return group.name
+
+
 def maintenance(ctx):
     ctx.step("lock", Group.objects.update, name="locked")
     try:
@@ -461,7 +467,8 @@ def maintenance(ctx):
 
 
 @pytest.mark.parametrize(
-    ("function", "text"), [(sale, "variable 'old' of sale"), (maintenance, "in a finally")]
+    ("function", "text"),
+    [(sale, "variable 'old' of sale"), (rename, "variable 'group'"), (maintenance, "in a finally")],
 )
 def test_interruptions_find_state_that_a_wait_loses(function, text):
     Group.objects.create()

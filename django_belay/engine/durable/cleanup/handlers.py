@@ -78,6 +78,7 @@ def stands_for(calls: Calls, error: BaseException, handled: BaseException) -> bo
         last = last.tb_next
     if not (last and handled.__traceback__ and last.tb_frame is handled.__traceback__.tb_frame):
         return False
+    # A raise statement, as opposed to an error in the work that the handler does instead.
     return last.tb_frame.f_code.co_code[last.tb_lasti] == opmap["RAISE_VARARGS"]
 
 
@@ -87,9 +88,6 @@ def forbids_retry(calls: Calls, run: Run, error: BaseException) -> bool:
         return True
     if isinstance(error, BelayError) or not (handled := error.__context__) or not calls.is_recorded(handled):
         return False
-    if step_field(error) not in (
-        {},
-        step_field(handled),
-    ):  # A step of the handler has failed, and can run again.
-        return False
+    if step_field(error) not in ({}, step_field(handled)):
+        return False  # A step of the handler has failed, and can run again.
     return isinstance(error, Fail) or is_final(error, run.job, run.definition.options)

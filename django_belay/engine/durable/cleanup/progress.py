@@ -44,10 +44,11 @@ def find_stop(job: Job, steps: Sequence[Step]) -> int | None:
             if name.startswith(REACHED)
         }
         parents = header.parents if (header := read_header(last)) else ()
+        # A step of another task will get Cancel. One in a synchronous race may have lost.
         has_open_step = any(
             records.keys().isdisjoint((step, FAILED + step, ERROR + step))
             for step, is_cleanup in reached.items()
-            if is_cleanup is not None and step not in parents
+            if is_cleanup is not None and step not in parents and "ctx.first#" not in step
         )
         return None if has_open_step or reached.get(last.name) else index
     return index if failed_outside_steps(job) else None

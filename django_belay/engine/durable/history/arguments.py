@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections import deque
-from collections.abc import Callable, Mapping, MappingView, Sequence
+from collections.abc import Callable, Collection, Mapping, MappingView, Sequence
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
@@ -25,8 +25,8 @@ SCALARS = frozenset([str, int, float, bool, bytes, Decimal, UUID, type(None)])
 _NOT_DATA = fingerprint(object())
 # The objects that steps have changed, by ID. Their data depends on which steps this process has run.
 _changed: WeakValueDictionary[int, object] = WeakValueDictionary()
-#: The fields that steps have saved, by the ``_state`` of their instance. A later run loads them from the database.
-saved: WeakKeyDictionary[object, set[str]] = WeakKeyDictionary()
+# The values that steps have saved, by the ``_state`` of their instance. A later run loads them from the database.
+_saved: WeakKeyDictionary[object, dict[str, object]] = WeakKeyDictionary()
 
 
 class Argument:
@@ -117,7 +117,7 @@ class Argument:
                 not self._split(value) and _read_attributes(value) is not None and self._is_data(value, set())
             ):
                 if is_model(value):
-                    saved.pop(value._state, None)
+                    _saved[value._state] = {}
                 self._watched.append((value, _snapshot(value)))
         if (parts := self._split(value) or self._split_object(value)) is None:
             return fingerprint(value) if is_hidden else ""
@@ -177,6 +177,14 @@ def _has_changed(container: object, before: dict[Any, Any]) -> bool:
     )
 
 
+def note_save(instance: Any, fields: Collection[str] | None) -> None:
+    """Note that a step has saved these fields, or all fields, of a model instance that may be its argument."""
+    if (stored := _saved.get(instance._state)) is not None:
+        for name, item in _snapshot(instance).items():
+            if fields is None or name in fields or name.removesuffix("_id") in fields:
+                stored[name] = item
+
+
 def _snapshot(value: object) -> dict[str, object]:
     """Describe an object's public attributes. Private ones are usually caches."""
     items = list(vars(value).items()) if type(value).__dictoffset__ else []
@@ -190,8 +198,8 @@ def _list_changes(value: Any, before: dict[str, object]) -> list[str]:
     """Return the attributes that have changed, other than those that a deferred field or cached property loads."""
     if is_model(value) and (value.pk is None or before.get(value._meta.pk.attname) is None):
         return []  # The step may have inserted or deleted it.
-    stored = saved.get(value._state, ()) if is_model(value) else ()
-    after = ((name, item) for name, item in _snapshot(value).items() if name not in stored)
+    stored = _saved.get(value._state, {}) if is_model(value) else {}
+    after = ((name, item) for name, item in _snapshot(value).items() if (name, item) not in stored.items())
     changed = (name for name, item in after if item != before.get(name) and item != _NOT_DATA)
     return [
         name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__")

@@ -48,6 +48,7 @@ class Race:
         self._attempt, self._calls, self._branches = attempt, attempt.calls, branches
         self._outer, self._name = self._calls.frame, self._calls.local_name("ctx.first")
         self._blocked: dict[Wait[object], str] = {}
+        self._ended: set[str] = set()
 
     def run(self) -> Winner:
         with self._calls.durable():
@@ -55,22 +56,22 @@ class Race:
                 recorded = self._attempt.steps.find(self._name)
             if recorded is not None:
                 return self._replay(read_value(recorded))
-            names = list(self._branches)
-            while True:
-                for name in names:
-                    if winner := self._try_branch(name):
-                        return winner
-                names = [self._blocked[self._end_first()]]
-                self._blocked = {wait: name for wait, name in self._blocked.items() if name not in names}
+            try:
+                return self._find_winner()
+            except (Cancel, _Lost) as interrupt:
+                error = interrupt
+            # Outside the handler, so that the branches' ordinary steps do not count as cleanup.
+            self._unwind((name for name in self._branches if name not in self._ended), error)
+            raise error
 
-    def _end_first(self) -> Wait[object]:
-        try:
-            return self._attempt.end_first(list(self._blocked))
-        except (Cancel, _Lost) as interrupt:
-            error = interrupt
-        # Outside the handler, so that the branches' ordinary steps do not count as cleanup.
-        self._unwind(self._branches, error)
-        raise error
+    def _find_winner(self) -> Winner:
+        names = list(self._branches)
+        while True:
+            for name in names:
+                if winner := self._try_branch(name):
+                    return winner
+            names = [self._blocked[self._attempt.end_first(list(self._blocked))]]
+            self._blocked = {wait: name for wait, name in self._blocked.items() if name not in names}
 
     def _unwind(self, names: Iterable[str], error: Interrupt) -> None:
         """Raise ``error`` where each branch that has started is waiting, so that its ``finally`` blocks run."""
@@ -97,6 +98,7 @@ class Race:
             value = self._run_until_blocked(name)
         except Blocked as blocked:
             self._calls.stop = None
+            self._ended.remove(name)
             for wait in blocked.waits:
                 wait.is_contested, self._blocked[wait] = True, name
             return None
@@ -107,6 +109,7 @@ class Race:
         return name, value
 
     def _run_until_blocked(self, name: str, error: Interrupt | None = None) -> Any:
+        self._ended.add(name)
         in_branch_token, error_token = in_branch.set(True), branch_error.set(error)
         try:
             return self._call_branch(name)
