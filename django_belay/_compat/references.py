@@ -20,13 +20,18 @@ _COLLECTION_SHARE = 0.05
 _collected_at = _collection_s = 0.0
 
 
-def collect_garbage(since: float) -> None:
-    """Free the garbage that existed at a monotonic time, because its references count as outside ones."""
+def collect_garbage(since: float) -> bool:
+    """Free the garbage that existed at a monotonic time, because its references count as outside ones.
+
+    Return false if that has been done already, or would take too much of the process's time.
+    """
     global _collected_at, _collection_s
     if _collected_at < min(since, monotonic() - _collection_s / _COLLECTION_SHARE):
         _collected_at = monotonic()
         gc.collect()
         _collection_s = monotonic() - _collected_at
+        return True
+    return False
 
 
 class References:

@@ -14,7 +14,7 @@ from typing import Any
 from django.apps import apps
 from django.core import mail
 from django.db import connections
-from django.db.models import DateTimeField, Model
+from django.db.models import DateTimeField, Model, QuerySet
 
 from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.cleanup.cleanup_code import get_package, is_project
@@ -151,7 +151,7 @@ def _list_needed_variables(caller: FrameType) -> Iterator[tuple[str, str]]:
 
 def _read_rows(model: type[Model], alias: str) -> dict[object, object]:
     names = [field.attname for field in model._meta.concrete_fields if not isinstance(field, DateTimeField)]
-    return {row[0]: row for row in model._base_manager.using(alias).order_by().values_list("pk", *names)}
+    return {row[0]: row for row in QuerySet(model, using=alias).order_by().values_list("pk", *names)}
 
 
 def _count_emails() -> int:

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import time
 from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from types import SimpleNamespace
 
 import pytest
@@ -205,3 +206,19 @@ def test_abandoning_a_task_is_a_divergence(driver, is_strict):
     row = driver.deploy(job, strict_replay=is_strict).run()
     assert row.state == ("failed" if is_strict else "awaiting")
     assert "'fetch[2]'" in (row.errors[0]["error"] if is_strict else driver.divergences[0])
+
+
+@pytest.mark.slow
+def test_copy_of_a_context_does_not_make_a_local_event_seem_shared(driver, monkeypatch):
+    """A pooled connection or a cancelled timer keeps the context of the task that created it."""
+    monkeypatch.setattr(activity, "GRACE_S", 1)
+    variable = ContextVar("event")
+
+    async def job(ctx):
+        event = asyncio.Event()
+        token = variable.set([event])
+        shared["context"] = copy_context()
+        variable.reset(token)
+        await asyncio.gather(event.wait(), ctx.wait_signal("go"))
+
+    assert (driver.deploy(job).run().state, driver.divergences) == ("awaiting", [])

@@ -422,6 +422,7 @@ def test_salts_temporary_names_and_rejected_spawns_are_not_divergences():
         (lambda: EmailMessage(to=["a@example.com"]).send(), "sent an email again"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.*settings.MAILERS")  # Django 5.2 has no such setting.
 def test_interruptions_find_an_effect_outside_steps(effect, text):
     Group.objects.create()
     deploy(lambda: [effect(), do("a")]).enqueue()

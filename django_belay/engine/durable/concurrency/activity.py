@@ -8,10 +8,12 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import datetime
 from time import monotonic
 from typing import Any
+from weakref import ref
 
 from django_belay._compat.event_loop import get_awaited
 from django_belay._compat.references import collect_garbage
@@ -86,6 +88,7 @@ class JobActivity:
         self.steps: dict[str, Task | None] = {}
         self.progressed_at = monotonic()
         self.replay_timeout_s = TASK_DELAY_S
+        self._contexts: list[ref[Context]] = []
         self._thread_turns: set[Turn] = set()
         self._blocked_steps: Counter[str] = Counter()
         self._waited_s: dict[str, float] = {}
@@ -181,12 +184,17 @@ class JobActivity:
             self._report_abandoned()
             return False
         needed = [task for task in busy if tasks.is_needed(self._root, task)]
-        if needed and not any(map(continues_alone, needed)):
-            collect_garbage(since=(self.progressed_at + monotonic()) / 2)
+        is_unproven = needed and not any(map(continues_alone, needed))
+        if is_unproven and collect_garbage(since=(self.progressed_at + monotonic()) / 2):
+            self._find_contexts()
         return bool(busy)
+
+    def _find_contexts(self) -> None:
+        self._contexts = list(map(ref, tasks.find_contexts(self._root)))
 
     def _report_abandoned(self) -> None:
         gc.collect()
+        self._find_contexts()
         if self._calls.stop is None and (paths := sorted(map(tasks.get_path, self.find_needed()))):
             subject = f"task {paths[-1]!r}" if paths[-1] else "its code"
             with suppress(ReplayDiverged):  # The coordinator stops all tasks with it.
@@ -208,7 +216,7 @@ class JobActivity:
         if self._thread_turns or any(map(tasks.is_in_job_thread, callers)):
             blocked.update(filter(tasks.is_in_job_thread, own))
         timed = tasks.find_timed(self._root) - callers - blocked if with_timeouts else set()
-        return timed | find_busy(self._calls, own - blocked, blocked)
+        return timed | find_busy(self._calls, own - blocked, blocked, [get() for get in self._contexts])
 
 
 def release(counts: Counter[str], names: Iterable[str]) -> None:

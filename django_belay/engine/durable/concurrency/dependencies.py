@@ -38,8 +38,16 @@ _SLEEP = asyncio.tasks.sleep.__code__
 _OPAQUE = (asyncio.AbstractEventLoop, Run, Services, Steps)
 
 
-def find_busy(calls: Calls, candidates: Collection[Task], blocked: Collection[Task] = ()) -> set[Task]:
-    """Return the candidates that are not proven to wait for other tasks. ``blocked`` are in durable calls."""
+def find_busy(
+    calls: Calls,
+    candidates: Collection[Task],
+    blocked: Collection[Task] = (),
+    contexts: Collection[object] = (),
+) -> set[Task]:
+    """Return the candidates that are not proven to wait for other tasks. ``blocked`` are in durable calls.
+
+    ``contexts`` are copies of the run's context variables, which a pooled connection or a timer may keep.
+    """
     own = tasks.find_all(calls.root)
     busy = {task for task in candidates if continues_alone(task)}
     unknown = {task for task in candidates if task not in busy and not is_joining(get_awaited(task), own)}
@@ -54,7 +62,7 @@ def find_busy(calls: Calls, candidates: Collection[Task], blocked: Collection[Ta
             is_finished or id(one) in owners or issubclass(type(one), (BaseException, Frame, *CONTEXT_TYPES))
         )
 
-    graph = References([unknown, own, timeouts, [calls]], is_owner, _OPAQUE)
+    graph = References([unknown, own, timeouts, [calls], contexts], is_owner, _OPAQUE)
     for size in _SIZES:
         has_more = graph.explore(size + size // 100 * len(own))
         found = [task for task in own if id(task) in graph.edges]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Iterable
 from contextvars import Context, ContextVar
 from types import BuiltinMethodType
@@ -99,6 +100,11 @@ def find_all(root: Frame) -> set[asyncio.Task[Any]]:
     loop = asyncio.get_running_loop()
     others = set() if loop in _tracked_loops else asyncio.all_tasks() - {asyncio.current_task()}
     return {*list_tasks(root, loop), *(task for task in others if _is_in(root, event_loop.get_context(task)))}
+
+
+def find_contexts(root: Frame) -> list[Context]:
+    """Return every copy of a run's context variables, wherever it is kept. This scans the whole heap."""
+    return [one for one in gc.get_objects() if type(one) is Context and _is_in(root, one)]
 
 
 def is_needed(root: Frame, task: asyncio.Task[Any]) -> bool:
