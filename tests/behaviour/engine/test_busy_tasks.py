@@ -6,7 +6,7 @@ import asyncio
 import gc
 import time
 from contextlib import suppress
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from types import SimpleNamespace
 
 import pytest
@@ -211,14 +211,20 @@ def test_abandoning_a_task_is_a_divergence(driver, is_strict):
 @pytest.mark.slow
 def test_copy_of_a_context_does_not_make_a_local_event_seem_shared(driver, monkeypatch):
     """A pooled connection or a cancelled timer keeps the context of the task that created it."""
-    monkeypatch.setattr(activity, "GRACE_S", 1)
+    monkeypatch.setattr(references, "_COLLECTION_SHARE", 1)
+    monkeypatch.setattr(activity, "GRACE_S", 3600)
     variable = ContextVar("event")
+
+    def replace_copy():
+        shared["context"] = shared["context"].copy()
+        asyncio.get_running_loop().call_later(0.001, replace_copy, context=Context())
 
     async def job(ctx):
         event = asyncio.Event()
         token = variable.set([event])
         shared["context"] = copy_context()
         variable.reset(token)
+        replace_copy()
         await asyncio.gather(event.wait(), ctx.wait_signal("go"))
 
     assert (driver.deploy(job).run().state, driver.divergences) == ("awaiting", [])

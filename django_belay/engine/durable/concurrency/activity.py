@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from time import monotonic
 from typing import Any
-from weakref import ref
 
 from django_belay._compat.event_loop import get_awaited
 from django_belay._compat.references import collect_garbage
@@ -88,7 +87,6 @@ class JobActivity:
         self.steps: dict[str, Task | None] = {}
         self.progressed_at = monotonic()
         self.replay_timeout_s = TASK_DELAY_S
-        self._contexts: list[ref[Context]] = []
         self._thread_turns: set[Turn] = set()
         self._blocked_steps: Counter[str] = Counter()
         self._waited_s: dict[str, float] = {}
@@ -186,16 +184,13 @@ class JobActivity:
         needed = [task for task in busy if tasks.is_needed(self._root, task)]
         is_unproven = needed and not any(map(continues_alone, needed))
         if is_unproven and collect_garbage(since=(self.progressed_at + monotonic()) / 2):
-            self._find_contexts()
+            busy &= self._find_busy(contexts=tasks.find_contexts(self._root))
         return bool(busy)
-
-    def _find_contexts(self) -> None:
-        self._contexts = list(map(ref, tasks.find_contexts(self._root)))
 
     def _report_abandoned(self) -> None:
         gc.collect()
-        self._find_contexts()
-        if self._calls.stop is None and (paths := sorted(map(tasks.get_path, self.find_needed()))):
+        busy = self.find_needed() & self._find_busy(contexts=tasks.find_contexts(self._root))
+        if self._calls.stop is None and (paths := sorted(map(tasks.get_path, busy))):
             subject = f"task {paths[-1]!r}" if paths[-1] else "its code"
             with suppress(ReplayDiverged):  # The coordinator stops all tasks with it.
                 self._calls.diverge(
@@ -207,7 +202,7 @@ class JobActivity:
         """Return the busy tasks, other than those in the background."""
         return {task for task in self._find_busy(with_timeouts) if tasks.is_needed(self._root, task)}
 
-    def _find_busy(self, with_timeouts: bool = True) -> set[Task]:
+    def _find_busy(self, with_timeouts: bool = True, contexts: Sequence[Context] = ()) -> set[Task]:
         """Return the tasks that may continue without a turn."""
         blocked = {task for turn in self.turns for task in turn.owners[:1]}
         callers = {task for turn in self.turns for task in turn.owners}
@@ -216,7 +211,7 @@ class JobActivity:
         if self._thread_turns or any(map(tasks.is_in_job_thread, callers)):
             blocked.update(filter(tasks.is_in_job_thread, own))
         timed = tasks.find_timed(self._root) - callers - blocked if with_timeouts else set()
-        return timed | find_busy(self._calls, own - blocked, blocked, [get() for get in self._contexts])
+        return timed | find_busy(self._calls, own - blocked, blocked, contexts)
 
 
 def release(counts: Counter[str], names: Iterable[str]) -> None:
