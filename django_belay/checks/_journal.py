@@ -42,7 +42,7 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
             id="belay.W006",
         )
     reason = auto_serve_blocker(journal)
-    if journal.auto_serve and reason is not None:
+    if journal.auto_serve and not journal.dedicated_owner and reason is not None:
         yield checks.Warning(
             f"This process cannot start a journal owner because {reason}. Unless a worker is running, "
             "every operation has to reopen the journal.",

@@ -106,6 +106,7 @@ class JournalOptions:
     max_value_depth: int = setting(64, Section.integer, minimum=64, maximum=240)
     open_timeout: float = setting(900.0, Section.seconds, minimum=1.0)
     auto_serve: bool = setting(True, Section.flag)
+    dedicated_owner: bool = setting(False, Section.flag)
     index_database: str = setting("belay", Section.text)
     transaction_alias: str = setting("default", Section.text)
 

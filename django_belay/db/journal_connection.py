@@ -1,7 +1,7 @@
 """Connects a Django process to the journal owner, starting an owner if none is running.
 
 A client that cannot start a process (see ``auto_serve_blocker()``) opens the journal itself for the duration
-of each operation.
+of each operation. With ``dedicated_owner``, every process waits for ``belay_journal serve`` instead.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from django_belay.exceptions import JournalError, JournalLocked, Unavailable
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.connector import Connector, wait_for_owner
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, ensure_store
@@ -98,6 +98,8 @@ def try_serve(journal: JournalDirectory, options: conf.JournalOptions) -> Owner 
 
 def auto_serve_blocker(options: conf.JournalOptions) -> str | None:
     """Return the reason that this process cannot start a journal owner, or ``None`` if it can."""
+    if options.dedicated_owner:
+        return "dedicated_owner is on"
     if not options.auto_serve:
         return "auto_serve is off"
     for server in ("uwsgi", "mod_wsgi"):
@@ -150,7 +152,7 @@ def remote_store(
     directory = journal_directory(options)
     if start is None and auto_serve_blocker(options) is None:
         start = partial(start_detached, options)
-    connector = Connector(directory, start=start, after_s=after_s)
+    connector = Connector(directory, start=start, after_s=after_s, is_dedicated=options.dedicated_owner)
     write_settings = WriteSettings(durability=options.durability, profile=options.profile)
     return _WaitingStore(
         connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
@@ -170,7 +172,7 @@ class OnDemandStore:
     def __init__(self, options: conf.JournalOptions) -> None:
         self._options = options
         self._journal = journal_directory(options)
-        self._remote = remote_store(options, connections=4, start=self._start_temporary_owner)
+        self._remote = remote_store(options, start=self._start_temporary_owner)
         self._ownership_lock = threading.Lock()
         self._temporary_owner: Owner | None = None
         self._has_owned = False
@@ -194,7 +196,7 @@ class OnDemandStore:
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
         deadline = time.monotonic() + REQUEST_TIMEOUT_S
         while True:
-            if self._journal.has_owner():
+            if self._options.dedicated_owner or self._journal.has_owner():
                 try:
                     return getattr(self._remote, name)(*args, **kwargs)
                 finally:
@@ -250,7 +252,7 @@ def store_bytes(journal: JournalDirectory) -> int:
 
 
 class SupervisedStore:
-    """A supervisor's storage, which owns the journal whenever possible.
+    """A supervisor's storage, which owns the journal whenever possible, unless ``dedicated_owner`` is on.
 
     While another process is the owner, operations are sent to it. The supervisor takes over when it exits.
     """
@@ -260,7 +262,10 @@ class SupervisedStore:
         self._journal = journal_directory(options)
         self._owner: Owner | None = None
         self._remote = remote_store(options, connections=6, start=self._take_over)
-        self._take_over()
+        if options.dedicated_owner:
+            wait_for_owner(self._journal)
+        else:
+            self._take_over()
 
     capabilities = JournalStore.capabilities
     pinned_to = JournalStore.pinned_to  # Forwarding it would return a store that is closed later.

@@ -272,6 +272,7 @@ def test_journal_owner_cannot_be_started(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setitem(sys.modules, "uwsgi", sys)
     assert "embedded in uwsgi" in str(check_journal(tmp_path, **good)["belay.W007"].msg)
     assert "belay.W007" not in check_journal(tmp_path, auto_serve=False, **good)
+    assert "belay.W007" not in check_journal(tmp_path, dedicated_owner=True, **good)
     monkeypatch.delitem(sys.modules, "uwsgi")
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE")
     assert "DJANGO_SETTINGS_MODULE is not set" in str(check_journal(tmp_path, **good)["belay.W007"].msg)

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -17,7 +18,8 @@ from django_belay.db import journal, journal_connection
 from django_belay.db.journal_connection import OnDemandStore, SupervisedStore, journal_directory
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter
-from django_belay.storage.journal.rpc import maintenance
+from django_belay.storage.journal.rpc import connector, maintenance
+from tests.crash.waiting import wait_until
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -122,3 +124,28 @@ def test_threads_that_connect_at_once_share_one_store(settings, options, monkeyp
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(lambda _: journal.JournalClient().storage, range(2))
     assert first is second
+
+
+def test_only_the_dedicated_owner_opens_the_store(options, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(journal_connection, "REQUEST_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(connector, "RESTART_S", 0.01)
+    options = replace(options, auto_serve=True, dedicated_owner=True)
+    journal_dir = journal_directory(options)
+    with ThreadPoolExecutor(1) as pool:
+        starting = pool.submit(SupervisedStore, options)
+        wait_until(lambda: "Waiting for the journal's dedicated owner" in caplog.text or starting.done())
+        with journal_connection.try_serve(journal_dir, options):
+            supervised = starting.result()
+    for store in (supervised, OnDemandStore(options), journal_connection.remote_store(options)):
+        with closing(store), pytest.raises(Unavailable, match=r"Run 'manage\.py belay_journal serve'"):
+            store.insert_jobs([NewJob(kind="k")], now=NOW)
+
+
+def test_call_waits_for_the_dedicated_owner(options) -> None:
+    options = replace(options, dedicated_owner=True)
+    with closing(OnDemandStore(options)) as client, ThreadPoolExecutor(1) as pool:
+        call = pool.submit(client.insert_jobs, [NewJob(kind="k")], now=NOW)
+        with pytest.raises(TimeoutError):
+            call.result(0.1)
+        with journal_connection.try_serve(journal_directory(options), options) as owner:
+            assert owner.storage.get_job(call.result()[0].job_id).kind == "k"

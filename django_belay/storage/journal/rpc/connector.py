@@ -36,13 +36,20 @@ class Connector:
     Args:
         start: Starts an owner that outlives this process, without blocking. ``None`` disables this.
         after_s: How long to wait before starting an owner, so that a faster process can take over first.
+        is_dedicated: A service manager runs the owner, so wait for it and never call ``start``.
     """
 
     def __init__(
-        self, journal_dir: JournalDirectory, *, start: Callable[[], None] | None, after_s: float = 0.0
+        self,
+        journal_dir: JournalDirectory,
+        *,
+        start: Callable[[], None] | None,
+        after_s: float = 0.0,
+        is_dedicated: bool = False,
     ) -> None:
         self.journal_dir = journal_dir
-        self._start = start
+        self._start = None if is_dedicated else start
+        self._is_dedicated = is_dedicated
         self._after_s = after_s
         self._has_connected = False
         self._unreachable_since: float | None = None
@@ -58,7 +65,8 @@ class Connector:
             result = self._try_connect(max(deadline - time.monotonic(), 0.05))
             if isinstance(result, socket.socket):
                 return result
-            if (self._start is None and not self._is_owner_pending(result)) or time.monotonic() >= deadline:
+            is_expected = self._is_dedicated or self._start is not None or self._is_owner_pending(result)
+            if not is_expected or time.monotonic() >= deadline:
                 raise self._unavailable_error(result)
             self._ensure_owner(result, deadline)
             time.sleep(min(wait_s, max(deadline - time.monotonic(), 0.0)))
@@ -156,9 +164,10 @@ class Connector:
                 "last write. Try again later, and stop that process if the problem persists."
             )
         if self._start is None:
+            worker = "" if self._is_dedicated else "'manage.py belay_worker' or "
             return Unavailable(
                 f"No process is serving the journal at {directory}, and this process cannot start one. Run "
-                "'manage.py belay_worker' or 'manage.py belay_journal serve'."
+                f"{worker}'manage.py belay_journal serve'."
             )
         log_tail = self.journal_dir.read_log_tail()
         log_hint = f", which ends with {log_tail!r}" if log_tail else ""
@@ -166,6 +175,17 @@ class Connector:
             f"An owner process was started for the journal at {directory}, but it is not accepting "
             f"connections yet. Try again later. If the problem persists, check {self.journal_dir.log}{log_hint}."
         )
+
+
+def wait_for_owner(journal_dir: JournalDirectory) -> None:
+    """Block until a dedicated owner accepts connections, logging the reason at growing intervals."""
+    connect, timeout_s = Connector(journal_dir, start=None, is_dedicated=True), RESTART_S
+    while True:
+        try:
+            return connect(timeout_s).close()
+        except Unavailable as error:
+            logger.warning("Waiting for the journal's dedicated owner. %s", error)
+            timeout_s = min(2 * timeout_s, _MAX_RESTART_S)
 
 
 def _format_status(status: dict[str, object]) -> str:
