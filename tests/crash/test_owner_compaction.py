@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -160,6 +161,16 @@ def test_expired_jobs_are_removed_while_clients_write(
         assert len(tables.get("steps", {})) == 0
         assert len(tables.get("events", {})) == sum(len(client.events) for client in clients)
         assert next_owner.storage.memory.finished.list_pruned() == []
+
+
+def test_idle_owner_completes_its_compaction(owner: Owner) -> None:
+    owner.options = replace(owner.options, idle_exit_s=0.0)
+    idle = threading.Thread(target=owner.join_until_idle, args=(threading.Event(),))
+    with owner.storage.journal.compaction_lock:
+        idle.start()
+        idle.join(0.3)
+        assert idle.is_alive()
+    wait_until(lambda: not idle.is_alive())
 
 
 def list_candidates(owners: Owners) -> set[Path]:

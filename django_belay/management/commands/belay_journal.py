@@ -6,7 +6,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import timedelta
@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
+from django_belay.contract.state import State
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
 from django_belay.management import arguments
 from django_belay.management.journal_access import recover_journal, release_idle_owner
@@ -158,14 +159,14 @@ class Command(PrintingCommand):
         release_idle_owner(path)
         with open_journal(path, journal_options, progress=progress) as journal:
             stored = journal.recovered.manifest.terminal_retention
-            retention = options["retention"] or _get_default_retention(stored)
+            retention, by_state = _choose_retention(path, options["retention"], stored)
             now_ms = _now_ms()
             report = compact(
                 journal,
                 now_ms=now_ms,
                 retention=retention,
                 offline=True,
-                pruner=prune_offline(journal, retention, now_ms=now_ms),
+                pruner=prune_offline(journal, retention, now_ms=now_ms, by_state=by_state),
                 throttle=self._compaction_progress(journal),
             )
         return {**asdict(report), "epoch_id": report.epoch_id.hex(), "retention": str(retention)}
@@ -265,7 +266,7 @@ class Command(PrintingCommand):
                 "--retention",
                 type=_parse_retention,
                 help="How long to keep finished jobs: whole hours (48, 7d) or infinity. Defaults to "
-                + ("24." if name == "init" else "the longest of the store's and the RETENTION periods."),
+                + ("24." if name == "init" else "RETENTION, unless the store records a longer period."),
             )
         if "--use-empty" in extras:
             parser.add_argument("--use-empty", action="store_true", help="Allow an existing empty directory.")
@@ -445,16 +446,21 @@ def _get_read_budgets() -> ReadBudgets:
     return (conf.get_for_checks().journal or conf.JournalOptions()).read_budgets
 
 
-def _get_default_retention(stored: Retention) -> Retention:
-    """Return a retention period that deletes no job earlier than the store's owner would."""
+def _choose_retention(
+    path: str, requested: Retention | None, stored: Retention
+) -> tuple[Retention, Mapping[State, timedelta | None]]:
+    """Return the manifest's period and any periods by state. By default, delete no job before its owner would."""
     try:
         config = conf.get()
     except ConfigurationError:
-        return INFINITY
-    if config.journal is None:
-        return stored
+        return requested or INFINITY, {}
+    if requested or config.journal is None:
+        return requested or stored, {}
     configured = get_longest_retention(config.retention)
-    return max(stored, configured, key=lambda retention: retention.milliseconds or math.inf)
+    if (stored.milliseconds or math.inf) > (configured.milliseconds or math.inf):
+        return stored, {}
+    is_own = Path(path) == JournalDirectory(Path(config.journal.directory)).store
+    return configured, config.retention if is_own else {}
 
 
 def _absolute(path: str, name: str) -> str:

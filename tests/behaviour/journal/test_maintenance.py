@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -12,9 +13,10 @@ from typing import Any
 
 import pytest
 
+from django_belay.contract.outcome import Failed
 from django_belay.contract.state import State
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.manifest import INFINITY, Retention
+from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.rpc import maintenance
 from django_belay.storage.journal.rpc.maintenance import (
     CompactionMetrics,
@@ -25,7 +27,6 @@ from django_belay.storage.journal.rpc.maintenance import (
     recheck,
 )
 from django_belay.storage.journal.store.store import JournalStore
-from django_belay.storage.journal.store.timestamps import floor_ms
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running
 from tests.crash.waiting import wait_until
@@ -96,15 +97,8 @@ def test_metrics_count_pruned_jobs_past_retention(journal_store: JournalStore, c
         ack_job(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
-
-    def expired(hours: int) -> int:
-        retention = Retention(unit="hours", amount=hours)
-        return measure(store, retention=retention, now_ms=floor_ms(clock.now())).expired
-
-    assert (expired(1), expired(2)) == (20, 0)  # A longer retention keeps pruned jobs on disk.
-    assert measure(store, retention=INFINITY, now_ms=0).expired == 0
-    metrics = measure(store, retention=INFINITY, now_ms=0)
-    assert (metrics.jobs, metrics.base_bytes, metrics.sealed) == (30, 0, 0)
+    metrics = measure(store)
+    assert (metrics.jobs, metrics.expired, metrics.base_bytes, metrics.sealed) == (30, 20, 0, 0)
     assert metrics.tail_bytes > 0
 
 
@@ -124,7 +118,32 @@ def test_store_is_compacted_above_a_threshold(
     assert "bytes were written since the last compaction" in caplog.text
 
 
+def test_each_state_is_compacted_after_its_own_retention(
+    journal_store: JournalStore, clock: SimClock
+) -> None:
+    succeeded, failed = add_running(journal_store, clock, 2)
+    ack_job(journal_store, clock, succeeded)
+    ack_job(journal_store, clock, failed, Failed(error={}))
+    clock.advance(HOUR)
+    journal_store.prune_jobs({**RETENTION, "failed": None}, now=clock.now())
+    assert make_maintenance(journal_store, clock).compact("test").expired_jobs == 1
+    assert journal_store.get_job(failed.id).state == "failed"
+    assert journal_store.journal.recovered.manifest.terminal_retention == INFINITY
+
+
+def test_minimum_interval_continues_under_the_next_owner(journal_store, clock, own_journal) -> None:
+    make_maintenance(journal_store, clock).compact("test")
+    journal_store.close()
+    clock.advance(timedelta(seconds=600))
+    with closing(own_journal()) as store:
+        thread = make_maintenance(store, clock, policy=replace(EAGER, min_interval_s=600.0))
+        thread.start()
+        wait_until(lambda: store.journal.generation)
+        thread.stop()
+
+
 def test_no_compaction_before_the_minimum_interval(journal_store: JournalStore, clock: SimClock) -> None:
+    make_maintenance(journal_store, clock).compact("test")
     add(journal_store, clock)
     generation, _ = journal_store.durable_sequence()
     checks: list[int] = []

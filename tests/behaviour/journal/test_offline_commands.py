@@ -61,6 +61,20 @@ def test_compact_follows_the_retention_setting(
     assert report["expired_jobs"] == expired
 
 
+@pytest.mark.parametrize(("failed", "stored"), [("30d", "720"), (None, "infinity")])
+@pytest.mark.parametrize(("name", "expired"), [("store", 1), ("other", 0)])
+def test_compact_applies_each_states_period_to_the_projects_store(
+    settings: Any, tmp_path: Path, failed: str | None, stored: str, name: str, expired: int
+) -> None:
+    create_with_old_job(tmp_path / name, retention=stored)
+    settings.BELAY = {
+        "STORAGE": {"BACKEND": conf.JOURNAL, "OPTIONS": {"directory": tmp_path}},
+        "RETENTION": {"failed": failed},
+    }
+    _, report = run_json("compact", str(tmp_path / name), *WRITE)
+    assert (report["expired_jobs"], report["retention"].split()[0]) == (expired, stored)
+
+
 def test_compact_keeps_all_jobs_if_the_settings_are_invalid(settings: Any, tmp_path: Path) -> None:
     create_with_old_job(tmp_path / "store", retention="24")
     settings.BELAY = {"QUEUS": {}}

@@ -118,7 +118,7 @@ def compact(
     Args:
         now_ms: The timestamp from which the retention period is measured.
         offline: Renumber availability orders from 1. There must be no concurrent writes.
-        pruner: Decides which expired jobs to remove. By default, all of them are removed.
+        pruner: Decides which finished jobs to remove. ``retention`` is then only recorded in the manifest.
         candidate_limit: Abort if the new base exceeds this many bytes.
         deadline_s: Abort if building the new generation takes longer than this.
         is_cancelled: Polled regularly. If it returns True after the switch, the caller must close the

@@ -18,7 +18,6 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.payloads import encode_payload
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
 from django_belay.storage.journal.state.histories import get_prefix
-from django_belay.storage.journal.state.rows import ExtendedJob
 from django_belay.storage.journal.state.schedule import checkpoint
 from django_belay.storage.journal.state.store_state import StoreState, UndoLog
 
@@ -29,7 +28,7 @@ BaseRecord: TypeAlias = tuple[int, int, bytes]
 
 
 class Pruner(Protocol):
-    """Lets the storage backend decide which jobs past their retention period a compaction removes."""
+    """Lets the storage backend decide which finished jobs a compaction removes."""
 
     def find_pruned(self, job_id: bytes) -> int | None:
         """Return the integer ID by which table rows refer to a job, or ``None`` if it must be kept."""
@@ -86,19 +85,21 @@ class Selection:
 
     def _job_records(self) -> Iterator[BaseRecord]:
         for job_id, job in self._entries("jobs"):
-            if job.state in TERMINAL and self._is_past_retention(job.terminal_at) and self._expire(job_id):
+            if job.state in TERMINAL and self._expire(job_id, job.terminal_at):
                 continue
             if self.orders is not None and job.availability_order is not None:
                 yield encode_payload(replace(job, availability_order=self.orders[job_id]))
             else:
                 yield encode_payload(job)
 
-    def _expire(self, job_id: bytes) -> bool:
-        """Mark a job for removal, unless the pruner keeps it. Return whether it was marked."""
+    def _expire(self, job_id: bytes, finished_at: object) -> bool:
+        """Mark a finished job for removal if it has expired, and return whether it was marked."""
         if self.pruner is not None:
             if (number := self.pruner.find_pruned(job_id)) is None:
                 return False
             self.state.expired_prefixes[f"{number}/"] = b""
+        elif not self._is_past_retention(finished_at):
+            return False
         self.state.expired[job_id] = b""
         self.expired_count += 1
         return True
@@ -118,9 +119,11 @@ class Selection:
             # parent), because the new record needs its row in the base. Check this first, since no
             # later record may refer to an expired job.
             if (
-                self._is_row_expired(job, parents, workflows)
+                job.state in TERMINAL_STATES
+                and job.row.get("parent_id") not in parents
+                and job.row.get("workflow_id") not in workflows
                 and ("extended", job_id) not in self.log
-                and self._expire(job_id)
+                and self._expire(job_id, job.row.get("finished_at"))
             ):
                 continue
             row = encode_body({**job.row, "revision": job.revision})
@@ -131,14 +134,6 @@ class Selection:
         jobs = self._entries("extended", in_memory=True)
         rows = [job.row for _, job in jobs if job.state not in TERMINAL_STATES]
         return {row.get("id") for row in rows} - {None}, {row.get("workflow_id") for row in rows} - {None}
-
-    def _is_row_expired(self, job: ExtendedJob, parents: set[object], workflows: set[object]) -> bool:
-        return (
-            job.state in TERMINAL_STATES
-            and self._is_past_retention(job.row.get("finished_at"))
-            and job.row.get("parent_id") not in parents
-            and job.row.get("workflow_id") not in workflows
-        )
 
     def _schedule_records(self) -> Iterator[BaseRecord]:
         for _, schedule in self._entries("schedules"):

@@ -39,7 +39,7 @@ class Policy:
 
     Attributes:
         check_every_s: How often the thresholds are checked.
-        min_interval_s: The minimum time since the last compaction, or since the store was opened. It doubles
+        min_interval_s: The minimum time since the last compaction, or since the store was created. It doubles
             after each failure, up to six hours.
         growth: The bytes written since the last compaction, as a multiple of that compaction's output.
         min_bytes: The lower bound for the ``growth`` threshold.
@@ -92,15 +92,14 @@ def find_compaction_reason(policy: Policy, metrics: CompactionMetrics) -> str | 
     return None
 
 
-def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> CompactionMetrics:
+def measure(store: JournalStore) -> CompactionMetrics:
     """Return the store's compaction metrics."""
     journal, memory = store.journal, store.memory
     with journal.lock:
         authority = journal.recovered.generation
         segments = layout.list_segments(authority.segments)
-        cutoff = -1 if retention.milliseconds is None else now_ms - retention.milliseconds
-        pruned, expired = memory.finished.count_pruned(until_ms=cutoff)
-        jobs = len(memory.indexes.open) + memory.finished_count + pruned
+        expired = memory.finished.count_pruned()
+        jobs = len(memory.indexes.open) + memory.finished_count + expired
     first = authority.manifest.tail_segment_id
     tail = [size for segment_id, _, size in segments if segment_id >= first]
     return CompactionMetrics(
@@ -126,10 +125,10 @@ class Maintenance:
     """A background thread that checks ownership and disk space, and starts compactions.
 
     Args:
-        retention: How long compaction keeps finished jobs.
+        retention: The period to record in the manifest. Compaction removes the jobs that have been pruned.
         check_ownership: Raises an exception if this process no longer owns the store.
         on_failure: Called with the exception when ownership is lost or the store can't be written.
-        clock: Returns the current time, which determines the jobs that have expired.
+        clock: Returns the current time, which the manifest records as the time of a compaction.
     """
 
     def __init__(
@@ -153,7 +152,8 @@ class Maintenance:
         self._thread = threading.Thread(target=self._run, name="belay-journal-maintenance", daemon=True)
         self._compaction: threading.Thread | None = None
         self._pause_s = policy.min_interval_s
-        self._next_at = time.monotonic() + policy.min_interval_s
+        age_ms = floor_ms(self._clock()) - self._journal.recovered.manifest.captured_at
+        self._next_at = time.monotonic() + policy.min_interval_s - max(age_ms, 0) / 1000
         self._has_space = True
 
     def start(self) -> None:
@@ -203,8 +203,7 @@ class Maintenance:
             return
         if self._compaction is not None and self._compaction.is_alive():
             return
-        metrics = measure(self._store, retention=self._retention, now_ms=floor_ms(self._clock()))
-        reason = find_compaction_reason(self._policy, metrics)
+        reason = find_compaction_reason(self._policy, measure(self._store))
         if reason is not None:
             self._compaction = threading.Thread(
                 target=self._try_compact, args=(reason,), name="belay-journal-compaction", daemon=True

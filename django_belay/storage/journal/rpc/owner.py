@@ -52,14 +52,14 @@ class OwnerOptions:
 
     Attributes:
         segment_bytes: The size at which a segment is sealed and a new segment is started.
-        retention: How long finished jobs are kept, by state (``None`` means forever). New stores and
-            compactions use the longest of these periods.
+        retention: How long finished jobs are kept, by state (``None`` means forever). Manifests
+            record the longest of these periods.
         lease_ttl: How long workers have after a takeover to renew the leases of running jobs.
         idle_exit_s: :meth:`Owner.join_until_idle` returns after this long without clients. ``None`` disables
             the timeout.
         index: Opens the store's inspection index at the given path. The owner closes it on shutdown.
         policy: The thresholds for automatic compaction.
-        clock: The clock that compaction uses to find expired jobs. Defaults to the store's clock.
+        clock: The clock that compactions are timed by. Defaults to the store's clock.
         max_state_bytes: The budget for unfinished jobs, or ``None`` for no limit.
         max_history_bytes: The budget for segment files, or ``None`` for no limit.
     """
@@ -227,6 +227,7 @@ class Owner:
         """Block until ``stop`` is set or no client has been connected for ``idle_exit_s``.
 
         The idle timeout is cut short once ``is_wanted()`` reports that a command is waiting for the store.
+        Otherwise a running compaction is completed first.
 
         Raises:
             JournalError: The owner shut down because it lost the store or couldn't write to it.
@@ -235,6 +236,8 @@ class Owner:
         while not stop.wait(0.1):
             if self.stopped.is_set() or (limit_s is not None and not self.clients and is_wanted()):
                 break
+            if self._journal.compaction_lock.locked():
+                continue
             if limit_s is not None and self._server is not None and self._server.idle_for_s >= limit_s:
                 logger.info(
                     "Closing the journal at %s after %g s without clients.",

@@ -97,10 +97,8 @@ class FinishedJobs:
         """Return the number of failed jobs in each queue."""
         return dict(self._query("count_failed"))
 
-    def count_pruned(self, *, until_ms: int) -> tuple[int, int]:
-        """Return the number of pruned jobs, and how many of them finished no later than ``until_ms``."""
-        [(total, older)] = self._query("count_pruned", until_ms)
-        return total, older
+    def count_pruned(self) -> int:
+        return int(self._query("count_pruned")[0][0])
 
     def list_pruned(self) -> list[int]:
         return self._list_ids("pruned_jobs")

@@ -65,17 +65,18 @@ def prune_on_startup(memory: Memory, retention: Mapping[State, timedelta | None]
     prune_jobs(memory, retention, now=now, limit=sys.maxsize, workflow_times={})
 
 
-def prune_offline(journal: Journal, retention: Retention, *, now_ms: int) -> Memory:
-    """Load an offline store and prune all jobs that are past ``retention``.
+def prune_offline(
+    journal: Journal, retention: Retention, *, now_ms: int, by_state: Mapping[State, timedelta | None]
+) -> Memory:
+    """Load an offline store and prune all jobs that are past their period in ``by_state``, or else ``retention``.
 
     Pass the result to a compaction to remove those jobs along with their steps and events.
     """
     memory = Memory(journal, lease_ms=0, now_ms=now_ms)
     milliseconds = retention.milliseconds
     if milliseconds is not None and milliseconds <= now_ms:
-        period = timedelta(milliseconds=milliseconds)
-        states = dict.fromkeys(TERMINAL, period)
-        prune_on_startup(memory, states, now=to_datetime(now_ms))
+        by_state = by_state or dict.fromkeys(TERMINAL, timedelta(milliseconds=milliseconds))
+    prune_on_startup(memory, by_state, now=to_datetime(now_ms))
     return memory
 
 

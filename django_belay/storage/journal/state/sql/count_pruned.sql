@@ -1,1 +1,1 @@
-SELECT count(*), count(*) FILTER (WHERE at <= ?) FROM entries WHERE is_pruned = 1 AND state IS NOT NULL
+SELECT count(*) FROM entries WHERE is_pruned = 1 AND state IS NOT NULL
