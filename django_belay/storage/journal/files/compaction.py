@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Final
 
 from django_belay.exceptions import JournalError, JournalFull
@@ -23,7 +22,6 @@ from django_belay.storage.journal.format.manifest import Manifest, Retention, So
 from django_belay.storage.journal.format.metadata import Current
 from django_belay.storage.journal.format.payloads import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import (
     SegmentHeader,
     encode_header,
@@ -331,13 +329,7 @@ def _check_base(build: _Build, limits: ValueLimits, throttle: Callable[[int], No
     for base in build.manifest.base_segments:
         with closing(disk.open_file(segments, segment_name(base.segment_id))) as file:
             build.fingerprints[base.segment_id] = get_fingerprint(file)
-            scan = SegmentScan(
-                partial(disk.read_exactly, file.fd),
-                base.size,
-                expected_id=base.segment_id,
-                expected_store=build.manifest.store_id,
-                is_last=False,
-            )
+            scan = disk.scan(file, base.size, base.segment_id, build.manifest.store_id, is_last=False)
             for kind, schema, sequence, payload, _ in scan:
                 if sequence != expected:
                     raise journal_error("physical_corruption", reason, sequence, path=file.path)

@@ -13,12 +13,14 @@ import stat
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import journal_error, with_location
-from django_belay.storage.journal.format.scan import CHUNK_BYTES
+from django_belay.storage.journal.format.limits import MAX_PAYLOAD_BYTES
+from django_belay.storage.journal.format.scan import CHUNK_BYTES, SegmentScan
 
 from . import failpoints, writer_process
 from .failpoints import Step
@@ -104,6 +106,16 @@ def read_exactly(fd: int, offset: int, size: int) -> bytes:
     while 0 < len(data) < size and (chunk := os.pread(fd, size - len(data), offset + len(data))):
         data += chunk
     return data
+
+
+def scan(
+    file: File, size: int, segment_id: int, store_id: bytes, *, is_last: bool, budget: int = MAX_PAYLOAD_BYTES
+) -> SegmentScan:
+    """Return an iterator over the records in the first ``size`` bytes of a segment file."""
+    read = partial(read_exactly, file.fd)
+    return SegmentScan(
+        read, size, expected_id=segment_id, expected_store=store_id, is_last=is_last, max_payload_bytes=budget
+    )
 
 
 def compute_sha256(file: File) -> bytes:

@@ -88,7 +88,7 @@ def recover(
     state = StoreState() if keep_in_memory else create_state(ownership.root)
     try:
         with _disable_gc():
-            replay = _Replay(generation, state, budgets, progress)
+            replay = Replay(generation, state, budgets, progress)
             replay.run()
         recovered = RecoveredStore(
             generation=generation,
@@ -140,7 +140,7 @@ def check_unchanged(recovered: RecoveredStore) -> None:
                 raise journal_error("changed_view", "v2_frozen_view_changed", path=file.path)
 
 
-class _Replay:
+class Replay:
     """One pass over all segments of a generation."""
 
     def __init__(
@@ -152,14 +152,20 @@ class _Replay:
         self.progress = progress
         self.next_sequence = 1
         self.extension_records = 0
+        #: The sequence number at which the open frame began, if there is one.
+        self.frame_from: int | None = None
         self.summaries: list[SegmentSummary] = []
         self._deadline = time.monotonic() + budgets.deadline_s
         self._bytes_before = 0
         self._bytes_total = 0
 
     def run(self) -> None:
+        self.read(layout.list_segments(self.generation.segments, self.budgets.max_directory_entries))
+        check_continuity([(s.segment_id, s.first_sequence, s.record_count) for s in self.summaries])
+
+    def read(self, listing: list[tuple[int, str, int]]) -> None:
+        """Replay the listed segments. After an error, ``summaries`` has those that were completed."""
         manifest = self.generation.manifest
-        listing = layout.list_segments(self.generation.segments, self.budgets.max_directory_entries)
         base = len(manifest.base_segments)
         if len(listing) < base + 1:
             raise journal_error("discovery", "tail_missing", base + 1, path=self.generation.segments.path)
@@ -168,28 +174,24 @@ class _Replay:
         if limit is not None and self._bytes_total > limit:
             raise journal_error("resource_limit", "max_total_segment_bytes", self._bytes_total, limit)
         self._report()  # Report immediately so that waiting clients can see that recovery has started.
-        for segment_id, name, size in listing:
+        for number, (segment_id, name, size) in enumerate(listing, start=1):
+            if segment_id != number:
+                path = self.generation.segments.child(name)
+                raise journal_error("discovery", "noncontiguous_ids", number, segment_id, path=path)
             if segment_id == base + 1:
                 self.state.finish_base(manifest.availability_frontier)
             with _open_file(self.generation.segments, name) as file:
                 self._replay_segment(file, segment_id, size, is_last=segment_id == len(listing))
             self._bytes_before += size
-        check_continuity([(s.segment_id, s.first_sequence, s.record_count) for s in self.summaries])
         self._report()
 
     def _replay_segment(self, file: File, segment_id: int, size: int, *, is_last: bool) -> None:
         manifest = self.generation.manifest
         base = manifest.base_segments[segment_id - 1] if segment_id <= len(manifest.base_segments) else None
         if base is not None:
-            self._check_base(file, base, size)
-        scan = SegmentScan(
-            lambda position, count: disk.read_exactly(file.fd, position, count),
-            size,
-            expected_id=segment_id,
-            expected_store=self.generation.store_id,
-            is_last=is_last,
-            max_payload_bytes=self.budgets.max_payload_bytes,
-        )
+            check_base(file, base, size)
+        budget = self.budgets.max_payload_bytes
+        scan = disk.scan(file, size, segment_id, self.generation.store_id, is_last=is_last, budget=budget)
         try:
             self._replay_records(scan, in_base=base is not None)
             assert scan.summary is not None
@@ -216,23 +218,13 @@ class _Replay:
                 self.next_sequence = sequence + 1
                 if kind in extension.CLASSES:
                     self.extension_records += 1
+                    self.frame_from = None if state.open_frame is None else self.frame_from or sequence
                 if sequence % PROGRESS_RECORDS == 0:
                     self._report(scan.position)
                 if limit is not None and sequence > limit:
                     raise journal_error("resource_limit", "max_replay_records", limit)
         except JournalError as error:
             raise with_location(error, offset=offset) from None
-
-    def _check_base(self, file: File, base: BaseSegment, size: int) -> None:
-        if size != base.size:
-            raise journal_error("physical_corruption", "base_size", base.size, size, path=file.path)
-        if disk.compute_sha256(file) != base.sha256:
-            raise journal_error(
-                "physical_corruption",
-                "base_digest",
-                path=file.path,
-                last_good_sequence=self.next_sequence - 1,
-            )
 
     def _check_summary(self, summary: SegmentSummary, base: BaseSegment | None, segment_id: int) -> None:
         if base is not None:
@@ -250,6 +242,17 @@ class _Replay:
             raise journal_error("resource_limit", "recovery_deadline", self.budgets.deadline_s)
         if self.progress is not None:
             self.progress(self.next_sequence - 1, self._bytes_before + position, self._bytes_total)
+
+
+def check_base(file: File, base: BaseSegment, size: int) -> None:
+    """Check a base segment against its entry in the manifest."""
+    if size != base.size:
+        raise journal_error("physical_corruption", "base_size", base.size, size, path=file.path)
+    if disk.compute_sha256(file) != base.sha256:
+        last_good = base.first_sequence - 1
+        raise journal_error(
+            "physical_corruption", "base_digest", path=file.path, last_good_sequence=last_good
+        )
 
 
 def _open_file(directory: Directory, name: str) -> closing[File]:

@@ -7,6 +7,7 @@ instead of being treated as corrupt.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -19,16 +20,14 @@ from crc32c import crc32c
 from django_belay.exceptions import CorruptRecord, JournalError
 from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.manifest import Manifest, encode_manifest
-from django_belay.storage.journal.format.payloads import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.format.scan import ScannedRecord, SegmentScan
+from django_belay.storage.journal.format.scan import ScannedRecord
 from django_belay.storage.journal.format.segment import (
     HEADER_BYTES,
     SegmentHeader,
     encode_header,
     segment_name,
 )
-from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, layout
 from .base import BaseWriter
@@ -38,7 +37,7 @@ from .filesystem import DiskSpace, Durability, check_store_path
 from .generations import Generation, open_generation
 from .inspection import Summary, inspect
 from .ownership import Ownership, acquire, create_lock
-from .recovery import PROGRESS_RECORDS, Progress, ReadBudgets, create_state
+from .recovery import PROGRESS_RECORDS, Progress, ReadBudgets, Replay, check_base, create_state
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail
 from .writer import SegmentWriter
 
@@ -58,25 +57,16 @@ class SalvageReport:
     frame_dropped: bool
 
 
+@dataclass(slots=True)
 class IntactPrefix:
     """The intact records of a store, up to its first corruption."""
 
-    def __init__(
-        self,
-        generation: Generation,
-        state: StoreState,
-        budgets: ReadBudgets | None,
-        progress: Progress | None,
-    ) -> None:
-        self.generation = generation
-        self._limits = (budgets or ReadBudgets()).values
-        self._progress = progress
-        self.last_good = 0
-        self.frame_from: int | None = None
-        self.fault: JournalError | None = None
-        self.bytes_behind = 0
-        self.segments_behind = 0
-        self._state = state
+    generation: Generation
+    last_good: int = 0
+    frame_from: int | None = None
+    fault: JournalError | None = None
+    bytes_behind: int = 0
+    segments_behind: int = 0
 
     @property
     def keep_through(self) -> int:
@@ -89,54 +79,21 @@ class IntactPrefix:
         if progress is not None and (sequence % PROGRESS_RECORDS == 0 or sequence == end):
             progress(sequence, sequence, end)
 
-    def run(self) -> None:
+    def run(self, replay: Replay) -> None:
         """Replay the store to find its last intact record."""
-        base = len(self.generation.manifest.base_segments)
         # Allow gaps here. A missing segment counts as the point of corruption.
         listing = layout.list_segments(self.generation.segments, contiguous=False)
-        total, bytes_read = sum(size for _, _, size in listing), 0
-        if len(listing) <= base:
-            raise journal_error("discovery", "tail_missing", base + 1, path=self.generation.segments.path)
-        for number, (segment_id, name, size) in enumerate(listing):
-            if segment_id == base + 1:
-                self._state.finish_base(self.generation.manifest.availability_frontier)
-            try:
-                if segment_id != number + 1:
-                    raise journal_error("discovery", "noncontiguous_ids", number + 1, segment_id)
-                for scanned in scan_segment(self.generation, segment_id, is_last=number == len(listing) - 1):
-                    _, _, sequence, _, offset = scanned
-                    if self._progress is not None and sequence % PROGRESS_RECORDS == 0:
-                        self._progress(sequence, bytes_read + offset, total)
-                    self._apply(scanned, in_base=segment_id <= base)
-            except JournalError as error:
-                fault = with_location(
-                    error, path=self.generation.segments.child(name), last_good_sequence=self.last_good
-                )
-                # Unreadable or unsupported data may still be intact, so do not skip it.
-                if number < base or not isinstance(fault, CorruptRecord):
-                    raise fault from error.__cause__
-                self.fault = with_location(fault, advice="The records from this point on were not copied.")
-                self.bytes_behind = (
-                    size - (fault.offset or 0) + sum(item[2] for item in listing[number + 1 :])
-                )
-                self.segments_behind = len(listing) - number - 1
-                return
-            bytes_read += size
-
-    def _apply(self, scanned: ScannedRecord, *, in_base: bool) -> None:
-        kind, schema, sequence, payload, offset = scanned
         try:
-            if sequence != self.last_good + 1:
-                raise journal_error("continuity", "physical_sequence", self.last_good + 1, sequence)
-            item = decode_payload(kind, schema, payload, "base" if in_base else "tail", self._limits)
-            (self._state.apply_base if in_base else self._state.apply)(item, payload, sequence)
-        except JournalError as error:
-            raise with_location(error, offset=offset) from None
-        self.last_good = sequence
-        if self._state.open_frame is None:
-            self.frame_from = None
-        elif self.frame_from is None:
-            self.frame_from = sequence
+            replay.read(listing)
+        except CorruptRecord as error:  # Unreadable or unsupported data may be intact, so it is not skipped.
+            behind = listing[len(replay.summaries) :]
+            if not behind or len(replay.summaries) < len(self.generation.manifest.base_segments):
+                raise
+            advice = "The records from this point on were not copied."
+            self.fault = with_location(error, last_good_sequence=replay.next_sequence - 1, advice=advice)
+            self.bytes_behind = sum(size for _, _, size in behind) - (error.offset or 0)
+            self.segments_behind = len(behind) - 1
+        self.last_good, self.frame_from = replay.next_sequence - 1, replay.frame_from
 
 
 def salvage(
@@ -188,9 +145,10 @@ def read_prefix(
     layout.check_root(ownership.root)
     with closing(open_generation(ownership.root)) as generation:
         state = create_state(ownership.root)
-        prefix = IntactPrefix(generation, state, budgets, progress)
+        prefix = IntactPrefix(generation)
+        budgets = ReadBudgets(values=(budgets or ReadBudgets()).values, deadline_s=math.inf)
         with closing(state.projection), disk.wrap_os_errors(ownership.root.path):
-            prefix.run()
+            prefix.run(Replay(generation, state, budgets, progress))
         yield prefix
 
 
@@ -201,18 +159,8 @@ def scan_segment(generation: Generation, segment_id: int, *, is_last: bool) -> I
     with disk.wrap_os_errors(segments.child(name)), closing(disk.open_file(segments, name)) as file:
         size = os.fstat(file.fd).st_size
         if segment_id <= len(bases):
-            base = bases[segment_id - 1]
-            if size != base.size:
-                raise journal_error("physical_corruption", "base_size", base.size, size)
-            if disk.compute_sha256(file) != base.sha256:
-                raise journal_error("physical_corruption", "base_digest")
-        yield from SegmentScan(
-            lambda position, count: disk.read_exactly(file.fd, position, count),
-            size,
-            expected_id=segment_id,
-            expected_store=generation.store_id,
-            is_last=is_last,
-        )
+            check_base(file, bases[segment_id - 1], size)
+        yield from disk.scan(file, size, segment_id, generation.store_id, is_last=is_last)
 
 
 def write_store(prefix: IntactPrefix, destination: str, store_id: bytes, progress: Progress | None) -> None:
