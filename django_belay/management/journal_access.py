@@ -92,7 +92,7 @@ def recover_journal(
                     ownership, budgets, before_writing=partial(_skip_ids, journal), progress=progress
                 )
             if result is None:
-                return {"replaced": False, "reason": "The store is intact."}
+                return {"replaced": False, "reason": "The last write is intact."}
             return {"replaced": True, "original": result[0], "bytes_dropped": result[1]}
 
 

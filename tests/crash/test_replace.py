@@ -153,6 +153,11 @@ def test_only_segment_is_not_replaced_with_an_empty_one(journal: JournalDirector
     assert "not an interrupted last write" in run_json(*REPLACE)[1]["message"]
 
 
+def test_intact_store_is_not_replayed(journal: JournalDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("django_belay.storage.journal.files.recovery.decode_payload")
+    assert "is intact" in run(*REPLACE)
+
+
 def test_nothing_is_changed_without_damage(journal: JournalDirectory, settings: Any) -> None:
     before = contents(journal.directory)
     assert "is intact" in run(*REPLACE)

@@ -33,11 +33,11 @@ from django_belay.storage.journal.format.segment import FOOTER_BYTES, FOOTER_MAG
 
 from . import disk, layout
 from .disk import Directory
-from .generations import Generation
+from .generations import Generation, open_generation
 from .inspection import inspect
 from .ownership import Ownership
-from .recovery import Progress, ReadBudgets, recover
-from .salvage import read_prefix, write_store
+from .recovery import Progress, ReadBudgets
+from .salvage import read_prefix, scan_segment, write_store
 
 SECTOR_BYTES: Final = 512
 _OTHER_DAMAGE: Final = (
@@ -53,7 +53,9 @@ def replace_store(
     before_writing: Callable[[int], None],
     progress: Progress | None = None,
 ) -> tuple[str, int] | None:
-    """Return the original's new path and the number of bytes dropped, or ``None`` if the store is healthy.
+    """Return the original's new path and the number of bytes dropped, or ``None`` if the files are intact.
+
+    Intact files are not replayed, because the owner does that when it opens the store.
 
     Args:
         before_writing: Called with the time of the interrupted write in milliseconds.
@@ -63,7 +65,7 @@ def replace_store(
     """
     ownership.recheck()  # The lock may belong to a store that has just been replaced.
     try:
-        recover(ownership, budgets, progress=progress).close()
+        _check_files(ownership.root, progress)
     except CorruptRecord as error:
         if error.kind not in ("incomplete_tail", "physical_corruption") or error.offset is None:
             raise
@@ -85,6 +87,18 @@ def replace_store(
             return _swap(ownership.root, stage), prefix.bytes_behind
         finally:
             shutil.rmtree(stage, ignore_errors=True)
+
+
+def _check_files(root: Directory, progress: Progress | None) -> None:
+    """Validate the layout, framing and checksums of a store, without decoding its records."""
+    layout.check_root(root)
+    with closing(open_generation(root)) as generation:
+        last = max(len(layout.list_segments(generation.segments)), generation.manifest.tail_segment_id)
+        records = 0
+        for segment_id in range(1, last + 1):
+            records += sum(1 for _ in scan_segment(generation, segment_id, is_last=segment_id == last))
+            if progress is not None:
+                progress(records, segment_id, last)
 
 
 def _is_last_write(generation: Generation, fault: JournalError) -> bool:
