@@ -73,7 +73,7 @@ class Command(PrintingCommand):
             actions, "compact", "Rewrite a store without its expired jobs.", "--retention", "--durability"
         )
         self._add_decode_parser(actions)
-        self._add_copy_parser(actions, "backup", "Copy a store that is not in use to a new directory.")
+        self._add_copy_parser(actions, "backup", "Copy a store to a new directory, even while it is in use.")
         self._add_copy_parser(
             actions, "restore", "Verify a backup against its catalog and copy it to a new directory."
         )
@@ -181,7 +181,6 @@ class Command(PrintingCommand):
             max_bytes=options["max_bytes"],
         )
         if options["action"] == "backup":
-            release_idle_owner(source)
             return asdict(backup(source, destination, catalog, limits, progress=self._copy_progress()))
         verify = None if options["verify"] is None else _absolute(options["verify"], "--verify")
         return asdict(restore(source, destination, catalog, verify, limits, progress=self._copy_progress()))

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import itertools
 import json
 import os
 import shutil
 import tracemalloc
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -149,7 +151,7 @@ def test_backup_rejects_unsafe_paths(root: str, base: str, destination: str, cat
 
 def test_copy_rejects_locked_store_exceeded_limits_and_missing_catalog(root: str, base: str) -> None:
     with open_journal(root, OPTIONS):
-        assert catch_code(backup, root, f"{base}/c", f"{base}/c.json", COPY_OPTIONS) == "source_owned"
+        assert catch_code(restore, root, f"{base}/c", f"{base}/c.json", f"{base}/b.json") == "source_owned"
     small = CopyOptions(durability="write", max_files=3)
     assert catch_code(backup, root, f"{base}/c", f"{base}/c.json", small) == "file_budget"
     small = CopyOptions(durability="write", max_bytes=1000)
@@ -158,6 +160,42 @@ def test_copy_rejects_locked_store_exceeded_limits_and_missing_catalog(root: str
         catch_code(restore, root, f"{base}/c", f"{base}/c.json", None, COPY_OPTIONS)
         == "restore_catalog_required"
     )
+
+
+@pytest.mark.parametrize("moment", range(0, 30, 2))
+def test_live_backup_survives_a_compaction(root: str, base: str, monkeypatch, moment: int) -> None:
+    """The compaction runs just after the backup opens or creates its nth file."""
+    expected, calls = read_state(root), itertools.count()
+
+    def then_compact(function, *args):
+        file = function(*args)
+        if next(calls) == moment:
+            compact(journal, now_ms=2_000, retention=INFINITY)
+        return file
+
+    with open_journal(root, OPTIONS) as journal, monkeypatch.context() as patch:
+        for name in ("open_file", "create"):
+            patch.setattr(disk, name, partial(then_compact, getattr(disk, name)))
+        backup(root, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
+        assert journal.generation == 1
+    restore(f"{base}/copy", f"{base}/again", f"{base}/again.json", f"{base}/copy.json", COPY_OPTIONS)
+    assert read_state(f"{base}/again") in (expected, read_state(root))
+
+
+@pytest.mark.parametrize("partial_write", [b"TA", b"TAY\0\1", b"TAYF\1"])
+def test_live_backup_omits_a_write_in_progress(root: str, base: str, partial_write: bytes) -> None:
+    expected = read_tree(root)
+    tail_file(root).write_bytes(tail_file(root).read_bytes() + partial_write)
+    with acquire(root):
+        backup(root, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
+    assert read_tree(f"{base}/copy") == expected
+
+
+def test_live_backup_rejects_a_damaged_tail(root: str, base: str) -> None:
+    tail_file(root).write_bytes(tail_file(root).read_bytes() + b"garbage")
+    with acquire(root):
+        assert catch_code(backup, root, f"{base}/c", f"{base}/c.json", COPY_OPTIONS) == "invalid_magic"
+    assert os.listdir(base) == ["store"]
 
 
 def test_inspect_does_not_modify_store(root: str) -> None:

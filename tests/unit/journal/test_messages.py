@@ -133,7 +133,7 @@ def test_verify_explains_damage(root: Path, name: str) -> None:
 
 def test_verify_explains_another_owner(root: Path) -> None:
     with acquire(str(root)), pytest.raises(CommandError) as caught:
-        run("backup", str(root), f"{root}-copy", f"{root}.json")
+        run("restore", str(root), f"{root}-copy", f"{root}.json", "--verify", f"{root}-old.json")
     assert f"Another process has locked the store (source_owned in {root}). Stop all" in str(caught.value)
 
 

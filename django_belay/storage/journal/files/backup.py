@@ -1,8 +1,8 @@
-"""Offline backup and restore. Both copy a store, but a restore first verifies it against a catalog.
+"""Backup and restore. Both copy a store, but a restore first verifies it against a catalog.
 
 A catalog is a JSON file that lists the size and digest of each copied file.
 
-The source is locked during the copy, so it must not be in use. Records are not validated, so verify the
+A source that is not in use is locked and copied whole. Records are not validated, so verify the
 copy before opening it. Never run both the source and the copy, because they have the same store ID.
 """
 
@@ -15,7 +15,7 @@ import os
 import secrets
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -24,11 +24,11 @@ from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.segment import parse_segment_name
 
 from . import disk, layout
-from .disk import Directory
+from .disk import Directory, File
 from .filesystem import Durability, check_durable, get_filesystem_type
+from .live import open_live_files
 from .ownership import acquire
 
-_CHUNK: Final = 1 << 20
 _MAX_DEPTH: Final = 8
 MAX_CATALOG_BYTES: Final = 67_108_864
 
@@ -70,7 +70,7 @@ def backup(
     verify: str | None = None,
     progress: Callable[[int, int], None] | None = None,
 ) -> CopyReport:
-    """Copy a store that is not in use to a new directory, and write a catalog of the copied files.
+    """Copy a store, even one that is in use, to a new directory, and write a catalog of the copied files.
 
     ``verify`` is the path of a catalog that the source must match.
 
@@ -79,23 +79,20 @@ def backup(
     """
     options = options or CopyOptions()
     _check_paths(source, destination, catalog, verify)
-    try:
-        ownership = acquire(source)
-    except JournalLocked as error:
-        raise journal_error("ownership_busy", "source_owned", path=source) from error
     with (
-        ownership,
+        _open_source(source, may_be_live=verify is None) as (root, live),
         closing(_open_parent(destination)) as parent,
         closing(_open_parent(catalog)) as folder,
         disk.wrap_os_errors(destination),
     ):
         check_durable(parent, options.durability, validated=options.validated_filesystem)
-        files = _list_files(ownership.root, options)
+        files = _list_files(root, live, options)
         if verify is not None:
             _check_catalog(files, verify)
         synced = options.durability == "sync"
-        _copy_tree(ownership.root, parent, destination, files, synced=synced, progress=progress)
-        if _list_files(ownership.root, options) != files:
+        pinned = {os.path.relpath(file.path, root.path): file for file in live}
+        _copy_tree(root, parent, destination, files, pinned, synced=synced, progress=progress)
+        if _list_files(root, live, options) != files:
             raise journal_error("changed_view", "source_changed", path=source)
         content = _build_catalog(files, synced=synced, filesystem=get_filesystem_type(parent))
         data = (json.dumps(content, sort_keys=True, separators=(",", ":")) + "\n").encode()
@@ -143,20 +140,32 @@ def _check_paths(source: str, destination: str, catalog: str, verify: str | None
             raise journal_error("argument", "destination_exists", path=path)
 
 
-def _list_files(root: Directory, options: CopyOptions) -> dict[str, Entry]:
-    """Return the size and SHA-256 digest of every file in the store, keyed by relative path."""
+@contextmanager
+def _open_source(path: str, *, may_be_live: bool) -> Iterator[tuple[Directory, dict[File, int]]]:
+    """Lock a store and yield its root. If it is in use, yield its open files and their sizes too."""
+    with ExitStack() as stack, disk.wrap_os_errors(path):
+        try:
+            root, live = stack.enter_context(acquire(path)).root, {}
+        except JournalLocked as error:
+            if not may_be_live:
+                raise journal_error("ownership_busy", "source_owned", path=path) from error
+            root = stack.enter_context(closing(disk.open_path(path)))
+            live = open_live_files(root, stack)
+        yield root, live
+
+
+def _list_files(root: Directory, live: dict[File, int], options: CopyOptions) -> dict[str, Entry]:
+    """Return the size and SHA-256 digest of every file to copy, keyed by relative path."""
     files: dict[str, Entry] = {}
     budget = options.max_bytes
-    for path, directory, name, info in _walk(root, "", 0):
-        if not disk.is_single_file(info):
-            raise journal_error("discovery", "unsafe_file", path=root.child(path))
+    for file, size in live.items() or _walk(root, 0):
         if len(files) >= options.max_files:
             raise journal_error("resource_limit", "file_budget", options.max_files, path=root.path)
-        budget -= info.st_size
+        budget -= size
         if budget < 0:
             raise journal_error("resource_limit", "byte_budget", options.max_bytes, path=root.path)
-        with closing(disk.open_file(directory, name)) as file:
-            files[path] = Entry(size=info.st_size, sha256=disk.compute_sha256(file).hex())
+        digest = disk.compute_sha256(file, size).hex()
+        files[os.path.relpath(file.path, root.path)] = Entry(size=size, sha256=digest)
     for name in (layout.LOCK, layout.MARKER, layout.CURRENT):
         if name not in files:
             raise journal_error("discovery", "missing_metadata", name, path=root.path)
@@ -165,21 +174,21 @@ def _list_files(root: Directory, options: CopyOptions) -> dict[str, Entry]:
     return files
 
 
-def _walk(
-    directory: Directory, prefix: str, depth: int
-) -> Iterator[tuple[str, Directory, str, os.stat_result]]:
+def _walk(directory: Directory, depth: int) -> Iterator[tuple[File, int]]:
     for name in layout.list_names(directory):
         if not name.isprintable() or not name.isascii() or depth > _MAX_DEPTH:
             raise journal_error("discovery", "unsafe_name", path=directory.path)
         info = disk.entry_stat(directory, name)
         if info is None:
             raise journal_error("changed_view", "source_changed", path=directory.child(name))
-        path = f"{prefix}{name}"
         if stat.S_ISDIR(info.st_mode):
             with closing(disk.open_directory(name, within=directory)) as child:
-                yield from _walk(child, f"{path}/", depth + 1)
+                yield from _walk(child, depth + 1)
+        elif disk.is_single_file(info):
+            with closing(disk.open_file(directory, name)) as file:
+                yield file, info.st_size
         else:
-            yield path, directory, name, info
+            raise journal_error("discovery", "unsafe_file", path=directory.child(name))
 
 
 def _build_catalog(files: dict[str, Entry], *, synced: bool, filesystem: str) -> dict[str, Any]:
@@ -242,6 +251,7 @@ def _copy_tree(
     parent: Directory,
     destination: str,
     files: dict[str, Entry],
+    pinned: dict[str, File],
     *,
     synced: bool,
     progress: Callable[[int, int], None] | None,
@@ -254,7 +264,8 @@ def _copy_tree(
     order = [path for path in files if path != layout.CURRENT] + [layout.CURRENT]
     with closing(disk.mkdir(parent, stage_name, "copy.mkdir")) as stage, ExitStack() as locks:
         for path in order:
-            _copy_file(source, stage, path, files[path], synced=synced)
+            with nullcontext(pinned[path]) if pinned else closing(_open_below(source, path)) as file:
+                _copy_file(file, stage, path, files[path], synced=synced)
             copied += files[path].size
             if path == layout.LOCK:
                 lock = locks.enter_context(closing(disk.open_file(stage, layout.LOCK)))
@@ -272,16 +283,20 @@ def _copy_tree(
             disk.fsync_ancestors(parent.path, "copy.ancestor.fsync_dir")
 
 
-def _copy_file(source: Directory, stage: Directory, path: str, expected: Entry, *, synced: bool) -> None:
+def _open_below(root: Directory, path: str) -> File:
+    *folders, name = path.split("/")
+    with _descend(root, folders) as directory:
+        return disk.open_file(directory, name)
+
+
+def _copy_file(source_file: File, stage: Directory, path: str, expected: Entry, *, synced: bool) -> None:
     *folders, name = path.split("/")
     with (
-        _descend(source, folders) as origin,
         _descend(stage, folders, create=True) as target,
-        closing(disk.open_file(origin, name)) as source_file,
         closing(disk.create(target, name, "copy.file.create")) as target_file,
     ):
         digest, position = hashlib.sha256(), 0
-        while chunk := os.pread(source_file.fd, _CHUNK, position):
+        for chunk in disk.read_chunks(source_file, expected.size):
             disk.write(target_file, position, chunk, "copy.file.write")
             digest.update(chunk)
             position += len(chunk)

@@ -10,6 +10,7 @@ import errno
 import hashlib
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -118,24 +119,24 @@ def scan(
     )
 
 
-def compute_sha256(file: File) -> bytes:
-    digest = hashlib.sha256()
-    position = 0
-    while chunk := os.pread(file.fd, CHUNK_BYTES, position):
-        digest.update(chunk)
+def read_chunks(file: File, end: int, position: int = 0) -> Iterator[bytes]:
+    """Yield a file's bytes from ``position`` up to ``end`` or the end of the file."""
+    while position < end and (chunk := os.pread(file.fd, min(CHUNK_BYTES, end - position), position)):
+        yield chunk
         position += len(chunk)
+
+
+def compute_sha256(file: File, size: int = sys.maxsize) -> bytes:
+    digest = hashlib.sha256()
+    for chunk in read_chunks(file, size):
+        digest.update(chunk)
     return digest.digest()
 
 
 def compute_crc(file: File, size: int, *, begin: int = 0, crc: int = 0) -> int:
     """Return the CRC32C of a file's first ``size`` bytes, resuming from ``crc`` at offset ``begin``."""
-    position = begin
-    while position < size:
-        chunk = os.pread(file.fd, min(CHUNK_BYTES, size - position), position)
-        if not chunk:
-            break
+    for chunk in read_chunks(file, size, begin):
         crc = crc32c(chunk, crc)
-        position += len(chunk)
     return crc
 
 

@@ -1,0 +1,52 @@
+"""Open a consistent set of a store's files while another process writes to it.
+
+Files are only appended to, and an open file stays readable after a compaction deletes it. The current
+generation up to its last complete record is therefore a valid store that has every confirmed write.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from contextlib import ExitStack, closing, suppress
+from typing import Final
+
+from django_belay.exceptions import JournalError
+from django_belay.storage.journal.format.errors import journal_error, with_location
+from django_belay.storage.journal.format.segment import segment_name
+
+from . import disk, layout
+from .disk import Directory, File
+from .generations import open_generation, recheck_generation
+
+_RETRIES: Final = 20
+
+
+def open_live_files(root: Directory, stack: ExitStack) -> dict[File, int]:
+    """Return the files and the number of bytes to copy from each. ``stack`` closes them."""
+    for _ in range(_RETRIES):
+        with suppress(JournalError, FileNotFoundError):  # A rotation or compaction changed a directory.
+            return _open_files(root, stack)
+    return _open_files(root, stack)
+
+
+def _open_files(root: Directory, stack: ExitStack) -> dict[File, int]:
+    with closing(open_generation(root)) as generation, ExitStack() as opened:
+        last_id = max(len(layout.list_segments(generation.segments)), generation.manifest.tail_segment_id)
+        names = [(root, name) for name in (layout.LOCK, layout.MARKER, layout.CURRENT)]
+        names += [(generation.epoch, layout.MANIFEST)]
+        names += [(generation.segments, segment_name(number)) for number in range(1, last_id + 1)]
+        files = [opened.enter_context(closing(disk.open_file(*name))) for name in names]
+        if not all(disk.is_single_file(os.fstat(file.fd)) for file in files):
+            raise journal_error("discovery", "unsafe_file", path=root.path)
+        recheck_generation(root, generation)
+        sizes, last = {file: os.fstat(file.fd).st_size for file in files}, files[-1]
+        scan = disk.scan(last, sizes[last], last_id, generation.store_id, is_last=True)
+        try:
+            deque(scan, maxlen=0)
+        except JournalError as error:
+            if error.kind != "incomplete_tail" or scan.header is None:
+                raise with_location(error, path=last.path) from None
+            sizes[last] = scan.position
+        stack.push(opened.pop_all())
+    return sizes
