@@ -70,12 +70,8 @@ def _remove_segments(segments: Directory) -> bool:
 
 
 def remove_candidate(epochs: Directory, name: str) -> None:
-    """Delete the unpublished generation of an aborted compaction."""
-    try:
-        candidate = disk.open_directory(name, within=epochs)
-    except FileNotFoundError:
-        return
-    with closing(candidate):
+    """Delete the unpublished generation of an aborted compaction. Ignore failures, as leftovers are harmless."""
+    with suppress(OSError, JournalError), closing(disk.open_directory(name, within=epochs)) as candidate:
         if layout.SEGMENTS in layout.list_names(candidate):
             with closing(disk.open_directory(layout.SEGMENTS, within=candidate)) as segments:
                 for entry in layout.list_names(segments):
@@ -83,7 +79,7 @@ def remove_candidate(epochs: Directory, name: str) -> None:
             disk.rmdir(candidate, layout.SEGMENTS, "abandon.segments.rmdir")
         for entry in layout.list_names(candidate):
             disk.unlink(candidate, entry, "abandon.manifest.unlink")
-    disk.rmdir(epochs, name, "abandon.rmdir")
+        disk.rmdir(epochs, name, "abandon.rmdir")
 
 
 def remove_abandoned_candidates(epochs: Directory) -> None:
@@ -94,5 +90,4 @@ def remove_abandoned_candidates(epochs: Directory) -> None:
     """
     for name in layout.list_names(epochs):
         if layout.CANDIDATE_PATTERN.fullmatch(name):
-            with suppress(OSError, JournalError):
-                remove_candidate(epochs, name)
+            remove_candidate(epochs, name)

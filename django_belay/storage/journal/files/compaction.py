@@ -11,7 +11,7 @@ import hashlib
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -22,11 +22,7 @@ from django_belay.storage.journal.format.manifest import Manifest, Retention, So
 from django_belay.storage.journal.format.metadata import Current
 from django_belay.storage.journal.format.payloads import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.format.segment import (
-    SegmentHeader,
-    encode_header,
-    segment_name,
-)
+from django_belay.storage.journal.format.segment import segment_name
 from django_belay.storage.journal.state.store_state import UndoLog
 
 from . import disk, layout
@@ -231,8 +227,7 @@ def _build(
             journal, start_point, selection, sources, name, limit=limit, throttle=throttle, stack=stack
         )
     except BaseException as error:
-        with suppress(OSError, JournalError):  # Leftover files are ignored, so report the original error.
-            remove_candidate(generation.epochs, name)
+        remove_candidate(generation.epochs, name)
         if isinstance(error, JournalFull):
             raise journal_error("resource_limit", "insufficient_headroom", path=journal.path) from error
         raise
@@ -304,16 +299,9 @@ def _write_candidate(
     manifest_bytes = encode_manifest(manifest)
     disk.write_new(candidate, layout.MANIFEST, manifest_bytes, "compact.manifest")
     disk.fsync_dir(candidate, "compact.manifest.fsync_dir")
-    header = encode_header(
-        SegmentHeader(
-            segment_id=manifest.tail_segment_id,
-            first_sequence=manifest.tail_first_sequence,
-            store_id=generation.store_id,
-        )
-    )
     tail = disk.create(segments, segment_name(manifest.tail_segment_id), "compact.tail.create")
     stack.callback(tail.close)
-    disk.write(tail, 0, header, "compact.tail.write")
+    disk.write(tail, 0, manifest.encode_tail_header(), "compact.tail.write")
     disk.fsync(tail, "compact.tail.fsync")
     disk.fsync_dir(segments, "compact.tail.fsync_dir")
     build = _Build(name, candidate, segments, tail, manifest_bytes, manifest, selection, digest.digest())
@@ -391,8 +379,7 @@ def _drain(
                 throttle(delta_writer.records_written)
             delta_writer.check_bytes()
     except BaseException:
-        with suppress(OSError, JournalError):
-            remove_candidate(journal.recovered.generation.epochs, build.name)
+        remove_candidate(journal.recovered.generation.epochs, build.name)
         raise
 
 

@@ -22,12 +22,7 @@ from django_belay.storage.journal.format.errors import journal_error, with_locat
 from django_belay.storage.journal.format.manifest import Manifest, encode_manifest
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.format.scan import ScannedRecord
-from django_belay.storage.journal.format.segment import (
-    HEADER_BYTES,
-    SegmentHeader,
-    encode_header,
-    segment_name,
-)
+from django_belay.storage.journal.format.segment import HEADER_BYTES, segment_name
 
 from . import disk, layout
 from .base import BaseWriter
@@ -224,9 +219,7 @@ def _write_tail(
     progress: Progress | None,
 ) -> None:
     first = manifest.tail_first_sequence
-    header = encode_header(
-        SegmentHeader(segment_id=manifest.tail_segment_id, first_sequence=first, store_id=manifest.store_id)
-    )
+    header = manifest.encode_tail_header()
     disk.write_new(segments, segment_name(manifest.tail_segment_id), header, "salvage.tail")
     position = Position(manifest.tail_segment_id, HEADER_BYTES, first, first)
     tail = Tail(SegmentWriter(), segments, manifest.store_id, position, crc=crc32c(header), sync=False)

@@ -12,6 +12,7 @@ from typing import Final, Literal, TypeAlias, cast
 from .errors import journal_error
 from .limits import MAX_MANIFEST_BYTES, MAX_SEALED_BYTES, ValueLimits
 from .metadata import append_crc, check_file
+from .segment import SegmentHeader, encode_header
 from .validators import is_id, is_seq, is_time, is_u64
 from .value import Value, decode_value, encode_value
 
@@ -93,6 +94,13 @@ class Manifest:
     tail_segment_id: int
     terminal_retention: Retention
     availability_frontier: int | None = None
+
+    def encode_tail_header(self) -> bytes:
+        """Return the header of the generation's first tail segment."""
+        segment_id, first = self.tail_segment_id, self.tail_first_sequence
+        return encode_header(
+            SegmentHeader(segment_id=segment_id, first_sequence=first, store_id=self.store_id)
+        )
 
 
 _REQUIRED: Final = frozenset(Manifest.__annotations__) - {_FRONTIER}
