@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import shutil
+import threading
 import tracemalloc
 from functools import partial
 from pathlib import Path
@@ -189,6 +190,25 @@ def test_live_backup_omits_a_write_in_progress(root: str, base: str, partial_wri
     with acquire(root):
         backup(root, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
     assert read_tree(f"{base}/copy") == expected
+
+
+def test_live_backup_does_not_split_a_batch(root: str, base: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch can hold a job's completion and its result as separate records, and takes several writes."""
+    copier = threading.Thread(target=backup, args=(root, f"{base}/c", f"{base}/c.json", COPY_OPTIONS))
+    effects = encode_body({"tables": {"rate": {"a": {"n": "x" * 5000}}}})
+
+    def write_then_back_up(*args) -> int:
+        monkeypatch.undo()
+        written = os.pwrite(*args)
+        copier.start()
+        copier.join(0.2)
+        return written
+
+    with open_journal(root, JournalOptions(durability="write", writer="inline")) as journal:
+        monkeypatch.setattr(os, "pwrite", write_then_back_up)
+        journal.append([Operation(at=1, client="c", effects=effects, op="x", request=n) for n in (1, 2)])
+        copier.join()
+    assert inspect(f"{base}/c").records == inspect(root).records
 
 
 def test_live_backup_rejects_a_damaged_tail(root: str, base: str) -> None:

@@ -6,6 +6,7 @@ generation up to its last complete record is therefore a valid store that has ev
 
 from __future__ import annotations
 
+import fcntl
 import os
 from collections import deque
 from contextlib import ExitStack, closing, suppress
@@ -41,6 +42,9 @@ def _open_files(root: Directory, stack: ExitStack) -> dict[File, int]:
             raise journal_error("discovery", "unsafe_file", path=root.path)
         recheck_generation(root, generation)
         sizes, last = {file: os.fstat(file.fd).st_size for file in files}, files[-1]
+        fcntl.flock(last.fd, fcntl.LOCK_EX)  # Wait for the end of a batch. See writer_process.append().
+        sizes[last] = os.fstat(last.fd).st_size
+        fcntl.flock(last.fd, fcntl.LOCK_UN)
         scan = disk.scan(last, sizes[last], last_id, generation.store_id, is_last=True)
         try:
             deque(scan, maxlen=0)

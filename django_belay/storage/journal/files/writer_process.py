@@ -61,11 +61,15 @@ def append(fd: int, offset: int, data: bytes, cuts: list[int], *, sync: bool) ->
     if os.fstat(fd).st_size != offset:
         raise WriteMismatch
     position = 0
-    for size in cuts:
-        written = os.pwrite(fd, data[position : position + size], offset + position)
-        if written != size:
-            raise OSError(errno.ENOSPC, f"short write: {written} of {size} bytes")
-        position += size
+    fcntl.flock(fd, fcntl.LOCK_SH)  # Keeps a backup from reading the file's size in the middle of a batch.
+    try:
+        for size in cuts:
+            written = os.pwrite(fd, data[position : position + size], offset + position)
+            if written != size:
+                raise OSError(errno.ENOSPC, f"short write: {written} of {size} bytes")
+            position += size
+    finally:
+        fcntl.flock(fd, fcntl.LOCK_UN)
     end = offset + len(data)
     if position != len(data) or os.fstat(fd).st_size != end or os.pread(fd, len(data), offset) != data:
         raise WriteMismatch
