@@ -229,3 +229,15 @@ def test_writes_wait_while_compaction_switches_generations(
     store.journal.resume_writes()
     thread.join(timeout=10)
     assert len(results) == 1
+
+
+def test_compaction_pauses_among_expired_jobs(journal_store: JournalStore, clock: SimClock) -> None:
+    """A pause leaves time for clients, and is where a stopping owner cancels the compaction."""
+    store = journal_store
+    for job in add_running(store, clock, 40):
+        ack_job(store, clock, job)
+    clock.advance(HOUR)
+    store.prune_jobs(RETENTION, now=clock.now())
+    counts: list[int] = []
+    run_compaction(store, clock, counts.append)
+    assert {16, 32} <= set(counts)

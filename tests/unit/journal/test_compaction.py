@@ -312,7 +312,7 @@ def test_updating_expired_row_keeps_it_or_aborts_compaction(
         done: list[object] = []
 
         def throttle(number: int) -> None:
-            if not done and bool(number) is is_pruned:
+            if not done and bool(journal.state.expired) is is_pruned:
                 done.append(journal.append([change(expired, 2, state="ready", finished_at=None)]))
 
         with pytest.raises(JournalError) if is_pruned else nullcontext() as caught:

@@ -8,6 +8,7 @@ the store, because the slow work happens before or after it.
 from __future__ import annotations
 
 import hashlib
+import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -271,17 +272,16 @@ def _write_candidate(
         segments, generation.store_id, target=journal.options.rotation_target_bytes, space=space
     )
     digest = hashlib.sha256()
-    written = 0
+    written, entries = 0, itertools.count(1)
+    selection.on_entry = lambda: None if (number := next(entries)) % STEP_RECORDS else throttle(number)
     with closing(writer):
-        for number, (kind, schema, payload) in enumerate(selection.records(), start=1):
+        for kind, schema, payload in selection.records():
             writer.add(kind, schema, payload)
             digest.update(b"%d.%d.%d." % (kind, schema, len(payload)))
             digest.update(payload)
             written += len(payload) + OVERHEAD_BYTES
             if limit is not None and written > limit:
                 raise journal_error("resource_limit", "candidate_limit", limit, path=candidate.path)
-            if number % STEP_RECORDS == 0:
-                throttle(number)
         bases = writer.finish()
     manifest = Manifest(
         base_segments=bases,

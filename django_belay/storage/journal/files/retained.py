@@ -5,7 +5,7 @@ An undo log provides the state as it was when the compaction started, so writes 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -47,6 +47,8 @@ class Selection:
     retention: Retention
     orders: dict[bytes, int] | None = None
     pruner: Pruner | None = None
+    #: Called for each entry that is read, whether or not it is kept.
+    on_entry: Callable[[], object] = lambda: None
     expired_count: int = 0
 
     def records(self) -> Iterator[BaseRecord]:
@@ -82,6 +84,7 @@ class Selection:
         for key in self.state.keys_at(self.log, name, in_memory=in_memory):
             if (entry := self.state.entry_at(self.log, name, key)) is not None:
                 yield key, entry
+            self.on_entry()
 
     def _job_records(self) -> Iterator[BaseRecord]:
         for job_id, job in self._entries("jobs"):
