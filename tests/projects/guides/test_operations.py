@@ -18,6 +18,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from django_belay.contract.encryption import decrypt_if_needed
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from tests.integration.repository.tutorial import matches
 from tests.integration.workers import stop_owner
 from tests.projects.guides.guide import GUIDES, find_blocks
@@ -199,13 +200,13 @@ def test_deploy(guide, project):
             note("running")
             wait_for("finish")
     """
-    page = adapt(guide, "deploy.md", {"/tmp/alive": "./alive", "/srv/shop/venv/bin/": ""})
+    replacements = {"/tmp/alive": "./alive", "/srv/shop/venv/bin/": "", "settings.py": "journal_settings.py"}
+    page = adapt(guide, "deploy.md", replacements)
     guide.open(page, jobs=jobs, settings="BELAY['SHUTDOWN_GRACE'] = 0.1", worker=False)
     unit = configparser.ConfigParser()
     unit.read(project.path / "shop-worker.service")
     service, pod = unit["Service"], find_blocks(page, "yaml")[0]
-    command = re.findall(r"^ {8}- (.*)", pod, re.M)
-    probe = json.loads(re.search(r"command: (\[.*)", pod)[1])
+    command, probe = map(json.loads, re.findall(r"command: (\[.*)", pod))
     options = {"cwd": project.path, "env": project.environment}
 
     def is_alive():
@@ -223,11 +224,38 @@ def test_deploy(guide, project):
     assert project.sql("SELECT state, attempt FROM belay_jobs") == [("ready", 0)]
 
     project.write("finish")
-    subprocess.run(shlex.split(service["ExecStartPre"]), check=True, **options)
     assert find_blocks(page, "console")[0] == f"$ {service['ExecStart']}\n"
     start_documented_worker(project, page)
     guide.until(lambda: project.sql("SELECT state, attempt FROM belay_jobs") == [("succeeded", 1)])
     assert project.notes() == ["step", "running", "running"]
+
+
+def test_deploy_with_the_journal(guide, project):
+    sqlite = "DATABASES['default'] = dict(ENGINE='django.db.backends.sqlite3', NAME=BASE_DIR / 'db.sqlite3')"
+    page = adapt(guide, "deploy.md", {"/srv/shop/venv/bin/": "", "True}": 'True, "durability": "write"}'})
+    guide.open(page, jobs=ADD, settings=sqlite, worker=False)
+    unit = configparser.ConfigParser()
+    unit.read(project.path / "shop-journal.service")
+    command = json.loads(re.search(r"command: (\[.*)", find_blocks(page, "yaml")[1])[1])
+    assert command[-1] == "{ExecStartPre} && exec {ExecStart}".format_map(unit["Service"])
+    journal = JournalDirectory(project.path / "db.sqlite3.belay")
+
+    worker = project.start_worker()
+    guide.until(lambda: "Waiting for the journal's dedicated owner" in project.log())
+    for restarts_worker in (True, False):
+        with subprocess.Popen(command, cwd=project.path, env=project.environment) as owner:
+            try:
+                guide.until(journal.has_owner)
+                assert guide("add.enqueue().result(timeout=90)") == 3
+                if restarts_worker:
+                    stop(worker)
+                    project.start_worker()
+                    assert guide("add.enqueue().result(timeout=90)") == 3
+                assert journal.find_owner() == owner.pid
+                if not restarts_worker:
+                    project.close()
+            finally:
+                owner.kill()
 
 
 def test_elixir(guide, project):
