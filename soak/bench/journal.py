@@ -53,7 +53,7 @@ def new_store(parent: str, name: str, **options: object) -> Journal:
     return open_journal(path, JournalOptions(validated_filesystem=True, **options))  # type: ignore[arg-type]
 
 
-def timed(work: Callable[[], None]) -> float:
+def timed(work: Callable[[], object]) -> float:
     start = time.perf_counter()
     work()
     return time.perf_counter() - start
