@@ -32,13 +32,14 @@ from django_belay.exceptions import (
     InvalidInput,
     SignalTimeout,
 )
-from django_belay.records.approval_record import open_requests
+from django_belay.records.approval_record import describe_answer, open_requests
 from django_belay.records.erasure import ERASED
 from django_belay.records.reserved import ANSWER, REQUEST
 from django_belay.records.step_history import Header, read_value, unwrap
 from django_belay.records.wait_record import parse_utc_timestamp
 from django_belay.steps import current_step, require_attempt, step
-from django_belay.storage.base import JobFilter, NewStep
+from django_belay.storage.base import JobFilter
+from django_belay.storage.base.writes import Answer
 
 if TYPE_CHECKING:
     from django.contrib.auth.base_user import AbstractBaseUser
@@ -406,26 +407,15 @@ def _answer(
     cleaned = form_data.clean(form, matches[0].initial, data or {}) if form else {}
     control.check_payload(answer := _new_answer(approved, by, comment, cleaned))
     value = envelope.encode({**envelope.decode(requests[call].value), "value": answer})
-
-    def send() -> None:
-        record = NewStep(name=ANSWER + call, value=value)
-        stored = (
-            storage_for_client().storage.pinned_to([job]).put_step(job_id, record, now=conf.clock().now())
-        )
-        if stored.value != value:
-            outcome = _describe_answer(stored.value)
-            raise ApprovalNotPending(
-                f"Request {call!r} of job {job_id} has already been decided: it {outcome}."
-            )
-        # Released versions park on only one of several concurrent requests, and a running job may choose any.
-        for name in dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests):
-            if name in requests:
-                control.signal(job_scope(job_id), name, _WAKE_UP)
-
-    can_join = storage_for_client().storage.capabilities.transactional_enqueue
-    control.after_commit(
-        send, description=f"answering {call!r} of job {job_id}", join=can_join, run_first=True
-    )
+    # Released versions park on only one of several concurrent requests, and a running job may choose any.
+    names = dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests)
+    write, storage = Answer(job_id, call, value), storage_for_client().storage
+    if storage.capabilities.transactional_enqueue:
+        write.run(storage.pinned_to([job]), conf.clock().now())
+    else:
+        control.submit(write, lambda _: None)
+    for name in (name for name in requests if name in names):
+        control.signal(job_scope(job_id), name, _WAKE_UP)
 
 
 def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None) -> str:
@@ -440,19 +430,12 @@ def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None
     if job.input == ERASED:
         return f": it is {job.state} and its payload was erased"
     if answer := records.get(ANSWER + call):
-        return f": {call!r} {_describe_answer(answer.value)}"
+        return f": {call!r} {describe_answer(answer.value)}"
     if is_terminal(job.state):
         return f": it finished ({job.state}) before {call!r} was answered"
     if call in open_requests(steps):
         return f": {call!r} timed out at {read_value(records[REQUEST + call])['until']}"
     return f": it stopped waiting for {call!r}"
-
-
-def _describe_answer(value: bytes | None) -> str:
-    answer = unwrap(envelope.decode(value))
-    if answer["timed_out"]:
-        return f"timed out at {answer['at']}"
-    return f"was {'approved' if answer['approved'] else 'rejected'} by {answer['by']} at {answer['at']}"
 
 
 apending = make_async(pending)

@@ -8,6 +8,7 @@ from typing import Any
 
 from django.apps import AppConfig
 from django.conf import settings
+from django.core.signals import request_started
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules, import_string
 from django.utils.translation import gettext_lazy as _
@@ -33,6 +34,7 @@ class BelayConfig(AppConfig):
         enable_loggers()
         pre_migrate.connect(_create_tables, sender=self)
         post_migrate.connect(_report_unfinished_jobs, sender=self)
+        request_started.connect(_note_request)
         atexit.register(temporary_directories.remove_all, os.getpid())
         # read() never raises. The system checks report invalid settings.
         config, _problems = conf.read(getattr(settings, "BELAY", {}))
@@ -50,6 +52,12 @@ class BelayConfig(AppConfig):
             from django_belay.contrib.celery import install
 
             install(config.celery)
+
+
+def _note_request(**_: Any) -> None:
+    from django_belay.db import serves_requests
+
+    serves_requests.set()
 
 
 def _create_tables(**kwargs: Any) -> None:

@@ -206,7 +206,7 @@ class BatchHandle(WorkflowHandle):
 
         The completion job then runs, unless you pass ``on_complete=True`` to cancel it too.
         """
-        return self._cancel(reason, "batch", join=join, keep=() if on_complete else COMPLETION_NAMES)
+        return self._cancel(reason, join=join, keep=() if on_complete else COMPLETION_NAMES)
 
     async def acancel(
         self, reason: str = "", *, on_complete: bool = False, join: bool = False

@@ -50,7 +50,7 @@ from django_belay.engine.durable.replay import Replay
 from django_belay.exceptions import InvalidInput
 from django_belay.handles import Duplicate, EnqueueReport, JobHandle, StepRecord
 from django_belay.registry import JobOptions, registry
-from django_belay.storage.base import Controlled, JobFilter, QueueStats
+from django_belay.storage.base import Controlled, JobFilter, QueueStats, writes
 
 __all__ = [
     "Controlled",
@@ -252,7 +252,7 @@ def find(address: int | str) -> JobHandle | None:
     An ID leads to the job's latest continuation. If all jobs with a key have finished, return the newest.
     """
     messages.check_address(address)
-    job = messages.find_job(address)
+    job = writes.find_job(storage_for_client().storage, address)
     return None if job is None else JobHandle.of_job(job)
 
 

@@ -19,9 +19,12 @@ logger = get_logger("django_belay.client")
 class Deferred(Generic[T]):
     """The result of an operation that runs after the current transaction commits.
 
-    The operation is an ``on_commit()`` callback. It never runs if the transaction is rolled back, or if
-    the process dies between the commit and the callback.
+    It never runs if the transaction is rolled back. Unless it is stored in the journal's outbox, it is an
+    ``on_commit()`` callback, which is lost if the process dies just after the commit.
     """
+
+    #: Whether the operation was committed to the outbox while the journal owner was away.
+    is_delayed = False
 
     def __init__(self, work: Callable[[], T], description: str) -> None:
         self._work: Callable[[], T] | None = work
@@ -33,15 +36,24 @@ class Deferred(Generic[T]):
     @classmethod
     def until_commit(cls, work: Callable[[], T], *, using: str, description: str) -> Self:
         """Schedule ``work`` to run when the transaction on the database ``using`` commits."""
+        return cls(work, description).schedule(using)
+
+    @classmethod
+    def of(cls, value: T) -> Self:
+        """Return the result of an operation that has already run."""
+        deferred = cls(lambda: value, "")
+        deferred.run()
+        return deferred
+
+    def schedule(self, using: str) -> Self:
         connection = connections[using]
         if not connection.in_atomic_block and not connection.get_autocommit():
             raise ConfigurationError(
-                f"Cannot defer {description} until commit because autocommit is off for the database "
+                f"Cannot defer {self._description} until commit because autocommit is off for the database "
                 f"{using!r}. Use transaction.atomic(using={using!r}) instead of turning autocommit off."
             )
-        deferred = cls(work, description)
-        transaction.on_commit(deferred.run, using=using)
-        return deferred
+        transaction.on_commit(self.run, using=using)
+        return self
 
     @property
     def is_done(self) -> bool:
@@ -53,6 +65,7 @@ class Deferred(Generic[T]):
 
         Raises:
             StillDeferred: The transaction has not committed yet, or was rolled back.
+            Unavailable: The operation is in the outbox, and no journal owner took it within ten seconds.
         """
         if not self._is_done:
             raise StillDeferred(
@@ -84,7 +97,8 @@ class Deferred(Generic[T]):
         self._is_done = True
 
     def __repr__(self) -> str:
-        state = "failed" if self._error else "done" if self._is_done else "waiting for commit"
+        awaited = "the journal" if self.is_delayed else "commit"
+        state = "failed" if self._error else "done" if self._is_done else f"waiting for {awaited}"
         return f"<Deferred {self._description}: {state}>"
 
 
@@ -95,14 +109,16 @@ class JoiningDeferred(Deferred[T]):
     and because Django skips the remaining callbacks when one fails.
     """
 
-    @classmethod
-    def until_commit(cls, work: Callable[[], T], *, using: str, description: str) -> Self:
-        deferred = super().until_commit(work, using=using, description=description)
+    #: The IDs of the jobs that the write inserts.
+    job_ids: frozenset[int] = frozenset()
+
+    def schedule(self, using: str) -> Self:
+        super().schedule(using)
         connection = transaction.get_connection(using)
         # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
         if connection.in_atomic_block and not is_test_block(connection, 0):
             prioritize_last_callback(connection, _is_joining)
-        return deferred
+        return self
 
 
 def list_pending_writes(connection: Any, *, outside: str | None = "") -> list[JoiningDeferred[Any]]:

@@ -75,8 +75,8 @@ class JobHandle(Generic[R_co]):
     Each method has an async variant with an ``a`` prefix, such as ``acancel()``.
 
     On the journal backend, a job enqueued inside ``atomic()`` is inserted after the commit. Until then,
-    ``id`` is a reserved ID and ``duplicate`` is ``None``. If the job turns out to be a duplicate, ``id``
-    changes to the ID of the existing job.
+    ``duplicate`` is ``None``. If the job turns out to be a duplicate, ``id`` changes to the ID of the existing
+    job. While the journal owner is away, ``id`` is available at once, but ``duplicate`` may wait for it.
 
     On both backends, a debounced job that is enqueued inside ``atomic()`` has no ID until the commit. Reading
     ``id`` or calling a method before then raises ``StillDeferred``.
@@ -115,14 +115,16 @@ class JobHandle(Generic[R_co]):
     @property
     def id(self) -> int:
         """The job's ID."""
-        self._resolve_insert()
         if self._insertion is not None:
             _require_ids(self._insertion)
+        self._resolve_insert()
         return self._id
 
     @property
     def duplicate(self) -> bool | None:
         """Whether enqueueing found a job with the same unique or debounce key, or ``None`` if not yet known."""
+        if self._insertion is not None:
+            self._insertion.wait()
         self._resolve_insert()
         return self._duplicate
 
@@ -311,9 +313,9 @@ class JobHandle(Generic[R_co]):
     def _apply(self, operation: Callable[[int], T | Deferred[T]]) -> T | Deferred[T]:
         """Call ``operation`` with the job's final ID, which a deferred insert may still change."""
         result = operation(self.id)
-        if self._insertion is not None and isinstance(result, Deferred):
+        if self._insertion is not None and issubclass(type(result), Deferred):  # Keeps a lazy result lazy.
             # After the commit, the operation returns its result directly rather than a Deferred.
-            result.replace(lambda: operation(self.id))  # type: ignore[arg-type, return-value]
+            cast(Any, result).replace(lambda: operation(self.id))
         return result
 
     def _require_insert(self) -> None:
@@ -323,7 +325,8 @@ class JobHandle(Generic[R_co]):
             self._insertion.deferred.get()
 
     def __repr__(self) -> str:
-        duplicate = ", duplicate" if self.duplicate else ""
+        self._resolve_insert()
+        duplicate = ", duplicate" if self._duplicate else ""
         return f"<JobHandle {self._id}: {self.state}{duplicate}>"
 
     def __eq__(self, other: object) -> bool:
@@ -355,6 +358,7 @@ class EnqueueReport:
     @property
     def inserted(self) -> list[Inserted]:
         """The ``job_id``, ``state`` and ``duplicate`` flag for each input."""
+        self.insertion.wait()
         _require_ids(self.insertion)
         return _insert_results(self.insertion)
 
@@ -364,7 +368,8 @@ class EnqueueReport:
     @property
     def ids(self) -> list[int]:
         """The job ID for each input. For a duplicate, this is the ID of the existing job."""
-        return [result.job_id for result in self.inserted]
+        _require_ids(self.insertion)
+        return [result.job_id for result in _insert_results(self.insertion)]
 
     @property
     def new_ids(self) -> list[int]:
@@ -390,6 +395,8 @@ class EnqueueReport:
 
 
 def _require_ids(insertion: Insertion) -> None:
+    if insertion.is_debounced:
+        insertion.wait()
     if insertion.is_debounced and _insert_results(insertion)[0].duplicate is None:
         raise StillDeferred(
             "A debounced job has no ID until its transaction commits, because the call may be merged into "

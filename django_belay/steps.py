@@ -82,8 +82,8 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
 
     - ``name``: The name in the step history. Defaults to the function's name.
     - ``cost``: A ``Cost`` to charge to the job's budget, or a callable that computes it from the result.
-    - ``atomic``: Commit the function's ORM writes and the step's record in one transaction. Requires the
-      PostgreSQL backend and a synchronous function.
+    - ``atomic``: Commit the function's ORM writes and the step's record in one transaction. Requires a
+      synchronous function.
     - ``ignore_args``: The parameters that are not compared between runs. A recorded call is
       replayed whatever their values are.
     - ``timeout``: Seconds or a timedelta after which an attempt is interrupted and raises ``StepTimeout``.

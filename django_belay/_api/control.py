@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar
+from typing import TypeVar, cast
+
+from django.utils.functional import SimpleLazyObject
 
 from django_belay import conf
 from django_belay._api import legacy
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
 from django_belay.contract import payloads
-from django_belay.contract.actions import Action, Cancel, Erase, Retry
-from django_belay.contract.error_entry import storable_entry
+from django_belay.contract.actions import Action, Cancel, Erase
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.validation import check_number
@@ -23,21 +24,20 @@ from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.messages import send_once
-from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound
-from django_belay.records.messages import Inbox, has_continued, read_inherited_value
+from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput
+from django_belay.records.messages import read_inherited_value
 from django_belay.records.reserved import (
-    CANCEL_SIGNAL,
     HIDDEN_SIGNALS,
     INBOX_SCOPE,
     RECEIPT_SCOPE,
     STATE_SIGNAL,
 )
-from django_belay.records.shared_budget import shares_budget
-from django_belay.storage.base import Controlled, Storage
+from django_belay.storage.base import Controlled, writes
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
 
+R = TypeVar("R")
 T = TypeVar("T")
 
 
@@ -48,27 +48,14 @@ def get_row(job_id: int) -> Job:
 
 def follow(job: Job) -> Job:
     """Return a job's latest continuation, or the job itself if it has not continued."""
-    if not has_continued(job):
-        return job
-    latest = storage_for_client().storage.find_last_job(Inbox.of(job))
-    if latest is None or has_continued(latest):  # The last job was pruned or erased.
-        raise JobNotFound(job.id)
-    return latest
-
-
-def find_latest(job_id: int) -> Job | None:
-    """Like ``follow()``, but take an ID, and return ``None`` if the job or its continuation is gone."""
-    try:
-        return follow(get_row(job_id))
-    except JobNotFound:
-        return None
+    return writes.follow(storage_for_client().storage, job)
 
 
 def get_published(job_id: int) -> JSON:
     """Return the latest value that a job or its continuations published, or ``None``."""
-    if (job := find_latest(job_id)) is None:
-        return None
     storage = storage_for_client().storage
+    if (job := writes.find_latest(storage, check_id(job_id))) is None:
+        return None
     signal = storage.find_signal([job_scope(job.id)], STATE_SIGNAL) or read_inherited_value(job)
     return None if signal is None else signal.payload
 
@@ -89,33 +76,19 @@ def get_events(job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]
 def apply(action: Action, job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Validate an action and apply it to a job, now or after the commit. Raise ``JobNotFound`` if it is gone."""
     action = action.clean()
-    check_id(job_id)
-
-    def work() -> Controlled:
-        result = run(action, [job_id])[0]
-        if result.state is None:
-            raise JobNotFound(job_id)
-        while isinstance(action, Cancel) and result.state == "succeeded":
-            if (latest := follow(get_row(result.job_id))).id == result.job_id:
-                break
-            result = run(action, [latest.id])[0]
-        return result
-
-    return after_commit(work, description=f"{action.verb} job {job_id}", join=join)
+    write = writes.Control(check_id(job_id), action)
+    return submit(write, lambda results: follow_up(action, results)[0], join=join)
 
 
 def run(action: Action, job_ids: Sequence[int]) -> list[Controlled]:
-    """Apply a validated action immediately. Outcome signals are sent once a cancellation has committed."""
-    storage, now = storage_for_client().storage, _now()
-    if isinstance(action, Retry) and action.include_children:
-        return [_reject_unshared(storage, pk) or storage.control(action, [pk], now=now)[0] for pk in job_ids]
-    results = storage.control(action, job_ids, now=now)
+    """Apply a validated action immediately."""
+    return follow_up(action, writes.control(storage_for_client().storage, action, job_ids, _now()))
+
+
+def follow_up(action: Action, results: list[Controlled]) -> list[Controlled]:
+    """Do the part of an action that needs Django. Outcome signals are sent once a cancellation has committed."""
     if isinstance(action, Erase):
         legacy.erase_reasons(result.job_id for result in results if result.done)
-    if isinstance(action, Cancel) and action.reason != Cancel().clean().reason:
-        reason = storable_entry({"reason": action.reason})
-        for job_id in (result.job_id for result in results if result.requested):
-            storage.write_signal(job_scope(job_id), CANCEL_SIGNAL, reason, now=now)
     ids = [result.job_id for result in results if result.done and result.state == "cancelled"]
     if isinstance(action, Cancel) and ids and has_outcome_receivers():
         try:
@@ -125,23 +98,13 @@ def run(action: Action, job_ids: Sequence[int]) -> list[Controlled]:
     return results
 
 
-def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:
-    """Return a result that rejects extending a job's budget to children that it does not track."""
-    try:
-        job = storage.get_job(job_id)
-    except JobNotFound:
-        return Controlled.missing(job_id)
-    reason = "enqueued without include_children"
-    return None if shares_budget(job) else Controlled(job_id=job_id, state=job.state, reason=reason)
-
-
 def signal(
     target: int | str, name: str, payload: JSON = None, *, join: bool = False
 ) -> list[int] | Deferred[list[int]]:
     """Send a signal, wake the jobs that are waiting for it, and return their IDs.
 
-    Inside ``atomic()``, the jobs are woken after the commit and a ``Deferred`` is returned. PostgreSQL
-    stores the signal as part of the transaction, while the journal backend stores it after the commit.
+    Inside ``atomic()``, the signal is part of the transaction. The jobs are woken after the commit, and a
+    ``Deferred`` is returned.
 
     Args:
         target: A job ID, which leads to the job's latest continuation, or a scope, which is
@@ -170,16 +133,8 @@ def clear_signal(target: int | str, name: str) -> bool | Deferred[bool]:
     Use the name ``$steer`` to withdraw a ``steer()`` payload. Inside ``atomic()``, PostgreSQL deletes the
     signal in the transaction. The journal backend deletes it after the commit and returns a ``Deferred``.
     """
-    scope = _resolve_scope(target)
-    _check_key("name", name)
-
-    def clear() -> bool:
-        latest = None if isinstance(target, str) else find_latest(target)
-        return storage_for_client().storage.clear_signal(job_scope(latest.id) if latest else scope, name)
-
-    if storage_for_client().storage.capabilities.transactional_enqueue:
-        return clear()
-    return after_commit(clear, description=f"clearing signal {name!r}", run_first=True)
+    _resolve_scope(target)
+    return submit(writes.ClearSignal(target, _check_key("name", name)), bool)
 
 
 def signals(target: int | str) -> list[Signal]:
@@ -204,71 +159,76 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
         raise InvalidInput(f"{scope!r} is reserved for messages.", path="scope")
     _check_key("name", name)
     check_payload(payload)
+    write = writes.PutSignal(target, name, payload)
     attempt = current_attempt.get() or join_submitter()
     if attempt is None or not attempt.accepts_calls or is_handling_interrupt():
-        return _write_signal(target, name, payload, join=join)
+        return _write_signal(write, join=join)
     return send_once(
         attempt,
         f"a call of signal() for {name!r}",
         f"signal-{fingerprint([scope, name, payload])[:12]}",
-        lambda _key: _write_signal(target, name, payload, join=join),
+        lambda _key: _write_signal(write, join=join),
         lambda _key: [] if join else after_commit(list[int], description=f"skipping signal {name!r}"),
     )
 
 
-def _write_signal(
-    target: int | str, name: str, payload: JSON, *, join: bool
-) -> list[int] | Deferred[list[int]]:
-    def write(operation: Callable[..., T]) -> T:
-        nonlocal target
-        while True:
-            try:
-                to_job = not isinstance(target, str)
-                return operation(_resolve_scope(target), name, payload, to_job=to_job, now=_now())
-            except JobNotFound:  # The job may have continued.
-                if isinstance(target, str) or (latest := follow(get_row(target))).id == target:
-                    raise
-                target = latest.id
-
-    def put() -> list[int]:
-        return write(storage_for_client().storage.put_signal)
-
+def _write_signal(write: writes.PutSignal, *, join: bool) -> list[int] | Deferred[list[int]]:
     client = storage_for_client()
-    if not client.storage.capabilities.transactional_enqueue:
-        return after_commit(put, description=f"sending signal {name!r}", join=join, run_first=True)
-    if join or not client.session.is_in_callers_transaction():
-        return put()
-    write(client.storage.write_signal)
-    return Deferred.until_commit(
-        lambda: storage_for_client().storage.wake_awaiting(_resolve_scope(target), name, now=_now()),
-        using=client.session.alias,
-        description=f"waking the jobs that wait for signal {name!r}",
+    if join or not is_joined():
+        return submit(write, list, join=join)
+    scope, _ = write.store(client.storage, client.storage.write_signal, _now())
+    return after_commit(
+        lambda: storage_for_client().storage.wake_awaiting(scope, write.name, now=_now()),
+        description=f"waking the jobs that wait for signal {write.name!r}",
     )
+
+
+def is_joined() -> bool:
+    """Return whether the caller has a transaction open on the database that stores the jobs."""
+    client = storage_for_client()
+    return client.storage.capabilities.transactional_enqueue and client.session.is_in_callers_transaction()
 
 
 def check_payload(payload: JSON) -> None:
     payloads.check_payload(payload, conf.get())
 
 
-def after_commit(
-    work: Callable[[], T], *, description: str, join: bool = False, run_first: bool = False
-) -> T | Deferred[T]:
-    """Run ``work`` now, or defer it until commit if the caller has an open transaction.
+def submit(write: writes.BaseWrite[R], then: Callable[[R], T], *, join: bool = False) -> T | Deferred[T]:
+    """Make a write, and return what ``then`` returns for its result.
 
-    ``join`` runs it inside that transaction instead. ``run_first`` defers it with a ``JoiningDeferred``.
+    Inside ``atomic()``, a write that does not join the transaction returns a ``Deferred``. Outside it, a write
+    that is left in the journal's outbox returns a lazy object, which waits for the result when it is used.
     """
     client = storage_for_client()
-    if not client.session.is_in_callers_transaction():
+    in_transaction = client.session.is_in_callers_transaction()
+
+    def work() -> T:
+        return then(write.run(storage_for_client().storage, _now()))
+
+    if (join or write.joins) and is_joined():
         return work()
-    if join and client.storage.capabilities.transactional_enqueue:
-        return work()
-    if join:
+    if join and in_transaction:
         raise ConfigurationError(
-            f"Cannot use join=True when {description} because the journal backend cannot join a database "
+            f"Cannot use join=True when {write} because the journal backend cannot join a database "
             "transaction. Omit join to run the operation after the commit."
         )
+    if not (client.outbox and (posted := client.outbox.post(write, then, now=_now()))):
+        return after_commit(work, description=str(write), run_first=write.joins)
+    if in_transaction:
+        return posted
+    return posted.get() if posted.is_done else cast(T, SimpleLazyObject(posted.get))
+
+
+def after_commit(work: Callable[[], T], *, description: str, run_first: bool = False) -> T | Deferred[T]:
+    """Run ``work`` now, or after the commit if the caller has an open transaction.
+
+    ``run_first`` defers it with a ``JoiningDeferred``.
+    """
+    session = storage_for_client().session
+    if not session.is_in_callers_transaction():
+        return work()
     deferred = JoiningDeferred if run_first else Deferred
-    return deferred.until_commit(work, using=client.session.alias, description=description)
+    return deferred.until_commit(work, using=session.alias, description=description)
 
 
 def check_id(job_id: int) -> int:

@@ -35,7 +35,8 @@ from django_belay.records.debounce import is_next
 from django_belay.records.reserved import ENQUEUED
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.signals import job_enqueued
-from django_belay.storage.base import Inserted, NewStep
+from django_belay.storage.base import Inserted
+from django_belay.storage.base.writes import Enqueue
 
 #: Part of the unique keys of stored jobs, so it must not change.
 _KEY_SALT = "django_belay._api.replayed_enqueues"
@@ -152,9 +153,9 @@ def insert_many(
     client = storage_for_client()
     in_transaction = client.session.is_in_callers_transaction()
     effects.check_new(description, in_transaction=in_transaction and not attempt.steps.is_read_only)
-    # A duplicate would invalidate a workflow, or the IDs that the journal reserves until the commit.
-    is_immediate = client.storage.capabilities.transactional_enqueue or not in_transaction
-    if workflow_id is None and is_immediate and (prefix := _get_key_prefix(attempt, jobs, names)):
+    # A duplicate would invalidate a workflow, or the IDs that the journal reserves without an outbox.
+    can_merge = client.storage.capabilities.transactional_enqueue or client.outbox or not in_transaction
+    if workflow_id is None and can_merge and (prefix := _get_key_prefix(attempt, jobs, names)):
         insertion = _insert_with_keys(insert, jobs, prefix)
     else:
         insertion = insert(jobs)
@@ -216,15 +217,13 @@ def insert_rows(
     jobs: Sequence[NewJob],
     now: datetime,
     *,
-    workflow_id: str | None = None,
-    history: Sequence[NewStep] | None = None,
     then: Callable[[Sequence[Inserted]], None] | None = None,
+    **options: Any,
 ) -> Insertion:
     """Insert all rows or none, in the caller's transaction.
 
     Args:
-        workflow_id: Insert the rows as the members of this new workflow.
-        history: Insert the only row as a fork with these steps.
+        options: The other fields of ``Enqueue``.
         then: Called with the results once the rows are inserted, instead of sending ``job_enqueued``.
     """
     if not jobs:
@@ -241,11 +240,10 @@ def insert_rows(
         for hook in after_insert_hooks:
             hook()
 
-    insert = partial(client.insert, now=now, then=after_insert, workflow_id=workflow_id, history=history)
     if not (sources := conf.meta_sources()):
-        return insert(jobs)
+        return client.insert(Enqueue(jobs, **options), now=now, then=after_insert)
     with wrap_insert(jobs, sources) as outgoing:
-        insertion = insert(outgoing.jobs)
+        insertion = client.insert(Enqueue(outgoing.jobs, **options), now=now, then=after_insert)
         outgoing.inserted = insertion.results
     return insertion
 

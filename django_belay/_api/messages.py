@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import partial
-from typing import TypeAlias, cast
+from dataclasses import replace
+from typing import Any, TypeAlias, cast
 
 from django_belay import conf
 from django_belay._api import control, results
@@ -18,7 +17,6 @@ from django_belay.contract.state import is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import after_insert_hooks, storage_for_client
 from django_belay.db.pooling import releasing_connections
-from django_belay.deferred import Deferred
 from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.history.fingerprints import fingerprint
@@ -26,22 +24,17 @@ from django_belay.engine.durable.waits.messages import send_once
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
+from django_belay.storage.base.writes import Send, Sent, find_job
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
 Recipient: TypeAlias = NewJob | Callable[[], int | str]
 
 
-@dataclass(frozen=True, slots=True)
-class _Sent:
-    inbox: Inbox
-    message_id: str
-    is_duplicate: bool
-
-
 class Receipt:
     """The result of sending a message."""
 
-    def __init__(self, get_sent: Callable[[], _Sent]) -> None:
+    def __init__(self, message_id: str, get_sent: Callable[[], Sent]) -> None:
+        self._message_id = message_id
         self._get_sent = get_sent
 
     @property
@@ -52,7 +45,7 @@ class Receipt:
             StillDeferred: On the journal backend, the sending transaction has not committed.
         """
         storage_for_client()  # In a TestCase, this runs the deferred writes.
-        return self._get_sent().is_duplicate
+        return self._get_sent().inserted is None
 
     def reply(self, timeout: float | None = None) -> JSON:
         """Wait until the job calls ``ctx.reply()`` for the message, and return the value.
@@ -81,7 +74,7 @@ class Receipt:
                 "message. Wait after the atomic() block."
             )
         sent = self._get_sent()
-        if reply := _find_reply(sent):
+        if reply := _find_reply(sent.inbox, self._message_id):
             return reply
         job = _find_recipient(sent.inbox)
         if sent.inbox.first_id is None and job is not None and job.state == "succeeded":
@@ -89,7 +82,7 @@ class Receipt:
             job = _find_recipient(sent.inbox)
         if job is not None and not is_terminal(job.state):
             return job
-        if reply := _find_reply(sent):  # The job may have replied just before it finished.
+        if reply := _find_reply(sent.inbox, self._message_id):  # It may have replied just before it finished.
             return reply
         if job is None or job.state == "succeeded":
             raise NoRecipient("The job finished without replying to the message.")
@@ -98,23 +91,14 @@ class Receipt:
         )
 
 
-def _find_reply(sent: _Sent) -> Signal | None:
-    receipt = storage_for_client().storage.find_signal([RECEIPT_SCOPE], sent.inbox.prefix + sent.message_id)
+def _find_reply(inbox: Inbox, message_id: str) -> Signal | None:
+    receipt = storage_for_client().storage.find_signal([RECEIPT_SCOPE], inbox.prefix + message_id)
     return receipt if receipt is not None and "reply" in receipt.payload else None
 
 
 def _find_recipient(inbox: Inbox) -> Job | None:
-    return (
-        storage_for_client().storage.find_last_job(inbox) if inbox.job_id is None else find_job(inbox.job_id)
-    )
-
-
-def find_job(address: int | str) -> Job | None:
-    """Return the latest job that has a unique key, or that is or continues the job with an ID."""
     storage = storage_for_client().storage
-    if isinstance(address, str):
-        return storage.find_last_job(Inbox(address)) or storage.find_by_unique_key(address)
-    return control.find_latest(address) or storage.find_last_job(Inbox.of_id(address))
+    return storage.find_last_job(inbox) if inbox.job_id is None else find_job(storage, inbox.job_id)
 
 
 def check_address(address: int | str) -> None:
@@ -160,47 +144,42 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
         "a call of send()",
         f"send-{fingerprint([address, payload, key])[:12]}",
         lambda call: _send(to, payload, get_key(call)),
-        lambda call: Receipt(lambda: _Sent(_resolve(to)[0], digest(get_key(call)), is_duplicate=True)),
+        lambda call: _skip(_build(to, payload, get_key(call))),
     )
+
+
+def _build(to: Recipient, payload: JSON, key: str | None) -> Send:
+    target, start = (str(to.unique_key), to) if isinstance(to, NewJob) else (to(), None)
+    message_id = secrets.token_hex(16) if key is None else digest(key)
+    return Send(target, start, message_id, payload, is_keyed=key is not None)
+
+
+def _skip(write: Send) -> Receipt:
+    storage = storage_for_client().storage
+    return Receipt(write.message_id, lambda: Sent(write.find_inbox(storage, was_sent=True), None))
 
 
 def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
-    work = partial(_put, to, payload, key)
-    if storage_for_client().storage.capabilities.transactional_enqueue:
-        sent: _Sent | Deferred[_Sent] = work()
-    else:
-        sent = control.after_commit(work, description="sending a message", run_first=True)
-    return Receipt(lambda: sent.get() if isinstance(sent, Deferred) else sent)
+    client, write = storage_for_client(), _build(to, payload, key)
 
+    def follow_up(sent: Sent) -> Sent:
+        if write.start and sent.inserted:
+            send_job_enqueued([write.start], sent.inserted)
+        for hook in after_insert_hooks:
+            hook()
+        return sent
 
-def _resolve(to: Recipient) -> tuple[Inbox, Job | None]:
-    if isinstance(to, NewJob):
-        return Inbox(str(to.unique_key)), None
-    if (job := find_job(to())) is None:
-        raise NoRecipient(f"No job has the ID or unique key {to()!r:.120}.")
-    return Inbox.of(job), job
-
-
-def _put(to: Recipient, payload: JSON, key: str | None) -> _Sent:
-    client, now = storage_for_client(), conf.clock().now()
-    storage, message_id = client.storage, secrets.token_hex(16) if key is None else digest(key)
-    inbox, job = _resolve(to)
-    if job is not None and is_terminal(job.state):
-        if storage.find_signal([RECEIPT_SCOPE], inbox.prefix + message_id) is None:
-            raise NoRecipient(f"Job {job.id} cannot receive a message because it has finished.")
-        return _Sent(inbox, message_id, is_duplicate=True)
-    start = to if isinstance(to, NewJob) else None
-    wake = not (storage.capabilities.transactional_enqueue and client.session.is_in_callers_transaction())
-    inserted = storage.put_message(
-        inbox, message_id, payload, is_keyed=key is not None, start=start, wake=wake, now=now
-    )
-    if not wake:
+    if control.is_joined():
+        sent = write.run(client.storage, conf.clock().now(), wake=False)
         control.after_commit(
-            lambda: storage.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=conf.clock().now()),
+            lambda: client.storage.put_signal(sent.inbox.scope, MESSAGE_SIGNAL, None, now=conf.clock().now()),
             description="waking the recipient of a message",
         )
-    if start and inserted:
-        send_job_enqueued([start], inserted)
-    for hook in after_insert_hooks:
-        hook()
-    return _Sent(inbox, message_id, is_duplicate=inserted is None)
+        follow_up(sent)
+        return Receipt(write.message_id, lambda: sent)
+    result: Any = control.submit(write, follow_up)
+    if not client.session.is_in_callers_transaction():
+        return Receipt(write.message_id, lambda: result)
+    if callable(to):
+        result.replace(lambda: control.submit(replace(write, target=to()), follow_up))
+    return Receipt(write.message_id, result.get)

@@ -11,7 +11,7 @@ from django_belay._api.extension_jobs import find_extension
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
-from django_belay.contract.settlement import DOOMED
+from django_belay.contract.settlement import is_doomed
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.db.step_transactions import watch_transactions
@@ -108,7 +108,7 @@ def _find_doomed(storage: Storage, finished: Sequence[Job]) -> list[Job]:
     times = {job.finished_at for job in finished}
     for workflow_id in {job.workflow_id for job in finished if job.workflow_id is not None}:
         cancelled = storage.list_jobs(JobFilter(workflow_id=workflow_id, states=["cancelled"]), limit=_ALL)
-        doomed = [job for job in cancelled if job.finished_at in times and _is_doomed(job)]
+        doomed = [job for job in cancelled if job.finished_at in times and is_doomed(job)]
         if not doomed:
             continue
         failed = storage.list_jobs(JobFilter(workflow_id=workflow_id, states=["failed"]), limit=_ALL)
@@ -122,10 +122,3 @@ def _find_doomed(storage: Storage, finished: Sequence[Job]) -> list[Job]:
         finished = [dependent for job in finished for dependent in dependents.pop(job.id, ())]
         result += finished
     return result
-
-
-def _is_doomed(job: Job) -> bool:
-    match job.errors:
-        case [*_, {"reason": str(reason)}]:
-            return reason == DOOMED
-    return False

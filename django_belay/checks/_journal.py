@@ -5,15 +5,20 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from django.conf import settings
 from django.core import checks
-from django.db import connections
+from django.db import DatabaseError, connections
+from django.utils.connection import ConnectionDoesNotExist
 
-from django_belay import conf
+from django_belay import conf, steps
+from django_belay._compat.django import is_test_run
 from django_belay.conf import _default_journal
 from django_belay.db.journal_connection import auto_serve_blocker
+from django_belay.db.outbox import table
+from django_belay.db.outbox.steps import NEEDS_OUTBOX
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.filesystem import check_store_path
 from django_belay.storage.journal.rpc.peer_credentials import ROOT, is_trusted
@@ -41,6 +46,12 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
             hint='Remove the option, or set it to "sync".',
             id="belay.W006",
         )
+    if any(step.atomic for step in steps.definitions) and not is_test_run() and _lacks_outbox(journal):
+        yield checks.Warning(
+            f"Steps with atomic=True will fail because the database {journal.transaction_alias!r} has no outbox.",
+            hint=NEEDS_OUTBOX,
+            id="belay.W033",
+        )
     reason = auto_serve_blocker(journal)
     if journal.auto_serve and not journal.dedicated_owner and reason is not None:
         yield checks.Warning(
@@ -52,13 +63,14 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
 
 
 def check_deployment(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
-    """Warn that enqueueing is not atomic, and about a default journal on a file system that may lose jobs."""
-    yield checks.Warning(
-        f"Jobs enqueued inside atomic() on {journal.transaction_alias!r} are written to the journal after "
-        "the commit. If the process crashes in between, the data is committed but the jobs are lost.",
-        hint="Schedule a job that enqueues missing jobs, use the PostgreSQL backend, or silence this check.",
-        id="belay.W008",
-    )
+    """Warn about a missing outbox, and about a default journal on a file system that may lose jobs."""
+    if _lacks_outbox(journal):
+        yield checks.Warning(
+            f"The database {journal.transaction_alias!r} has no outbox, so jobs enqueued inside atomic() are lost "
+            "if the process crashes just after the commit, and requests wait while the journal is opened.",
+            hint=NEEDS_OUTBOX,
+            id="belay.W008",
+        )
     error = _default_journal.durability_error(journal.directory) if is_default else None
     if error is None or error.refusal not in ("filesystem_not_durable", "filesystem_not_validated"):
         return
@@ -75,6 +87,12 @@ def check_deployment(journal: conf.JournalOptions, *, is_default: bool) -> Itera
         'BELAY["STORAGE"]. If the location is durable, silence this check.',
         id="belay.W016",
     )
+
+
+def _lacks_outbox(journal: conf.JournalOptions) -> bool:
+    with suppress(DatabaseError, ConnectionDoesNotExist):
+        return journal.profile == "strict" or not table.exists(journal.transaction_alias)
+    return False
 
 
 def _check_directory(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:

@@ -11,15 +11,22 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
 from importlib import import_module
-from typing import Any, Protocol, TypeAlias
+from threading import Event
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from django_belay import conf
 from django_belay._compat.django import is_test_run
-from django_belay.contract.job import NewJob
 from django_belay.db.transactions import CallersTransaction as CallersTransaction
 from django_belay.deferred import Deferred
-from django_belay.storage.base import Inserted, NewStep, Storage
+from django_belay.storage.base import Inserted, Storage
 from django_belay.storage.base.rollups import RollupStore
+from django_belay.storage.base.writes import Enqueue
+
+if TYPE_CHECKING:
+    from django_belay.db.outbox.client import Outbox
+
+#: Set at the first HTTP request. From then on, the writes of this process never wait for a journal owner.
+serves_requests = Event()
 
 #: Called after each enqueue's insert. While there are any, the journal does not wait for the commit.
 after_insert_hooks: list[Callable[[], object]] = []
@@ -32,8 +39,8 @@ InsertCallback: TypeAlias = Callable[[Sequence[Inserted]], object]
 class Insertion:
     """The results of an insert, in the same order as the jobs.
 
-    ``deferred`` is set if the insert waits for the caller's commit. Until then, the results have reserved
-    ids and ``duplicate=None``. The list is updated in place after the commit.
+    ``deferred`` is set if the insert waits for the caller's commit or for the journal owner. Until then, the
+    results have reserved IDs and ``duplicate=None``. The list is updated in place.
 
     ``workflow_id`` is set if an earlier run of the calling job inserted the jobs as that workflow.
 
@@ -44,6 +51,11 @@ class Insertion:
     deferred: Deferred[list[Inserted]] | None = None
     workflow_id: str | None = None
     is_debounced: bool = False
+
+    def wait(self) -> None:
+        """If the jobs are committed to the outbox and may be duplicates, wait for the journal to decide."""
+        if self.deferred and self.deferred.is_delayed and self.results[-1].duplicate is None:
+            self.deferred.get()
 
 
 class ClientStorage(Protocol):
@@ -57,21 +69,15 @@ class ClientStorage(Protocol):
         """The caller's transaction that enqueueing joins, or whose commit it waits for."""
         ...
 
-    def insert(
-        self,
-        jobs: Sequence[NewJob],
-        *,
-        now: datetime,
-        then: InsertCallback,
-        workflow_id: str | None,
-        history: Sequence[NewStep] | None,
-    ) -> Insertion:
+    @property
+    def outbox(self) -> Outbox | None:
+        """The journal's outbox, if the settings allow one. Its table may not exist yet."""
+        ...
+
+    def insert(self, write: Enqueue, *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs atomically. If the caller's transaction rolls back, none is inserted.
 
-        Args:
-            workflow_id: Insert the jobs as the members of this new workflow.
-            history: Insert the only job as a fork with these steps. It gets a ``started_at``, because
-                workers do not read the history of a job's first run.
+        A fork gets a ``started_at``, because workers do not read the history of a job's first run.
 
         Raises:
             InvalidWorkflow: The workflow id or a member's unique key is in use. An insert that waits for

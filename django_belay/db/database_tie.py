@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 from contextlib import closing, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 
 from django_belay import conf
+from django_belay.conf import _default_journal
 from django_belay.contract.actions import Cancel
 from django_belay.contract.state import INCOMPLETE
 from django_belay.exceptions import Unavailable
@@ -23,6 +25,14 @@ from django_belay.storage.base import JobFilter, Storage
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 
 _UNFINISHED = JobFilter(states=INCOMPLETE)
+
+
+@lru_cache(maxsize=1)
+def database_tie() -> DatabaseTie | None:
+    config = conf.get()
+    directory = config.journal.directory if config.journal else ""
+    database = _default_journal.database_of(directory, is_default=config.is_default_journal)
+    return DatabaseTie(directory, database) if database else None
 
 
 class DatabaseTie:

@@ -1,43 +1,48 @@
 """Connects the journal backend to Django's transactions.
 
-The journal cannot take part in a database transaction. Inside ``atomic()``, job ids are reserved immediately
-and the jobs are inserted after the commit. If the process crashes between the commit and the insert, the jobs
-are lost.
+Writes go through the outbox (see :mod:`django_belay.db.outbox`). Without one, job IDs are reserved inside
+``atomic()`` and the jobs are inserted after the commit, so a crash between the two loses them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import os
+import time
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from datetime import datetime
-from functools import lru_cache
+from functools import cache
 from pathlib import Path
 from typing import Any, Self, cast
 
 from django.core.signals import setting_changed
 
 from django_belay import conf, db
-from django_belay.conf import _default_journal
-from django_belay.contract.job import NewJob
+from django_belay.contract.actions import Cancel, Unfreeze
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import InsertCallback, Insertion, journal_connection
-from django_belay.db.database_tie import DatabaseTie, TiedStore
+from django_belay.db.database_tie import TiedStore, database_tie
+from django_belay.db.outbox import table
+from django_belay.db.outbox.client import Outbox
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
-from django_belay.exceptions import ConfigurationError
-from django_belay.records.debounce import is_next
-from django_belay.storage.base import Inserted, NewStep, Storage
+from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
+from django_belay.records.reserved import RESTORED_SCOPE
+from django_belay.storage.base import Inserted, JobFilter, Storage
+from django_belay.storage.base.writes import Enqueue
 from django_belay.storage.journal.rollups import JournalRollups
-from django_belay.storage.journal.rpc.client import check_fork_size, check_workflow_size
+from django_belay.storage.journal.rpc.frames import TooMuch
+from django_belay.storage.journal.store.ids import first_id_at
+from django_belay.storage.journal.store.outbox import Entry
 from django_belay.storage.journal.store.store import JournalOperations
 
+#: The journal stores the results of an enqueue in one record.
+_MAX_JOBS_PER_WRITE = 50_000
+
 _stores: list[JournalOperations] = []
-
-
-class _DeferredInsert(JoiningDeferred[list[Inserted]]):
-    """An insert that runs after the commit, and the job ids reserved for it."""
-
-    job_ids: frozenset[int] = frozenset()
+_outboxes: list[Outbox] = []
+os.register_at_fork(after_in_child=_outboxes.clear)
 
 
 class JournalClient:
@@ -50,60 +55,48 @@ class JournalClient:
     def storage(self) -> JournalOperations:
         return _shared_store()
 
-    def insert(
-        self,
-        jobs: Sequence[NewJob],
-        *,
-        now: datetime,
-        then: InsertCallback,
-        workflow_id: str | None,
-        history: Sequence[NewStep] | None,
-    ) -> Insertion:
+    @property
+    def outbox(self) -> Outbox | None:
+        # The strict profile cannot store a cursor.
+        if not _outboxes and _options().profile != "strict" and table.is_supported(self.session.alias):
+            _outboxes.append(Outbox(_options(), _shared_store()))
+        return _outboxes[0] if _outboxes and not self.session.count_test_blocks() else None
+
+    def insert(self, write: Enqueue, *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs now, or after the commit if the caller has a transaction open."""
         check_database()
+        outbox = None if db.after_insert_hooks else self.outbox
+        if outbox and outbox.find_chain() and (insertion := _post_jobs(outbox, write, now, then)):
+            return insertion
         in_transaction = self.session.is_in_callers_transaction()
-        if history is not None:
-            check_fork_size(jobs[0], history, now=now)
-        elif workflow_id is not None:
-            if in_transaction:  # Fail now rather than after the commit.
-                check_workflow_size(jobs, workflow_id=workflow_id, now=now)
-                if self.storage.workflow_states(workflow_id):
-                    raise duplicate_workflow_error(workflow_id)
-        elif not in_transaction:
-            results = self.storage.insert_jobs(jobs, now=now)
-            then(results)
+        if write.history is None and write.workflow_id is None and not in_transaction:
+            then(results := self.storage.insert_jobs(write.jobs, now=now))
             return Insertion(results)
 
-        ids = self.storage.reserve_ids(len(jobs), now=now)
-        is_debounced = any(is_next(job.unique_key) for job in jobs)
-        results = [
-            Inserted(job_id=job_id, state=job.state, duplicate=None)
-            for job_id, job in zip(ids, jobs, strict=True)
-        ]
+        write = replace(write, ids=self.storage.reserve_ids(len(write.jobs), now=now))
+        results = write.list_results(duplicate=None)
+        if (
+            write.history is not None or write.workflow_id is not None
+        ):  # Fail now rather than after the commit.
+            table.encode(Entry("", 0, write))
+            if in_transaction and write.workflow_id and self.storage.workflow_states(write.workflow_id):
+                raise duplicate_workflow_error(write.workflow_id)
 
         def work() -> list[Inserted]:
-            if history is not None:
-                results[0] = self.storage.insert_fork(jobs[0], ids[0], history, now=now)
-            elif workflow_id is not None:
-                results[:] = self.storage.insert_members(jobs, ids, workflow_id=workflow_id, now=now)
-            else:
-                # The delay of a debounced job starts at the commit.
-                at = conf.clock().now() if is_debounced else now
-                results[:] = self.storage.insert_reserved(jobs, ids, now=at)
+            # The delay of a debounced job starts at the commit.
+            results[:] = write.run(self.storage, conf.clock().now() if write.is_debounced else now)
             then(results)
             return results
 
         if db.after_insert_hooks or not in_transaction:
             return Insertion(work())
-        description = f"forking {jobs[0].kind}" if history is not None else _describe(jobs, workflow_id)
-        deferred = _DeferredInsert.until_commit(work, using=self.session.alias, description=description)
-        deferred.job_ids = frozenset(ids)
-        return Insertion(results, deferred, is_debounced=is_debounced)
+        deferred = JoiningDeferred.until_commit(work, using=self.session.alias, description=str(write))
+        deferred.job_ids = frozenset(write.ids)
+        return Insertion(results, deferred, is_debounced=write.is_debounced)
 
     def is_uncommitted(self, job_id: int) -> bool:
         """Return whether the job's insert is waiting for the caller's commit."""
-        pending = list_pending_writes(self.session.connection)
-        return any(isinstance(write, _DeferredInsert) and job_id in write.job_ids for write in pending)
+        return any(job_id in write.job_ids for write in list_pending_writes(self.session.connection))
 
     def is_test_only(self, job_id: int) -> bool:
         return False
@@ -120,10 +113,43 @@ class JournalClient:
         return self
 
 
-def _describe(jobs: Sequence[NewJob], workflow_id: str | None) -> str:
-    if workflow_id is not None:
-        return f"enqueueing workflow {workflow_id!r}"
-    return f"enqueueing {jobs[0].kind}" if len(jobs) == 1 else f"enqueueing {len(jobs):,} jobs"
+def _post_jobs(outbox: Outbox, write: Enqueue, now: datetime, then: InsertCallback) -> Insertion | None:
+    """Enqueue jobs through the outbox, in parts if they are too many. Return ``None`` if it cannot be used."""
+    total = len(write.jobs)
+    first = outbox.journal.take_ids(first_id_at(time.time_ns() // 10**6), total)
+    write = replace(write, ids=range(first, first + total))
+    results, announce = write.list_results(duplicate=None), cache(lambda: then(results))
+
+    def post(start: int, end: int) -> JoiningDeferred[list[Inserted]] | None:
+        part = replace(write, jobs=write.jobs[start:end], ids=write.ids[start:end])
+
+        def finish(inserted: list[Inserted] | None) -> list[Inserted]:
+            results[start:end] = inserted or part.list_results(duplicate=False)
+            if end == total:
+                announce()
+            return results
+
+        def delay() -> None:
+            finish(results[start:end] if any(job.unique_key for job in write.jobs) else None)
+
+        try:
+            if end - start <= _MAX_JOBS_PER_WRITE or write.workflow_id:
+                if (posted := outbox.post(part, finish, now=now, on_delay=delay)) is None and start:
+                    raise Unavailable("The database stopped accepting writes to the outbox.")
+                return posted
+        except TooMuch:
+            if end - start == 1 or write.workflow_id:
+                raise
+        except StorageError as error:
+            if start:
+                error.args = (f"Only the first {start:,} of the jobs were enqueued. {error}",)
+            raise
+        return post(start, half := (start + end) // 2) and post(half, end)
+
+    if (deferred := post(0, total)) is None or deferred.is_done:
+        return Insertion(results) if deferred else None
+    deferred.job_ids = frozenset(write.ids)
+    return Insertion(results, deferred, is_debounced=write.is_debounced)
 
 
 def storage_for_client() -> JournalClient:
@@ -145,6 +171,7 @@ def storage_for_supervisor() -> Iterator[Storage]:
     with closing(journal_connection.SupervisedStore(_options())) as store:
         if tie := database_tie():
             tie.check(cast(Storage, store))
+        journal_connection.catch_up(store)  # Notice a restored database before any job is claimed.
         yield cast(Storage, store)
 
 
@@ -155,22 +182,22 @@ def check_database() -> None:
 
 
 def adopt_database(*, discard_jobs: bool) -> int:
-    """Tie the default journal to the current database, and return the number of jobs cancelled."""
-    tie: DatabaseTie | None = db.journal_provider().database_tie()
-    if tie is None:
-        raise ConfigurationError(
-            'The storage in BELAY["STORAGE"] is not tied to a database, so it can be used without adopting one. '
-            "Only the default journal of a SQLite project needs this command."
-        )
-    return tie.adopt(_shared_store(), discard_jobs=discard_jobs)
-
-
-@lru_cache(maxsize=1)
-def database_tie() -> DatabaseTie | None:
-    config = conf.get()
-    directory = config.journal.directory if config.journal else ""
-    database = _default_journal.database_of(directory, is_default=config.is_default_journal)
-    return DatabaseTie(directory, database) if database else None
+    """Cancel or release the jobs that are newer than the database, and return the number cancelled."""
+    if conf.get().journal is None:
+        raise ConfigurationError("Only the journal backend needs to adopt a database.")
+    client = db.storage_for_client()
+    storage, tie = client.storage, db.journal_provider().database_tie()
+    if client.outbox:
+        client.outbox.deliver(_shared_store())
+    cancelled: int = tie.adopt(storage, discard_jobs=discard_jobs) if tie else 0
+    action = Cancel(reason="the database was restored") if discard_jobs else Unfreeze()
+    marked = [int(signal.name) for signal in storage.list_signals(RESTORED_SCOPE)]
+    frozen = storage.list_jobs(JobFilter(ids=marked, states=["paused", "held"]), limit=len(marked))
+    if frozen:
+        storage.control(action, [job.id for job in frozen], now=conf.clock().now())
+    for job_id in marked:
+        storage.clear_signal(RESTORED_SCOPE, str(job_id))
+    return cancelled + (len(frozen) if discard_jobs else 0)
 
 
 def rollup_store(_storage: Storage) -> JournalRollups:
@@ -205,6 +232,8 @@ def _clear_caches(*, setting: str, **_: Any) -> None:
     if setting not in ("BELAY", "DATABASES"):
         return
     database_tie.cache_clear()
+    while _outboxes:
+        _outboxes.pop().close()
     while _stores:
         _stores.pop().close()
 

@@ -20,10 +20,13 @@ from typing import Any, Final
 
 from django.conf import ENVIRONMENT_VARIABLE
 
-from django_belay import conf
+from django_belay import conf, db
+from django_belay.contract.job import Job
+from django_belay.db.outbox.relay import Relay
+from django_belay.db.outbox.steps import atomic_step
 from django_belay.engine.disk_space import wait_for_disk_space
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, child_environment
-from django_belay.exceptions import JournalError, JournalLocked, Unavailable
+from django_belay.exceptions import JobNotFound, JournalError, JournalLocked, Unavailable
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
@@ -62,6 +65,7 @@ def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = N
         lease_ttl=timedelta(seconds=config.lease_ttl_s),
         idle_exit_s=idle_exit_s,
         index=start_index,
+        relay=None if options.profile == "strict" else partial(Relay, alias=options.transaction_alias),
         max_state_bytes=options.max_state_bytes,
         max_history_bytes=options.max_history_bytes,
         read_budgets=options.read_budgets,
@@ -154,9 +158,16 @@ def remote_store(
         start = partial(start_detached, options)
     connector = Connector(directory, start=start, after_s=after_s, is_dedicated=options.dedicated_owner)
     write_settings = WriteSettings(durability=options.durability, profile=options.profile)
-    return _WaitingStore(
+    return _DjangoStore(
         connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
     )
+
+
+def running_owner(options: conf.JournalOptions, timeout_s: float) -> RemoteStore:
+    """Return a client that raises ``Unavailable`` at once if no owner is serving the journal."""
+    connector = Connector(journal_directory(options), start=None)
+    write_settings = WriteSettings(durability=options.durability, profile=options.profile)
+    return _WaitingStore(lambda _: connector(0.0), timeout_s=timeout_s, write_settings=write_settings)
 
 
 class _WaitingStore(RemoteStore):
@@ -164,6 +175,24 @@ class _WaitingStore(RemoteStore):
 
     def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return wait_for_disk_space(partial(super()._call, method, *args, **kwargs))
+
+
+class _DjangoStore(_WaitingStore):
+    """A client that also uses the outbox."""
+
+    atomic_step = staticmethod(atomic_step)
+
+    def get_job(self, job_id: int) -> Job:
+        with suppress(JobNotFound):
+            return super().get_job(job_id)
+        catch_up(self)  # Another process may just have committed the job.
+        return super().get_job(job_id)
+
+
+def catch_up(store: Any) -> None:
+    """Try to deliver the committed rows of the outbox, if there is one."""
+    if conf.get().journal and (outbox := db.storage_for_client().outbox):
+        outbox.catch_up(store)
 
 
 class OnDemandStore:
@@ -177,6 +206,7 @@ class OnDemandStore:
         self._temporary_owner: Owner | None = None
         self._has_owned = False
 
+    atomic_step = staticmethod(atomic_step)
     capabilities = JournalStore.capabilities
     pinned_to = JournalStore.pinned_to  # Forwarding it would return a store that is closed later.
 
@@ -226,6 +256,7 @@ class OnDemandStore:
         self._check_store()
         with open_owner(self._journal, self._options, wait_s=LOCK_TIMEOUT_S) as owner:
             self._has_owned = True
+            catch_up(owner.storage)
             yield owner.storage
 
     def _check_store(self) -> None:
@@ -273,6 +304,11 @@ class SupervisedStore:
     def listener(self) -> Any:
         """Return a notification listener that keeps working when the journal owner changes."""
         return self._remote.listener()
+
+    def reclaim_expired(self, **arguments: Any) -> Any:
+        if self._current().find_expired(now=arguments["now"], limit=1):
+            catch_up(self)  # The next run must find the steps that the dead worker committed.
+        return self._current().reclaim_expired(**arguments)
 
     def close(self) -> None:
         """Close the connections and release ownership of the journal."""

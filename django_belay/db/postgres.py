@@ -34,8 +34,8 @@ from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError, SchemaMissing
-from django_belay.records.debounce import is_next
 from django_belay.storage.base import Inserted, NewStep, Storage
+from django_belay.storage.base.writes import Enqueue
 from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.connect import ConnectionSource
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
@@ -184,12 +184,7 @@ class DjangoSession(CallersTransaction, Transaction):
     @contextmanager
     def durable(self) -> Iterator[None]:
         """Open an outermost READ COMMITTED transaction, or raise ``ConfigurationError`` if nested."""
-        if self.is_in_callers_transaction():
-            raise ConfigurationError(
-                f"An atomic step cannot run inside an open transaction on database {self.alias!r}, because "
-                "the job's row would stay locked and its lease could not be renewed. "
-                "Remove atomic=True: a step that writes inside an atomic() block is committed with it."
-            )
+        self.reject_atomic_step()
         in_transaction = self.is_joined()
         with transaction.atomic(using=self.alias, durable=True):
             if not in_transaction:
@@ -302,20 +297,15 @@ CHUNK = 5_000
 class PostgresClient:
     """The ``ClientStorage`` implementation for PostgreSQL. Its writes join the caller's transaction."""
 
+    outbox = None
+
     def __init__(self, storage: PostgresStore, session: DjangoSession) -> None:
         self.storage = storage
         self.session = session
 
-    def insert(
-        self,
-        jobs: Sequence[NewJob],
-        *,
-        now: datetime,
-        then: InsertCallback,
-        workflow_id: str | None,
-        history: Sequence[NewStep] | None,
-    ) -> Insertion:
+    def insert(self, write: Enqueue, *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs within one transaction. If this method opened it, a retry repeats all of it."""
+        jobs, workflow_id, history = write.jobs, write.workflow_id, write.history
         if history is not None:
             inserted = atomically(self.session, lambda opened: self._insert_fork(opened, jobs, history, now))
         elif workflow_id is not None and self.session.is_joined():
@@ -330,7 +320,7 @@ class PostgresClient:
             inserted = self.storage.insert_jobs(jobs, now=now)
         else:
             inserted = atomically(self.session, lambda _: self._insert_chunks(jobs, now))
-        if any(is_next(job.unique_key) for job in jobs):
+        if write.is_debounced:
             return self._merge_calls(jobs, inserted, then)
         then(inserted)
         return Insertion(inserted)

@@ -69,6 +69,11 @@ class _Transaction:
     @property
     def storage(self) -> Storage | None:
         config, connection = conf.get(), self._connection
+        if config.journal and config.journal.transaction_alias == self.alias and connection.in_atomic_block:
+            from django_belay.db.outbox.steps import StepRecorder  # cannot be imported on Windows
+
+            recorder: Any = StepRecorder()
+            return recorder if not recorder.client.session.has_failed() and recorder.has_outbox() else None
         if config.backend != conf.POSTGRES or config.postgres.database != self.alias:
             return None
         is_doomed = connection.in_atomic_block and connection.get_rollback()

@@ -25,6 +25,7 @@ from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb, loads
 from django_belay.db import temporary_directories
 from django_belay.db.journal import JournalClient
+from django_belay.db.outbox.steps import atomic_step
 from django_belay.deferred import list_pending_writes
 from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import Inserted
@@ -38,6 +39,8 @@ from django_belay.storage.journal.store.store import JournalStore
 
 class _CopyingStore(JournalStore):
     """A store that copies payloads through JSON, as sending them to a journal owner would."""
+
+    atomic_step = staticmethod(atomic_step)
 
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         return super().insert_jobs([_copy_job(job) for job in jobs], now=now)
@@ -184,6 +187,8 @@ class _BorrowedStore:
 
 
 class _TemporaryClient(JournalClient):
+    outbox = None  # It would add queries that tests count or forbid.
+
     @property
     def storage(self) -> JournalStore:
         return _journal.store()

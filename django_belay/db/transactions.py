@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from typing import TypeVar
+
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay._compat.django import is_test_block, list_atomic_blocks
+from django_belay.exceptions import ConfigurationError
+
+T = TypeVar("T")
 
 # libpq's status of a failed transaction. A project without PostgreSQL may have no driver to import it from.
 _IN_ERROR = 3
@@ -50,3 +58,27 @@ class CallersTransaction:
         info = getattr(connection.connection, "info", None)
         is_doomed = connection.in_atomic_block and connection.get_rollback()
         return is_doomed or getattr(info, "transaction_status", None) == _IN_ERROR
+
+    def reject_atomic_step(self) -> None:
+        """Raise ``ConfigurationError`` if application code has a transaction open."""
+        if self.is_in_callers_transaction():
+            raise ConfigurationError(
+                f"An atomic step cannot run inside an open transaction on database {self.alias!r}, because it "
+                "must commit its own. Remove atomic=True: a step that writes inside an atomic() block is "
+                "committed with it."
+            )
+
+
+def call_in_thread(function: Callable[[], T]) -> Future[T]:
+    """Start a function in a new thread, which has its own database connections."""
+
+    def run() -> T:
+        try:
+            return function()
+        finally:
+            connections.close_all()
+
+    thread = ThreadPoolExecutor(1)
+    future = thread.submit(copy_context().run, run)
+    thread.shutdown(wait=False)
+    return future

@@ -19,7 +19,7 @@ from django_belay.storage.journal.files.recovery import Progress, ReadBudgets
 from django_belay.storage.journal.files.replacement import replace_store
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import SHUTDOWN_TIMEOUT_S
-from django_belay.storage.journal.store.ids import IdMap
+from django_belay.storage.journal.store.ids import first_id_at
 
 # isort: split
 import fcntl  # After the journal's files package, which explains why Windows is unsupported.
@@ -99,6 +99,4 @@ def recover_journal(
 def _skip_ids(journal: JournalDirectory, written_at_ms: int) -> None:
     """Keep the IDs of dropped jobs from being reissued, even if the machine restarted with an earlier time."""
     journal.prepare()  # Also rejects a user, such as root, whose copy the journal's owner could not read.
-    ids = IdMap()
-    ids.begin(written_at_ms, previous_limit=journal.read_id_limit() or 0, save_limit=journal.save_id_limit)
-    ids.allocate(written_at_ms + _ID_MARGIN_MS)
+    journal.take_ids(first_id_at(written_at_ms + _ID_MARGIN_MS), 1)

@@ -13,6 +13,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from django_belay import conf
+from django_belay.conf import _default_journal
 
 
 class MigrateSchema(Operation):
@@ -66,8 +67,14 @@ class MigrateSchema(Operation):
 def create_tables_without_migrations(app_config: AppConfig, using: str, **kwargs: Any) -> None:
     """Create the tables on ``pre_migrate`` if the app's migrations are disabled, as in many test setups.
 
-    Django would create them from the models, but it skips unmanaged models.
+    Django would create them from the models, but it skips unmanaged models. The journal's outbox is always
+    created here, because a project can switch to the journal after it has applied the migrations.
     """
+    journal = conf.get_for_checks().journal
+    if journal and journal.transaction_alias == using and _default_journal.is_supported():
+        from django_belay.db.outbox import table  # cannot be imported on Windows
+
+        table.create(using)
     module, _ = MigrationLoader.migrations_module(app_config.label)
     if module is None and _applies_to(connections[using], app_config.label):
         _migrate(connections[using])

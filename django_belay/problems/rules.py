@@ -347,6 +347,15 @@ def _postgres(stats: dict[str, Any]) -> Iterator[Problem]:
 
 
 def _journal(stats: dict[str, Any]) -> Iterator[Problem]:
+    if count := stats.get("restored_jobs"):
+        text = _(
+            "Jobs that are newer than the restored database are frozen (%(count)s affected). Run belay_journal "
+            "adopt with --discard-jobs to cancel them, or with --keep-jobs to run them."
+        )
+        yield Problem("restored-database", "error", text % {"count": format_number(count)})
+    if count := stats.get("rejected_writes"):
+        text = _("The journal rejected committed writes (%(count)s affected). Run belay_journal rejected.")
+        yield Problem("rejected-writes", "warning", text % {"count": format_number(count)})
     if stats["room_bytes"] < LOW_SPACE_BYTES:
         text = _("The journal will reject writes after another %(size)s. Free up disk space.")
         yield Problem("disk-space", "error", text % {"size": filesizeformat(stats["room_bytes"])})

@@ -9,9 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Step
 from django_belay.records.reserved import ANSWER, FAILED, REQUEST
-from django_belay.records.step_history import read_header
+from django_belay.records.step_history import read_header, unwrap
 
 
 def is_raw_answer(name: str, payload: JSON) -> bool:
@@ -31,3 +32,11 @@ def open_requests(steps: Sequence[Step]) -> dict[str, Step]:
         and (header := read_header(step))
         and closed.isdisjoint(header.parents)
     }
+
+
+def describe_answer(value: bytes | None) -> str:
+    """Return how a request was decided, as the end of a sentence."""
+    answer = unwrap(envelope.decode(value))
+    if answer["timed_out"]:
+        return f"timed out at {answer['at']}"
+    return f"was {'approved' if answer['approved'] else 'rejected'} by {answer['by']} at {answer['at']}"

@@ -124,6 +124,11 @@ ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job anoth
 DIVERGED_SCOPE = _scope("$diverged", "The latest divergence of a kind.")
 ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease of the alert sender.")
 CRON_SCOPE = _scope("$cron", "When schedules were edited or resumed, and Celery beat's entries and lease.")
+MERGED_SCOPE = _scope("$merged", "The job that the ID of a duplicate from the journal's outbox leads to.")
+REJECTED_SCOPE = _scope("$rejected", "A write from the outbox that the journal could not apply.")
+RESTORED_SCOPE = _scope(
+    "$restored", "A job that is newer than a restored database.", kept=Lifetime.UNFINISHED
+)
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
 CELERY_TASK = _scope("celery:<id>", "The state of a Celery task or group, and whether it was revoked.")
 

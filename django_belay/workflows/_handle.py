@@ -7,6 +7,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -22,13 +23,13 @@ from django_belay._api.results import (
     reject_wait_in_transaction,
 )
 from django_belay.contract import envelope
-from django_belay.contract.actions import Cancel, Retry
+from django_belay.contract.actions import Cancel
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import workflow_scope
-from django_belay.contract.settlement import DOOMED, Member
+from django_belay.contract.settlement import Member, is_doomed
 from django_belay.contract.state import INCOMPLETE, State, is_terminal
 from django_belay.contract.validation import check_name
-from django_belay.contract.workflow_graph import dependencies_first, retriable
+from django_belay.contract.workflow_graph import retriable
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.deferred import Deferred
@@ -36,6 +37,7 @@ from django_belay.exceptions import InvalidWorkflow, ResultTimeout, WorkflowNotF
 from django_belay.handles import JobHandle
 from django_belay.records.debounce import is_next
 from django_belay.storage.base import Controlled, MemberState
+from django_belay.storage.base.writes import CancelWorkflow, RetryWorkflow, list_members
 
 FIRST_POLL_S = 0.01
 LAST_POLL_S = 0.5
@@ -219,7 +221,7 @@ class WorkflowHandle:
 
         Running members stop at their next step. ``reason`` is recorded in the members' ``errors``.
         """
-        return self._cancel(reason, "workflow", join=join)
+        return self._cancel(reason, join=join)
 
     def retry_failed(
         self, *, cancelled: bool = False, join: bool = False
@@ -232,9 +234,7 @@ class WorkflowHandle:
         Returns:
             A ``Controlled`` for each selected member, with dependencies first.
         """
-        return control.after_commit(
-            lambda: self._retry_failed(cancelled), description=f"retrying workflow {self.id!r}", join=join
-        )
+        return control.submit(RetryWorkflow(self.id, bool(cancelled)), list, join=join)
 
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False
@@ -262,10 +262,7 @@ class WorkflowHandle:
         return states
 
     def _rows(self) -> list[Job]:
-        rows = storage_for_client().storage.workflow_jobs(self.id)
-        if not rows:
-            raise WorkflowNotFound(self.id)
-        return rows
+        return list_members(storage_for_client().storage, self.id)
 
     def _read_results(self, exclude: Collection[str] = ()) -> dict[str, JSON]:
         rows = [row for row in self._rows() if row.state == "succeeded" and row.wf_name not in exclude]
@@ -276,28 +273,11 @@ class WorkflowHandle:
         return storage_for_client().storage.has_open_member(self.id)
 
     def _cancel(
-        self, reason: str, noun: str, *, join: bool, keep: Collection[str] = ()
+        self, reason: str, *, join: bool, keep: Collection[str] = ()
     ) -> list[Controlled] | Deferred[list[Controlled]]:
         action = Cancel(reason=reason).clean()
-
-        def work() -> list[Controlled]:
-            rows = [row for row in self._rows() if row.state in action.states and row.wf_name not in keep]
-            # Cancel dependents first. Otherwise, cancelling their dependencies would release or doom them.
-            return control.run(action, dependencies_first([_member(row) for row in rows])[::-1])
-
-        return control.after_commit(work, description=f"{action.verb} {noun} {self.id!r}", join=join)
-
-    def _retry_failed(self, cancelled: bool) -> list[Controlled]:
-        rows = self._rows()
-        selected = [row for row in rows if _should_retry(row, cancelled)]
-        order = retriable([_member(row) for row in rows], {row.id for row in selected})
-        retried = control.run(Retry(), order)
-        skipped = [
-            Controlled(job_id=row.id, state=row.state, reason="depends on a member that stays cancelled")
-            for row in selected
-            if row.id not in set(order)
-        ]
-        return [*retried, *skipped]
+        write = CancelWorkflow(self.id, action, list(keep))
+        return control.submit(write, partial(control.follow_up, action), join=join)
 
     def _timeout_error(self, timeout: float | None) -> ResultTimeout:
         states = self._states()
@@ -323,7 +303,7 @@ def find_doomed_dependents(workflow_id: str, job_ids: Collection[int]) -> list[J
     rows = storage_for_client().storage.workflow_jobs(workflow_id)
     dependents: defaultdict[str | None, list[Job]] = defaultdict(list)
     for row in rows:
-        for name in row.wf_deps if row.state == "cancelled" and _is_doomed(row) else ():
+        for name in row.wf_deps if is_doomed(row) else ():
             dependents[name].append(row)
     given = set(job_ids)
     unvisited = [row for row in rows if row.id in given]
@@ -333,26 +313,4 @@ def find_doomed_dependents(workflow_id: str, job_ids: Collection[int]) -> list[J
             if row.id not in found:
                 found[row.id] = row
                 unvisited.append(row)
-    return [found[job_id] for job_id in retriable(map(_member, rows), found) if job_id not in given]
-
-
-def _member(row: Job) -> Member:
-    return Member(
-        job_id=row.id,
-        name=row.wf_name,
-        state=row.state,
-        deps=tuple(row.wf_deps),
-        ignore=tuple(row.wf_ignore),
-    )
-
-
-def _should_retry(row: Job, cancelled: bool) -> bool:
-    if row.state == "failed":
-        return True
-    return row.state == "cancelled" and (cancelled or _is_doomed(row))
-
-
-def _is_doomed(row: Job) -> bool:
-    """Return whether the job was cancelled automatically because a dependency did not succeed."""
-    last = row.errors[-1] if isinstance(row.errors, list) and row.errors else None
-    return isinstance(last, dict) and last.get("reason") == DOOMED
+    return [found[job_id] for job_id in retriable(map(Member.of, rows), found) if job_id not in given]

@@ -213,12 +213,11 @@ def test_process_that_holds_the_lock_is_waited_for(
 
 
 def test_dropped_job_id_is_not_reissued_if_the_clock_goes_back(journal: JournalDirectory) -> None:
-    stale_limit = journal.read_id_limit()
-    assert stale_limit is not None
+    stale_limit = (journal.run / "ids").read_bytes()
     with Owner.open(journal, OPTIONS, now=now()) as owner:
         dropped = max(insert(owner.storage) for _ in range(2))
     damage(journal)
-    journal.save_id_limit(stale_limit)  # The file isn't synced.
+    (journal.run / "ids").write_bytes(stale_limit)  # The file isn't synced.
     run(*REPLACE)
     earlier = now() - timedelta(hours=1)
     with Owner.open(journal, OPTIONS, now=earlier) as owner:

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, TypeVar
 from uuid import UUID
-
-from django.db import connections
 
 from django_belay import conf
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
 from django_belay.db import CallersTransaction, storage_for_client
+from django_belay.db.transactions import call_in_thread
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.outage import retry_during_outage
 from django_belay.exceptions import JobNotFound
@@ -96,21 +94,6 @@ def call_with_usable_connection(function: Callable[[], T]) -> T:
         if not caller.has_failed() or caller.count_test_blocks():
             return function()
     return call_in_thread(function).result()
-
-
-def call_in_thread(function: Callable[[], T]) -> Future[T]:
-    """Start a function in a new thread, which has its own database connections."""
-
-    def run() -> T:
-        try:
-            return function()
-        finally:
-            connections.close_all()
-
-    thread = ThreadPoolExecutor(1)
-    future = thread.submit(copy_context().run, run)
-    thread.shutdown(wait=False)
-    return future
 
 
 def get_callers_transaction() -> CallersTransaction:

@@ -20,7 +20,6 @@ from django_belay.contract.error_entry import TEXT_BYTES
 from django_belay.contract.job import NewJob
 from django_belay.contrib.celery import _compat, unique_key
 from django_belay.contrib.celery.current import (
-    call_in_thread,
     call_with_usable_connection,
     current_task_run,
     get_callers_transaction,
@@ -29,6 +28,7 @@ from django_belay.contrib.celery.current import (
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
 from django_belay.db import CallersTransaction, after_insert_hooks, storage_for_client
+from django_belay.db.transactions import call_in_thread
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.durable.context.sync_context import get_attempt
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge
@@ -183,4 +183,5 @@ def _insert(job: NewJob, *, may_exist: bool = False) -> None:
                 return
         enqueue.insert_rows([replace(job, unique_key=None, unique_mode=None)], now)
 
-    enqueue.insert_rows([job], now, then=after_insert)
+    # The journal's outbox may deliver the job when this process is gone.
+    enqueue.insert_rows([job], now, then=after_insert, is_key_optional=run is None and not may_exist)

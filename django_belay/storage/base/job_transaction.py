@@ -41,7 +41,7 @@ class WatchedTransaction(Protocol):
 
     @property
     def storage(self) -> Storage | None:
-        """A storage that writes in the transaction, if its database holds the jobs and it can still commit."""
+        """A storage that writes in the transaction, if its database has the jobs or the outbox and it can commit."""
         ...
 
     def has_changed(self) -> bool | None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from django_belay.contract.job import JSON, Event, RunStatus, Step
 from django_belay.storage.base.marks import local, read, write
@@ -40,6 +40,13 @@ class StepWritten:
     value: bytes | None
     inserted: bool
     status: RunStatus
+
+
+class PendingStep(NamedTuple):
+    """The result of recording a step in the journal's outbox. Call ``wait()`` once the transaction has ended."""
+
+    inserted: bool
+    wait: Callable[[], StepWritten]
 
 
 class StepStorage(Protocol):

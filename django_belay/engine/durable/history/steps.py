@@ -32,6 +32,7 @@ from django_belay.records.reserved import COST
 from django_belay.records.step_history import Header, unwrap
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.base.job_transaction import WatchedTransaction
+from django_belay.storage.base.steps import PendingStep
 
 __all__ = ["CostOption", "RecordedValue", "StepSpec", "Steps", "check_step_name", "foreign_step_error"]
 
@@ -267,7 +268,7 @@ class Steps(StepCosts):
                 after_commit.enter_context(services.gate)
                 step, decoded = self._encode(spec, value, unrecorded_cost)
                 unrecorded_cost = FREE
-                written = self._put(storage.pinned_to([run.job]), step)
+                written: StepWritten | PendingStep = self._put(storage.pinned_to([run.job]), step)
                 if not written.inserted:
                     raise _AlreadyRecorded
         except _AlreadyRecorded:
@@ -277,6 +278,8 @@ class Steps(StepCosts):
                 self._record_cost(spec.name, unrecorded_cost)
             raise
         with run.engine():
+            if isinstance(written, PendingStep):
+                written = self.retry(written.wait)
             return self._after_write(step, written, decoded, spec.header)
 
 

@@ -32,18 +32,16 @@ from django_belay.storage.base import (
     FollowUps,
     Inserted,
     Listener,
-    NewStep,
     Reclaimed,
     Renewal,
     no_follow_ups,
 )
 from django_belay.storage.journal.legacy.client import OlderOwnerFallbacks
-from django_belay.storage.journal.state.store_state import MAX_JOB_ID
 from django_belay.storage.journal.store.insert import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import JournalOperations
 
 from .connection import ClientSession, Connect, SessionPool
-from .frames import REQUEST_BYTES, TooMuch, encode_frame
+from .frames import TooMuch
 from .handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
 from .listener import RemoteListener
 from .operations import METHODS, prepare_call
@@ -242,29 +240,6 @@ class RemoteStore(OlderOwnerFallbacks, _Forwarder):
         if isinstance(action, Cancel):
             action = replace(action, reason=_sanitize_reason(action.reason))
         return super().control(action, job_ids, now=now)
-
-
-def check_workflow_size(jobs: Sequence[NewJob], *, workflow_id: str, now: datetime) -> None:
-    """Raise ``StorageError`` if a workflow is too large to send in one request.
-
-    A workflow is inserted atomically, so its jobs can't be split across requests.
-    """
-    ids, subject = [MAX_JOB_ID] * len(jobs), f"The journal request for workflow {workflow_id!r}"
-    _check_size(subject, JournalOperations.insert_members, jobs, ids, workflow_id=workflow_id, now=now)
-
-
-def check_fork_size(job: NewJob, steps: Sequence[NewStep], *, now: datetime) -> None:
-    """Raise ``StorageError`` if a fork is too large to send in one request."""
-    subject = f"The journal request for a fork of {job.kind}"
-    try:
-        _check_size(subject, JournalOperations.insert_fork, job, MAX_JOB_ID, steps, now=now)
-    except TooMuch as error:
-        raise TooMuch(f"{subject} is too large with its kept steps. Fork from an earlier step.") from error
-
-
-def _check_size(subject: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-    operation, arguments = prepare_call(method, *args, **kwargs)
-    encode_frame([MAX_JOB_ID, operation.name, arguments, False], limit=REQUEST_BYTES, subject=subject)
 
 
 def _sanitize_ack(ack: Ack) -> Ack:

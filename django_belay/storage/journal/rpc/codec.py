@@ -269,6 +269,8 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
 
 
 def _union_codec(members: tuple[Any, ...], build: Callable[[Any], Codec], where: str, trusted: bool) -> Codec:
+    if all(member in _PLAIN for member in members) and type(None) not in members:
+        return Codec(None, _type_checker(members), members)
     non_null = tuple(member for member in members if member is not type(None))
     codec = build(non_null[0]) if len(non_null) == 1 else _tagged_codec(non_null, where, trusted)
     if len(non_null) == len(members):

@@ -38,6 +38,7 @@ from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.filesystem import Durability, check_store_path
 from django_belay.storage.journal.files.writer_process import fsync, rename_noreplace
 from django_belay.storage.journal.format.manifest import Retention
+from django_belay.storage.journal.format.metadata import decode_marker
 
 from .peer_credentials import ROOT, get_peer_pid, get_peer_uid, is_trusted
 
@@ -361,30 +362,28 @@ class JournalDirectory:
         with contextlib.closing(_Lock(self.run / "start.lock")) as lock:
             yield lock.try_acquire()
 
-    def read_id_limit(self) -> int | None:
-        """Return the upper bound on the job IDs allocated so far, or ``None`` if none is recorded."""
-        try:
-            return int((self.run / _ID_LIMIT_FILE).read_bytes())
-        except (OSError, ValueError):
-            return None
+    def read_store_id(self) -> str:
+        """Return the store's ID without opening it. Raise ``OSError`` or ``JournalError`` if it is unreadable."""
+        return decode_marker((self.store / layout.MARKER).read_bytes()).hex()
 
-    def save_id_limit(self, number: int) -> None:
-        """Record ``number`` as the upper bound on allocated job IDs.
+    def take_ids(self, lowest: int, count: int) -> int:
+        """Take ``count`` consecutive job IDs from the counter that all processes share, and return the first.
 
-        The file isn't synced, because a machine crash also ends every process that holds an unused ID.
+        The file isn't synced. After a machine crash, ``lowest`` is beyond the lost IDs, as it follows the clock.
 
         Raises:
             JournalError: The file can't be written.
         """
         path = self.run / _ID_LIMIT_FILE
-        try:
-            fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            try:
-                os.pwrite(fd, b"%016d\n" % number, 0)  # Fixed width, so a kill leaves the old or new value.
-            finally:
-                os.close(fd)
-        except OSError as error:
-            raise disk.io_error(error, str(path)) from error
+        if not path.exists():
+            self.prepare()
+        with disk.wrap_os_errors(str(path)), contextlib.closing(_Lock(path)) as file:
+            fcntl.flock(file.fd, fcntl.LOCK_EX)
+            last = os.read(file.fd, 16)
+            first = max(lowest, int(last) + 1) if last.isdigit() else lowest
+            # The width is fixed, so a kill leaves the old or the new value.
+            os.pwrite(file.fd, b"%016d\n" % (first + count - 1), 0)
+        return first
 
     def read_startup_status(self) -> dict[str, Any] | None:
         """Return the progress of an owner that is still starting, or ``None`` if there is no such owner."""

@@ -7,7 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -58,6 +58,7 @@ class OwnerOptions:
         idle_exit_s: :meth:`Owner.join_until_idle` returns after this long without clients. ``None`` disables
             the timeout.
         index: Opens the store's inspection index at the given path. The owner closes it on shutdown.
+        relay: Starts to deliver the outbox, before clients are served. The owner closes it on shutdown.
         policy: The thresholds for automatic compaction.
         clock: The clock that compactions are timed by. Defaults to the store's clock.
         max_state_bytes: The budget for unfinished jobs, or ``None`` for no limit.
@@ -72,6 +73,7 @@ class OwnerOptions:
     lease_ttl: timedelta = timedelta(seconds=30)
     idle_exit_s: float | None = None
     index: Callable[[JournalStore, Path], Closable] | None = None
+    relay: Callable[[JournalStore], Closable] | None = None
     policy: Policy = field(default_factory=Policy)
     clock: Callable[[], datetime] | None = None
     max_state_bytes: int | None = None
@@ -128,6 +130,7 @@ class Owner:
         self._thread: threading.Thread | None = None
         self._maintenance: Maintenance | None = None
         self._index: Closable | None = None
+        self._relay: Closable | None = None
         self._unsubscribe: Callable[[], None] | None = None
 
     @classmethod
@@ -182,11 +185,9 @@ class Owner:
             )
             storage.prune_on_startup(options.retention, now=now)
             ready_at = now + timedelta(seconds=reporter.elapsed_s)
-            storage.memory.ids.begin(
-                floor_ms(ready_at),
-                previous_limit=journal_dir.read_id_limit(),
-                save_limit=journal_dir.save_id_limit,
-            )
+            storage.memory.ids.take = journal_dir.take_ids
+            with suppress(JournalError):  # The store must open on a full disk.
+                storage.memory.ids.allocate(floor_ms(ready_at))  # Moves the counter past the stored IDs.
             # A renewal that was sent before the takeover may set an expiry time in the past.
             storage.memory.indexes.postpone_expiry(floor_ms(ready_at + options.lease_ttl))
             on_error.pop_all()
@@ -207,6 +208,8 @@ class Owner:
             self._index = self.options.index(self.storage, self.journal_dir.index)
         self._journal.recheck()
         self._log_startup_warnings()
+        if self.options.relay is not None:
+            self._relay = self.options.relay(self.storage)
         listener = self._listen()
         self._server = Server(self.storage, listener, epoch=self.epoch)
         self._unsubscribe = self._journal.subscribe(self._on_batch)
@@ -364,6 +367,8 @@ class Owner:
         if self.stopped.is_set():
             return
         try:
+            if self._relay is not None:
+                self._relay.close()
             if self._maintenance is not None:
                 self._maintenance.stop()
             if self._server is not None and self._thread is not None:

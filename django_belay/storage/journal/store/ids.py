@@ -19,9 +19,8 @@ _EPOCH_MS: Final = 1_577_836_800_000  # 2020-01-01T00:00:00Z
 _COUNTER_BITS: Final = 12
 _HALF: Final = 8
 _FOREIGN_PREFIX: Final = (MAX_JOB_ID + 1).to_bytes(_HALF)
-_AHEAD_MS: Final = 1000
-# How far the recorded ID limit advances at a time. This is 16 ms of IDs, or about 60 writes per second.
-_LIMIT_STEP: Final = 1 << 16
+# How many IDs the owner takes from the shared counter at a time.
+_BLOCK: Final = 1024
 
 
 class IdMap:
@@ -31,23 +30,9 @@ class IdMap:
         self.foreign: dict[bytes, int] = {}
         self._foreign_keys: dict[int, bytes] = {}
         self._last = 0
-        self._limit = MAX_JOB_ID
-        self._save_limit: Callable[[int], None] = lambda number: None
-
-    def begin(self, now_ms: int, *, previous_limit: int | None, save_limit: Callable[[int], None]) -> None:
-        """Start allocating above any ID that a previous owner may have reserved for a pending insert.
-
-        Args:
-            previous_limit: The upper bound that the previous owner recorded. If it's ``None``, allocation
-                starts randomly one to two seconds ahead, because that owner used its clients' clocks.
-            save_limit: Called with a new upper bound before an ID above the current bound is allocated.
-        """
-        if previous_limit is None:
-            window = _AHEAD_MS << _COUNTER_BITS
-            previous_limit = _first_id_at(now_ms) + window
-            previous_limit += int.from_bytes(os.urandom(4)) % window
-        self._last = self._limit = max(self._last, previous_limit)
-        self._save_limit = save_limit
+        self._limit = 0
+        #: Takes a lowest ID and a count, and returns the first of that many IDs that no other process has.
+        self.take: Callable[[int, int], int] = lambda lowest, count: lowest
 
     def allocate(self, now_ms: int) -> int:
         """Return a new job ID that is higher than all earlier IDs, even if the clock moves backward.
@@ -56,15 +41,13 @@ class IdMap:
             JournalError: The new upper bound couldn't be recorded.
             StorageError: The clock is past the end of the ID range, in 2089.
         """
-        number = max(self._last + 1, _first_id_at(now_ms))
-        while number in self._foreign_keys:
-            number += 1
+        number = max(self._last + 1, first_id_at(now_ms))
         check_job_id(number)
         if number > self._limit:
-            self._save_limit(number + _LIMIT_STEP)
-            self._limit = number + _LIMIT_STEP
+            number = self.take(number, _BLOCK)
+            self._limit = number + _BLOCK - 1
         self._last = number
-        return number
+        return self.allocate(now_ms) if number in self._foreign_keys else number
 
     def new_key(self, number: int, mark: int | None = None) -> bytes:
         """Return a key for an allocated ID.
@@ -122,13 +105,13 @@ def find_marked(
         keys: Yields the keys of all jobs in ascending order, starting at its argument.
     """
     found: dict[bytes, int | None] = {mark.to_bytes(_HALF): None for mark in marks}
-    for key in keys(_first_id_at(since_ms).to_bytes(_HALF)):
+    for key in keys(first_id_at(since_ms).to_bytes(_HALF)):
         if key[_HALF:] in found and key < _FOREIGN_PREFIX:
             found[key[_HALF:]] = derive_id(key)
     return [found[mark.to_bytes(_HALF)] for mark in marks]
 
 
-def _first_id_at(ms: int) -> int:
+def first_id_at(ms: int) -> int:
     """Return the lowest ID that can be allocated at this timestamp."""
     return max(ms - _EPOCH_MS, 0) << _COUNTER_BITS
 

@@ -12,7 +12,7 @@ from django_belay.contract.workflow_graph import duplicate_member_error, duplica
 from django_belay.exceptions import Conflict, StorageError
 from django_belay.records.debounce import is_next
 from django_belay.storage.base import Inserted, NewStep
-from django_belay.storage.base.marks import write
+from django_belay.storage.base.marks import read, write
 from django_belay.storage.journal.format.messages import REJECTED
 
 from .capacity import JOB_BYTES
@@ -70,8 +70,14 @@ class InsertOperations(ReadOperations):
                 f"Cannot reserve {count:,} job IDs in one request. The limit is {MAX_RESERVED_IDS:,}."
             )
         with self.journal.lock:
-            self.capacity.check(count * JOB_BYTES)
+            self.check_room(count)
             return [self.memory.ids.allocate(floor_ms(now)) for _ in range(count)]
+
+    @read()
+    def check_room(self, count: int) -> None:
+        """Raise ``JournalFull`` if this many new jobs would exceed a resource budget or fill the disk."""
+        with self.journal.lock:
+            self.capacity.check(count * JOB_BYTES)
 
     @write(repeatable=True)
     @atomic("insert")

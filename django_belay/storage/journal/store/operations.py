@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from datetime import UTC, datetime
 from functools import wraps
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from django_belay.storage.journal.files.journal import Journal
 
@@ -33,12 +34,21 @@ class Operations:
     #: The client request that is being executed, if it is not safe to repeat. Only the RPC server sets this.
     call: responses.Call | None = None
     _is_served = False
+    #: The transaction that every operation joins, in a view from ``_join()``.
+    _outer: Transaction | None = None
     _written: tuple[int, int] | None = None
 
     @property
     def _is_resent(self) -> bool:
         """Whether a previous owner may already have applied the current request."""
         return self.call is not None and self.call.is_resent
+
+    def _join(self, txn: Transaction) -> Self:
+        """Return a view whose operations are part of ``txn``. The caller checks the size limits."""
+        view = copy(self)
+        view._outer, view._written = txn, None
+        view.capacity = Capacity(self.memory, max_state_bytes=None, max_history_bytes=None)
+        return view
 
     def _write(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
         result = self._apply(name, now, operation)
@@ -71,6 +81,8 @@ class Operations:
 
     def _transact(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
         """Run ``operation`` in a transaction and commit it. Call :meth:`_wait` before using the result."""
+        if self._outer is not None:
+            return operation(self._outer)
         with self.journal.lock_for_write():
             txn = Transaction(self.memory, name, now)
             try:

@@ -41,7 +41,7 @@ class ScanResult:
 class ReadOperations(Operations):
     @locked
     def get_job(self, txn: Transaction, job_id: int) -> Job:
-        return row_to_job(txn.get(job_id))
+        return row_to_job(txn.find(job_id) or txn.get(txn.resolve(job_id)))
 
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
         """Return matching jobs, newest first, using short scans so that other requests can run in between."""

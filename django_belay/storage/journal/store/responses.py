@@ -12,7 +12,9 @@ from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from django_belay.contract.job import RunStatus
+from django_belay.records.messages import Inbox
 from django_belay.storage.base import Applied, Controlled, Inserted, Stale, StepWritten
+from django_belay.storage.base.writes import Sent
 
 TABLE: Final = "answers"
 #: A stored response is deleted after this long.
@@ -22,7 +24,9 @@ IDLE_MS: Final = 3_600_000
 _RECORDS: Final[dict[str, type[Any]]] = {
     "Applied": Applied,
     "Controlled": Controlled,
+    "Inbox": Inbox,
     "Inserted": Inserted,
+    "Sent": Sent,
     "Stale": Stale,
     "Standing": RunStatus,
     "StepWritten": StepWritten,
@@ -50,7 +54,7 @@ class Call:
 
 def build_row(request: int, result: Any, *, at: int) -> dict[str, Any]:
     """Build the table row that stores a response."""
-    return {"request": request, "answer": _pack(result), "at": at}
+    return {"request": request, "answer": pack(result), "at": at}
 
 
 def find_expired_keys(table: Mapping[str, Mapping[str, Any]], *, now_ms: int) -> list[str]:
@@ -58,11 +62,12 @@ def find_expired_keys(table: Mapping[str, Mapping[str, Any]], *, now_ms: int) ->
     return [key for key, row in table.items() if row["at"] < now_ms - IDLE_MS]
 
 
-def _pack(value: Any) -> Any:
+def pack(value: Any) -> Any:
+    """Return a result as JSON."""
     if name := _STORED_NAMES.get(type(value)):
-        return {"of": name, "is": [_pack(getattr(value, field.name)) for field in fields(value)]}
+        return {"of": name, "is": [pack(getattr(value, field.name)) for field in fields(value)]}
     if isinstance(value, list):
-        return [_pack(item) for item in value]
+        return [pack(item) for item in value]
     if isinstance(value, bytes):
         return None  # A step's value is read again from its history.
     if value is None or isinstance(value, bool | int | str):

@@ -16,6 +16,7 @@ from typing import Final
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import State
 from django_belay.exceptions import ConfigurationError
+from django_belay.records.reserved import REJECTED_SCOPE
 from django_belay.storage.base import Capabilities, Listener, Storage
 from django_belay.storage.base.marks import read
 from django_belay.storage.journal.files.journal import Journal
@@ -29,6 +30,8 @@ from .insert import InsertOperations
 from .memory import Memory, Observer, Profile
 from .messages import MessageOperations
 from .notify import LocalListener, Notifier
+from .outbox import OutboxOperations
+from .restored import count_frozen
 from .retention import prune_jobs, prune_on_startup
 from .runtime import RuntimeOperations
 from .stats import collect_stats
@@ -41,7 +44,13 @@ CAPABILITIES: Final = Capabilities(
 
 
 class JournalOperations(
-    AckOperations, ClaimOperations, ControlOperations, InsertOperations, RuntimeOperations, MessageOperations
+    AckOperations,
+    ClaimOperations,
+    ControlOperations,
+    InsertOperations,
+    RuntimeOperations,
+    MessageOperations,
+    OutboxOperations,
 ):
     """All of the journal's storage operations. The owner runs them, and its clients send them over RPC."""
 
@@ -68,10 +77,7 @@ class JournalOperations(
         return self  # The journal's IDs come from the clock, so they are never reissued.
 
     def atomic_step(self) -> AbstractContextManager[Storage]:
-        raise ConfigurationError(
-            "The journal backend does not support atomic steps, because it cannot share a transaction with "
-            "your database. Remove atomic=True and make the step's database writes safe to repeat."
-        )
+        raise ConfigurationError("An atomic step needs a storage backend that has a Django connection.")
 
     @read()
     def durable_sequence(self) -> tuple[str, int]:
@@ -88,6 +94,8 @@ class JournalOperations(
         with self.journal.lock:
             values = collect_stats(self.journal, self.memory)
             values["budgets"] = self.capacity.get_usage()
+            values["restored_jobs"] = count_frozen(self.memory)
+            values["rejected_writes"] = len(self.memory.state.signals.list_keys(REJECTED_SCOPE))
         return {**values, "index_lag_s": self.index_lag()}
 
     def prune_jobs(

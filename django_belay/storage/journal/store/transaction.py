@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_belay.contract.state import TERMINAL, State
 from django_belay.exceptions import JobNotFound
+from django_belay.records.reserved import MERGED_SCOPE
 
 from .row import Row, check_payloads
 from .timestamps import ceil_ms, floor_ms
@@ -78,6 +79,11 @@ class Transaction:
         if row is None:
             raise JobNotFound(job_id)
         return row
+
+    def resolve(self, job_id: int) -> int:
+        """Return the existing job's ID for the ID of a duplicate from the outbox, and any other ID as it is."""
+        merged = None if self.has(job_id) else self.table_row("signals", f"{MERGED_SCOPE}\0{job_id}")
+        return job_id if merged is None else int(merged["payload"])
 
     def edit(self, row: Row) -> Row:
         """Return this transaction's writable copy of a row, creating it on first use."""

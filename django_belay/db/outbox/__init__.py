@@ -1,0 +1,4 @@
+"""The outbox, a table in the project's database through which the journal takes part in transactions.
+
+``table`` has its queries, ``client`` and ``steps`` add writes to it, and ``relay`` delivers them.
+"""

@@ -1,0 +1,204 @@
+"""The ``belay_outbox`` table.
+
+Each store has its own chain of rows, because several hosts may share a database. Rows are numbered in commit
+order. SQLite has one writer at a time, so a row is numbered when it is inserted. On a database server, rows are
+numbered after they have committed, so that open transactions never wait for each other. The numbers follow the
+clock, so a restored database does not repeat them.
+
+The queries bypass the ORM, so that neither a router nor a query cache can answer them with old rows.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+import orjson
+from django.apps.registry import Apps
+from django.db import DatabaseError, connections, models, transaction
+
+from django_belay import conf
+from django_belay.conf._default_journal import sqlite_file
+from django_belay.storage.journal.rpc.codec import build_codec
+from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, encode_frame
+from django_belay.storage.journal.store.outbox import Entry, OutboxRow
+
+#: How long rows are kept, so that a journal that is restored from an older backup can receive them again.
+KEEP_S: Final = 3600
+_BATCH_BYTES: Final = 2**20
+_ENTRY: Final = build_codec(Entry, where="outbox")
+_TIME: Final = build_codec(datetime | None, where="outbox")
+_IS_WRITABLE: Final = {
+    "sqlite": "SELECT 1 FROM sqlite_master WHERE name = 'belay_outbox'",
+    "mysql": "SHOW TABLES LIKE 'belay_outbox'",
+    "postgresql": "SELECT 1 WHERE has_table_privilege(to_regclass('belay_outbox'), 'INSERT') "
+    "AND current_setting('transaction_read_only') = 'off'",
+}
+
+
+class Head(NamedTuple):
+    """The random identity of the table, and the number of a chain's last row, or 0."""
+
+    database: str
+    seq: int
+
+
+def exists(alias: str) -> bool:
+    """Return whether a database has an outbox that this connection can write to."""
+    return is_supported(alias) and bool(_query(alias, _IS_WRITABLE[connections[alias].vendor]))
+
+
+def is_supported(alias: str) -> bool:
+    """Return whether a database can have an outbox. This never creates a missing SQLite file."""
+    vendor = connections[alias].vendor
+    return os.path.exists(sqlite_file(alias) or "") if vendor == "sqlite" else vendor in _IS_WRITABLE
+
+
+def create(alias: str) -> None:
+    """Create the table if it is missing. Like ``django_migrations``, it is not flushed or dumped."""
+
+    class Row(models.Model):  # noqa: DJ008
+        id: Any = models.BigAutoField(primary_key=True)
+        store: Any = models.CharField(max_length=32)
+        seq: Any = models.BigIntegerField(null=True)
+        previous_seq: Any = models.BigIntegerField(null=True)
+        written_at: Any = models.BigIntegerField(null=True)
+        row_key: Any = models.CharField(max_length=64, null=True, unique=True)  # noqa: DJ001
+        body: Any = models.BinaryField(null=True)
+
+        class Meta:
+            apps = Apps()
+            app_label = "belay"
+            db_table = "belay_outbox"
+            unique_together = (("store", "seq"),)
+
+    if not is_supported(alias):
+        return
+    if not exists(alias):
+        with connections[alias].schema_editor() as editor:
+            editor.create_model(Row)
+    Row._default_manager.using(alias).get_or_create(
+        store="", seq=0, defaults={"row_key": os.urandom(8).hex()}
+    )
+
+
+def encode(entry: Entry) -> bytes:
+    """Return the body of an entry's row. Raise ``TooMuch`` if the row would not fit in a request."""
+    subject = f"The journal request for {entry.write}"
+    return encode_frame(_ENTRY.to_json(entry), limit=REQUEST_BYTES - 1024, subject=subject)[4:]
+
+
+class Chain(NamedTuple):
+    """The rows for one store, on the calling thread's connection."""
+
+    alias: str
+    store: str
+
+    def add(self, body: bytes | None, *, now: datetime, key: str | None = None, after: int = 0) -> None:
+        """Insert a row. Raise ``IntegrityError`` if another row has the key."""
+        if connections[self.alias].vendor != "sqlite":
+            self._query(
+                "INSERT INTO belay_outbox (store, row_key, body) VALUES (%s, %s, %s)", self.store, key, body
+            )
+            return
+        self._query(
+            "INSERT INTO belay_outbox (store, row_key, body, written_at, previous_seq, seq) "
+            "SELECT %s, %s, %s, %s, newest, MAX(newest + 1, %s) "
+            "FROM (SELECT COALESCE(MAX(seq), 0) AS newest FROM belay_outbox WHERE store = %s)",
+            *(self.store, key, body, _TIME.to_json(now), _next_seq(after), self.store),
+        )
+
+    def read_head(self, *, after: int = 0) -> Head | None:
+        """Number the new rows and return the head, or ``None`` if there is no table. Call it in autocommit mode."""
+        try:
+            found = is_supported(self.alias) and self._query(
+                "SELECT row_key, (SELECT COALESCE(MAX(seq), 0) FROM belay_outbox WHERE store = %s), "
+                "EXISTS (SELECT 1 FROM belay_outbox WHERE store = %s AND seq IS NULL) "
+                "FROM belay_outbox WHERE store = ''",
+                *(self.store, self.store),
+            )
+        except DatabaseError:
+            if exists(self.alias):
+                raise
+            return None
+        for database, seq, has_new in found or ():
+            return Head(database, self._number_rows(after) if has_new else seq)
+        return None
+
+    def _number_rows(self, after: int) -> int:
+        with transaction.atomic(using=self.alias):
+            self._query("UPDATE belay_outbox SET seq = 0 WHERE store = '' AND seq = 0")  # Takes a lock.
+            [(seq,)] = self._query(
+                "SELECT COALESCE(MAX(seq), 0) FROM belay_outbox WHERE store = %s", self.store
+            )
+            new = self._query(
+                "SELECT id FROM belay_outbox WHERE store = %s AND seq IS NULL ORDER BY id", self.store
+            )
+            update = "UPDATE belay_outbox SET previous_seq = %s, seq = %s, written_at = %s WHERE id = %s"
+            for (pk,) in new:
+                previous, seq = seq, _next_seq(max(seq, after))
+                self._query(update, previous, seq, _TIME.to_json(conf.clock().now()), pk)
+        return int(seq)
+
+    def read(self, after: int) -> list[OutboxRow]:
+        """Return as many of the rows after a number as suit one request."""
+        rows: list[OutboxRow] = []
+        size = 0
+        for seq, at, previous_seq, previous_at, body in self._query(
+            "SELECT a.seq, a.written_at, a.previous_seq, b.written_at, a.body FROM belay_outbox a "
+            "LEFT JOIN belay_outbox b ON b.store = a.store AND b.seq = a.previous_seq "
+            "WHERE a.store = %s AND a.seq > %s ORDER BY a.seq LIMIT 100",
+            *(self.store, after),
+        ):
+            if (size := size + len(body or b"")) > _BATCH_BYTES and rows:
+                break
+            rows.append(
+                OutboxRow(
+                    seq, _TIME.from_json(at), previous_seq, _TIME.from_json(previous_at), *_decode(body)
+                )
+            )
+        return rows
+
+    def list_entries(self, after: int) -> list[Entry]:
+        """Return the entries after a number, including those of the caller's open transaction."""
+        select = "SELECT body FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL)"
+        return [entry for (body,) in self._query(select, self.store, after) if (entry := _decode(body)[0])]
+
+    def prune(self, delivered: int) -> bool:
+        """Delete some old rows, and return whether there may be more. The last delivered row only loses its body."""
+        old = self._query(
+            "SELECT id, seq FROM belay_outbox WHERE store = %s AND seq <= %s AND (seq < %s OR body IS NOT NULL) "
+            "ORDER BY seq LIMIT 2000",
+            *(self.store, min(delivered, _next_seq(0) - KEEP_S * 10**6), delivered),
+        )
+        if old:
+            with transaction.atomic(using=self.alias):
+                for pk, seq in old:  # A range would make MySQL wait for open transactions.
+                    if seq == delivered:
+                        self._query("UPDATE belay_outbox SET body = NULL WHERE id = %s", pk)
+                    else:
+                        self._query("DELETE FROM belay_outbox WHERE id = %s", pk)
+        return len(old) == 2000
+
+    def _query(self, sql: str, *params: Any) -> list[Any]:
+        return _query(self.alias, sql, *params)
+
+
+def _query(alias: str, sql: str, *params: Any) -> list[Any]:
+    with connections[alias].cursor() as cursor:
+        cursor.execute(sql, params)
+        return list(cursor.fetchall()) if cursor.description else []
+
+
+def _next_seq(after: int) -> int:
+    return max(after + 1, time.time_ns() // 1000)
+
+
+def _decode(body: bytes | None) -> tuple[Entry | None, str | None]:
+    """Return a row's entry, or the reason that it cannot be read."""
+    try:
+        return None if body is None else _ENTRY.from_json(orjson.loads(body)), None
+    except ValueError as error:
+        return None, f"A row is damaged or was written by a newer release: {error}."

@@ -1,0 +1,335 @@
+"""The changes that application code can request, as values that any storage can apply.
+
+The journal's outbox stores a write's class name and its fields in order, and the journal stores its result, so
+neither may change after a release. The journal owner applies each write in one transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
+
+from django_belay.contract.actions import Action, Cancel, Retry
+from django_belay.contract.error_entry import storable_entry
+from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.contract.names import job_scope
+from django_belay.contract.settlement import Member, is_doomed
+from django_belay.contract.state import is_terminal
+from django_belay.contract.workflow_graph import dependencies_first, retriable
+from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient, WorkflowNotFound
+from django_belay.records.approval_record import describe_answer
+from django_belay.records.debounce import is_next
+from django_belay.records.messages import Inbox, has_continued
+from django_belay.records.reserved import ANSWER, CANCEL_SIGNAL, RECEIPT_SCOPE
+from django_belay.records.shared_budget import shares_budget
+from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
+
+T = TypeVar("T")
+
+
+class BaseWrite(Generic[T]):
+    """A change with a result of type ``T``. ``str()`` describes it for messages, without its payload."""
+
+    #: Whether PostgreSQL makes it inside the caller's transaction by default, rather than after the commit.
+    joins: ClassVar[bool] = True
+
+    def run(self, storage: Storage, now: datetime) -> T:
+        raise NotImplementedError
+
+    def may_start(self, address: int | str) -> bool:
+        """Return whether this write may add or revive a job with this ID or unique key."""
+        return False
+
+
+@dataclass(frozen=True)
+class Enqueue(BaseWrite[list[Inserted]]):
+    """Insert jobs. Only the journal uses ``run()``, which needs their ``ids``.
+
+    Attributes:
+        workflow_id: Insert the jobs as the members of this new workflow.
+        history: Insert the only job as a fork with these steps.
+        is_key_optional: Insert the only job without its unique key if that is in use.
+    """
+
+    jobs: Sequence[NewJob]
+    workflow_id: str | None = None
+    history: Sequence[NewStep] | None = None
+    is_key_optional: bool = False
+    ids: Sequence[int] = ()
+
+    def __str__(self) -> str:
+        if self.workflow_id is not None:
+            return f"enqueueing workflow {self.workflow_id!r}"
+        verb = "enqueueing" if self.history is None else "forking"
+        return f"{verb} {self.jobs[0].kind}" if len(self.jobs) == 1 else f"{verb} {len(self.jobs):,} jobs"
+
+    @property
+    def is_debounced(self) -> bool:
+        return any(is_next(job.unique_key) for job in self.jobs)
+
+    def list_results(self, *, duplicate: bool | None) -> list[Inserted]:
+        """Return the results for the case that every job is inserted as it is."""
+        pairs = zip(self.ids, self.jobs, strict=True)
+        return [Inserted(job_id=pk, state=job.state, duplicate=duplicate) for pk, job in pairs]
+
+    def run(self, storage: Any, now: datetime) -> Any:
+        if self.history is not None:
+            return [storage.insert_fork(self.jobs[0], self.ids[0], self.history, now=now)]
+        if self.workflow_id is not None:
+            return storage.insert_members(self.jobs, self.ids, workflow_id=self.workflow_id, now=now)
+        results = storage.insert_reserved(self.jobs, self.ids, now=now)
+        if self.is_key_optional and results[0].duplicate:
+            job = replace(self.jobs[0], unique_key=None, unique_mode=None)
+            return storage.insert_reserved([job], self.ids, now=now)
+        return results
+
+    def may_start(self, address: int | str) -> bool:
+        return address in self.ids or any(job.unique_key == address for job in self.jobs)
+
+
+@dataclass(frozen=True)
+class Control(BaseWrite[list[Controlled]]):
+    """Apply an action to a job. A cancellation follows the job's continuations."""
+
+    joins = False
+    target: int
+    action: Action
+
+    def __str__(self) -> str:
+        return f"{self.action.verb} job {self.target}"
+
+    def run(self, storage: Storage, now: datetime) -> list[Controlled]:
+        results = control(storage, self.action, [self.target], now)
+        if results[0].state is None:
+            raise JobNotFound(self.target)
+        while isinstance(self.action, Cancel) and results[0].state == "succeeded":
+            if (latest := follow(storage, storage.get_job(results[0].job_id))).id == results[0].job_id:
+                break
+            results = control(storage, self.action, [latest.id], now) + results
+        return results
+
+    def may_start(self, address: int | str) -> bool:
+        return isinstance(self.action, Retry)
+
+
+@dataclass(frozen=True)
+class CancelWorkflow(BaseWrite[list[Controlled]]):
+    """Cancel a workflow's unfinished members, except those named in ``keep``."""
+
+    joins = False
+    workflow_id: str
+    action: Cancel
+    keep: Sequence[str]
+
+    def __str__(self) -> str:
+        return f"cancelling workflow {self.workflow_id!r}"
+
+    def run(self, storage: Storage, now: datetime) -> list[Controlled]:
+        rows = list_members(storage, self.workflow_id)
+        rows = [row for row in rows if row.state in Cancel.states and row.wf_name not in self.keep]
+        # Cancel dependents first. Otherwise, cancelling their dependencies would release or doom them.
+        return control(storage, self.action, dependencies_first([Member.of(row) for row in rows])[::-1], now)
+
+
+@dataclass(frozen=True)
+class RetryWorkflow(BaseWrite[list[Controlled]]):
+    """Retry a workflow's failed and doomed members and, with ``cancelled``, its other cancelled members."""
+
+    joins = False
+    workflow_id: str
+    cancelled: bool
+
+    def __str__(self) -> str:
+        return f"retrying workflow {self.workflow_id!r}"
+
+    def run(self, storage: Storage, now: datetime) -> list[Controlled]:
+        rows = list_members(storage, self.workflow_id)
+        states = Retry.states if self.cancelled else {"failed"}
+        selected = {row.id: row.state for row in rows if row.state in states or is_doomed(row)}
+        order = retriable(map(Member.of, rows), selected)
+        skipped = [
+            Controlled(job_id=pk, state=selected[pk], reason="depends on a member that stays cancelled")
+            for pk in sorted(selected.keys() - order)
+        ]
+        return control(storage, Retry(), order, now) + skipped
+
+    def may_start(self, address: int | str) -> bool:
+        return True
+
+
+@dataclass(frozen=True)
+class PutSignal(BaseWrite[list[int]]):
+    """Send a signal to a scope or to a job's latest continuation, and wake the jobs that wait for it."""
+
+    target: int | str
+    name: str
+    payload: JSON
+
+    def __str__(self) -> str:
+        return f"sending signal {self.name!r}"
+
+    def run(self, storage: Storage, now: datetime) -> list[int]:
+        return self.store(storage, storage.put_signal, now)[1]
+
+    def store(self, storage: Storage, operation: Callable[..., T], now: datetime) -> tuple[str, T]:
+        """Store the signal with ``operation``, and return its scope and the operation's result."""
+        if isinstance(self.target, str):
+            return self.target, operation(self.target, self.name, self.payload, to_job=False, now=now)
+        scope = job_scope(self.target)
+        try:
+            return scope, operation(scope, self.name, self.payload, to_job=True, now=now)
+        except JobNotFound:  # The job may have continued.
+            if (latest := follow(storage, storage.get_job(self.target))).id == self.target:
+                raise
+        return replace(self, target=latest.id).store(storage, operation, now)
+
+
+@dataclass(frozen=True)
+class ClearSignal(BaseWrite[bool]):
+    target: int | str
+    name: str
+
+    def __str__(self) -> str:
+        return f"clearing signal {self.name!r}"
+
+    def run(self, storage: Storage, now: datetime) -> bool:
+        if isinstance(self.target, str):
+            return storage.clear_signal(self.target, self.name)
+        latest = find_latest(storage, self.target)
+        return storage.clear_signal(job_scope(latest.id if latest else self.target), self.name)
+
+
+@dataclass(frozen=True)
+class Sent:
+    """The result of ``Send``. ``inserted`` is ``None`` if the message was dropped as a duplicate."""
+
+    inbox: Inbox
+    inserted: list[Inserted] | None
+
+
+@dataclass(frozen=True)
+class Send(BaseWrite[Sent]):
+    """Queue a message for the job with an ID or unique key. If there is none, insert ``start``."""
+
+    target: int | str
+    start: NewJob | None
+    message_id: str
+    payload: JSON
+    is_keyed: bool
+
+    def __str__(self) -> str:
+        return "sending a message"
+
+    def run(self, storage: Storage, now: datetime, *, wake: bool = True) -> Sent:
+        inbox = self.find_inbox(storage)
+        inserted = storage.put_message(
+            inbox, self.message_id, self.payload, is_keyed=self.is_keyed, start=self.start, wake=wake, now=now
+        )
+        return Sent(inbox, inserted)
+
+    def find_inbox(self, storage: Storage, *, was_sent: bool = False) -> Inbox:
+        """Return the recipient's inbox. Raise ``NoRecipient`` if it finished before the message was sent."""
+        if self.start is not None:
+            return Inbox(str(self.target))
+        if (job := find_job(storage, self.target)) is None:
+            raise NoRecipient(f"No job has the ID or unique key {self.target!r:.120}.")
+        inbox, is_late = Inbox.of(job), is_terminal(job.state) and not was_sent
+        if is_late and storage.find_signal([RECEIPT_SCOPE], inbox.prefix + self.message_id) is None:
+            raise NoRecipient(f"Job {job.id} cannot receive a message because it has finished.")
+        return inbox
+
+    def may_start(self, address: int | str) -> bool:
+        return self.start is not None and self.target == address
+
+
+@dataclass(frozen=True)
+class Answer(BaseWrite[None]):
+    """Record the decision on an approval request, unless it has another."""
+
+    job_id: int
+    call: str
+    value: bytes
+
+    def __str__(self) -> str:
+        return f"answering {self.call!r} of job {self.job_id}"
+
+    def run(self, storage: Storage, now: datetime) -> None:
+        stored = storage.put_step(self.job_id, NewStep(name=ANSWER + self.call, value=self.value), now=now)
+        if stored.value != self.value:
+            outcome = describe_answer(stored.value)
+            raise ApprovalNotPending(
+                f"Request {self.call!r} of job {self.job_id} has already been decided: it {outcome}."
+            )
+
+
+@dataclass(frozen=True)
+class RecordStep(BaseWrite[None]):
+    job_id: int
+    step: NewStep
+    ancestor_ids: Sequence[int]
+
+    def __str__(self) -> str:
+        return f"recording step {self.step.name!r} of job {self.job_id}"
+
+    def run(self, storage: Storage, now: datetime) -> None:
+        storage.put_step(self.job_id, self.step, ancestor_ids=self.ancestor_ids, now=now)
+
+
+Write: TypeAlias = (
+    Enqueue | Control | CancelWorkflow | RetryWorkflow | PutSignal | ClearSignal | Send | Answer | RecordStep
+)
+
+
+def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datetime) -> list[Controlled]:
+    """Apply a validated action to jobs."""
+    if isinstance(action, Retry) and action.include_children:
+        return [_reject_unshared(storage, pk) or storage.control(action, [pk], now=now)[0] for pk in job_ids]
+    results = storage.control(action, job_ids, now=now)
+    if isinstance(action, Cancel) and action.reason != Cancel().clean().reason:
+        reason = storable_entry({"reason": action.reason})
+        for job_id in (result.job_id for result in results if result.requested):
+            storage.write_signal(job_scope(job_id), CANCEL_SIGNAL, reason, now=now)
+    return results
+
+
+def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:
+    """Return a result that rejects extending a job's budget to children that it does not track."""
+    try:
+        job = storage.get_job(job_id)
+    except JobNotFound:
+        return Controlled.missing(job_id)
+    reason = "enqueued without include_children"
+    return None if shares_budget(job) else Controlled(job_id=job_id, state=job.state, reason=reason)
+
+
+def list_members(storage: Storage, workflow_id: str) -> list[Job]:
+    if not (rows := storage.workflow_jobs(workflow_id)):
+        raise WorkflowNotFound(workflow_id)
+    return rows
+
+
+def follow(storage: Storage, job: Job) -> Job:
+    """Return a job's latest continuation, or the job itself if it has not continued."""
+    if not has_continued(job):
+        return job
+    latest = storage.find_last_job(Inbox.of(job))
+    if latest is None or has_continued(latest):  # The last job was pruned or erased.
+        raise JobNotFound(job.id)
+    return latest
+
+
+def find_latest(storage: Storage, job_id: int) -> Job | None:
+    """Like ``follow()``, but take an ID, and return ``None`` if the job or its continuation is gone."""
+    with suppress(JobNotFound):
+        return follow(storage, storage.get_job(job_id))
+    return None
+
+
+def find_job(storage: Storage, address: int | str) -> Job | None:
+    """Return the latest job that has a unique key, or that is or continues the job with an ID."""
+    if isinstance(address, str):
+        return storage.find_last_job(Inbox(address)) or storage.find_by_unique_key(address)
+    return find_latest(storage, address) or storage.find_last_job(Inbox.of_id(address))

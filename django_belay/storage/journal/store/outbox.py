@@ -1,0 +1,157 @@
+"""Apply the writes of application code exactly once, whether they come directly or from an outbox.
+
+An outbox is a chain of rows in a database, each with a number and the number of the row before it. The journal
+stores a cursor for each chain in the same transaction as a row's write. A new row that follows an earlier row
+than the cursor proves that the database was restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Final, cast
+
+from django_belay.contract.job import JSON
+from django_belay.exceptions import JournalFull, StorageError
+from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE
+from django_belay.storage.base import Storage
+from django_belay.storage.base.marks import read, write
+from django_belay.storage.base.writes import Enqueue, Write
+from django_belay.utils.log import get_logger
+
+from . import responses
+from .operations import Operations, atomic, locked
+from .restored import freeze_newer_jobs
+from .timestamps import floor_ms
+from .transaction import Transaction
+from .transitions import signal_key, write_signal
+
+logger = get_logger("django_belay.journal")
+
+# The cursors are stored as a response that never expires, which earlier releases also keep.
+_CURSORS: Final = "outbox"
+_NEVER_MS: Final = 2**53
+_LOST: Final = "The journal is older than the oldest row of the outbox, so the writes between them are lost."
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A write and its identity. The journal keeps the result of each sender's latest request."""
+
+    sender: str
+    request: int
+    write: Write
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxRow:
+    """A committed row. One without an entry or an ``error`` only marks a moment in the database's history."""
+
+    seq: int
+    at: datetime
+    previous_seq: int
+    previous_at: datetime | None
+    entry: Entry | None
+    error: str | None
+
+
+class OutboxOperations(Operations):
+    @write(repeatable=True)
+    @atomic("write")
+    def apply_entry(self, txn: Transaction, entry: Entry, *, now: datetime) -> JSON:
+        """Apply a write unless it has been applied, and return its packed result."""
+        result = self._run(txn, entry)
+        self.capacity.check_inserts(txn)
+        if not (txn.is_empty or isinstance(entry.write, Enqueue)):  # Jobs are recognized by their IDs.
+            _store_result(txn, entry, result)
+        return responses.pack(result)
+
+    @read()
+    def read_cursors(self) -> Mapping[str, int]:
+        """Return the number of the last delivered row of each chain."""
+        with self.journal.lock:
+            return dict(self.memory.table(responses.TABLE).get(_CURSORS, {}).get("chains", {}))
+
+    @write(repeatable=True)
+    def deliver_rows(self, chain: str, rows: Sequence[OutboxRow], *, start: int, now: datetime) -> None:
+        """Apply the rows that follow a chain's cursor, or that follow ``start`` if it has none.
+
+        Raises:
+            JournalError: The journal cannot be written. The remaining rows must be delivered again.
+        """
+        for row in rows:
+            change = row.entry.write if row.entry else None
+            # The delay of a debounced job starts after the commit.
+            joins = change and change.joins and not (isinstance(change, Enqueue) and change.is_debounced)
+            deliver = partial(self._deliver, chain, start, row)
+            self._transact("freeze", now, partial(self._check_chain, chain, start, row))
+            try:
+                self._transact("write", row.at if joins else now, partial(deliver, None))
+            except Exception as error:
+                if isinstance(error, JournalFull) and error.refusal == "insufficient_space":
+                    raise
+                self._transact("write", now, partial(deliver, error))
+        self._wait()
+
+    @read()
+    @locked
+    def read_result(self, txn: Transaction, sender: str, request: int) -> tuple[JSON, JSON]:
+        """Return the packed result of a delivered write, and its encoded error if it was rejected."""
+        if (stored := txn.table_row(responses.TABLE, sender)) and stored["request"] == request:
+            return stored["answer"], None
+        if rejected := txn.table_row("signals", signal_key(REJECTED_SCOPE, f"{sender}/{request}")):
+            return None, rejected["payload"]["error"]
+        return None, ["StorageError", "The journal no longer has the result of this write.", {}]
+
+    def _check_chain(self, chain: str, start: int, row: OutboxRow, txn: Transaction) -> None:
+        cursor = self.read_cursors().get(chain, start)
+        if row.previous_seq < cursor < row.seq:
+            freeze_newer_jobs(txn, floor_ms(row.previous_at) if row.previous_at else 0)
+        elif cursor < row.previous_seq:
+            _reject(txn, f"before/{row.seq}", "reading the outbox", StorageError(_LOST))
+
+    def _deliver(
+        self, chain: str, start: int, row: OutboxRow, error: Exception | None, txn: Transaction
+    ) -> None:
+        cursors, entry = self.read_cursors(), row.entry
+        if row.seq <= cursors.get(chain, start):
+            return
+        if entry is None:
+            if row.error:
+                _reject(txn, str(row.seq), "reading the outbox", StorageError(row.error))
+        elif error is not None:
+            _reject(txn, f"{entry.sender}/{entry.request}", str(entry.write), error)
+        else:
+            _store_result(txn, entry, result := self._run(txn, entry))
+            if isinstance(entry.write, Enqueue) and result and not entry.write.is_debounced:
+                for job_id, inserted in zip(entry.write.ids, result, strict=True):
+                    if inserted.duplicate:  # The caller already has the ID, and may have stored it.
+                        write_signal(txn, MERGED_SCOPE, str(job_id), inserted.job_id)
+        txn.is_new_work = False  # The caller has committed.
+        txn.put(responses.TABLE, _CURSORS, {"at": _NEVER_MS, "chains": {**cursors, chain: row.seq}})
+
+    def _run(self, txn: Transaction, entry: Entry) -> Any:
+        """Return a write's result. To save space, that of an enqueue is ``None`` if it is as expected."""
+        if (stored := txn.table_row(responses.TABLE, entry.sender)) and stored["request"] == entry.request:
+            return responses.unpack(stored["answer"])
+        change: Any = entry.write
+        if isinstance(getattr(change, "target", None), int):
+            change = replace(change, target=txn.resolve(change.target))
+        result = change.run(cast(Storage, self._join(txn)), txn.now)
+        is_expected = isinstance(change, Enqueue) and result == change.list_results(duplicate=False)
+        return None if is_expected else result
+
+
+def _store_result(txn: Transaction, entry: Entry, result: Any) -> None:
+    # A late write has the time of its call, but its result must be kept from now.
+    at = max(txn.now_ms, floor_ms(datetime.now(UTC)))
+    txn.put(responses.TABLE, entry.sender, responses.build_row(entry.request, result, at=at))
+
+
+def _reject(txn: Transaction, name: str, description: str, error: Exception) -> None:
+    attributes = {key: value for key, value in vars(error).items() if isinstance(value, str | int | None)}
+    encoded = [type(error).__name__, str(error), attributes]
+    write_signal(txn, REJECTED_SCOPE, name, {"write": description, "error": encoded})
+    logger.error("The journal rejected a committed write. Error while %s: %s", description, error)
