@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from django_belay import conf
+from django_belay.db import storage_for_client
 from django_belay.exceptions import JournalLocked
 from django_belay.management.journal_access import release_idle_owner
 from django_belay.storage import transfer_file
@@ -128,6 +129,8 @@ def _open_storage(*, is_importing: bool) -> Iterator[Transferable]:
             "workers, 'belay_journal serve' and any web process or shell that has used the journal."
         ) from error
     with closing(owner):
+        if outbox := storage_for_client().outbox:
+            outbox.deliver(owner.storage)
         rows = JournalRows(owner.storage)
         if not is_importing:
             yield rows

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import timedelta
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -17,12 +18,14 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
 from django_belay.contract.state import State
+from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
 from django_belay.management import arguments
 from django_belay.management.journal_access import recover_journal, release_idle_owner
 from django_belay.management.output import PrintingCommand, add_format, printable, to_command_error
 from django_belay.management.progress import ProgressBar
 from django_belay.parsing import ParseError, clean, parse_duration, parse_size
+from django_belay.records.reserved import REJECTED_SCOPE
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
@@ -39,6 +42,7 @@ from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Re
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import get_longest_retention
 from django_belay.storage.journal.store.retention import prune_offline
+from django_belay.utils.printable import printable
 
 EXIT_FAILURE = 1
 EXIT_USAGE = 2
@@ -80,6 +84,7 @@ class Command(PrintingCommand):
         self._add_salvage_parser(actions)
         self._add_serve_parser(actions)
         self._add_adopt_parser(actions)
+        self._add_rejected_parser(actions)
         self._add_transfer_parser(
             actions, "export", "Export all jobs from the configured storage backend to a file."
         )
@@ -235,6 +240,15 @@ class Command(PrintingCommand):
 
         return {"cancelled": adopt_database(discard_jobs=options["discard_jobs"])}
 
+    def do_rejected(self, options: dict[str, Any]) -> dict[str, Any]:
+        storage, writes = storage_for_client().storage, {}
+        for signal in sorted(storage.list_signals(REJECTED_SCOPE), key=attrgetter("inserted_at")):
+            write, error = signal.payload["write"], signal.payload["error"][1]
+            writes[signal.name] = printable(f"{signal.inserted_at:%Y-%m-%d %H:%M:%S %Z}, {write}: {error}")
+            if options["dismiss"]:
+                storage.clear_signal(REJECTED_SCOPE, signal.name)
+        return {"count": len(writes), "writes": writes}
+
     def do_export(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.management import transfer
 
@@ -345,11 +359,17 @@ class Command(PrintingCommand):
         add_format(parser, jsonl=False)
 
     def _add_adopt_parser(self, actions: Any) -> None:
-        text = "Tie the default journal to a SQLite database that has replaced the previous one."
+        text = "Cancel or run the jobs that are newer than a restored or replaced database."
         parser = actions.add_parser("adopt", help=text, description=text)
         jobs = parser.add_mutually_exclusive_group(required=True)
-        jobs.add_argument("--discard-jobs", action="store_true", help="Cancel the unfinished jobs.")
-        jobs.add_argument("--keep-jobs", action="store_true", help="Run them against the new database.")
+        jobs.add_argument("--discard-jobs", action="store_true", help="Cancel them.")
+        jobs.add_argument("--keep-jobs", action="store_true", help="Run them against this database.")
+        add_format(parser, jsonl=False)
+
+    def _add_rejected_parser(self, actions: Any) -> None:
+        text = "List the committed writes that the journal could not apply."
+        parser = actions.add_parser("rejected", help=text, description=text)
+        parser.add_argument("--dismiss", action="store_true", help="Stop reporting them as a problem.")
         add_format(parser, jsonl=False)
 
     def _path(self, options: dict[str, Any]) -> str:

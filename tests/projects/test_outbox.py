@@ -1,0 +1,349 @@
+"""The journal's outbox in real projects, on SQLite, PostgreSQL and MariaDB."""
+
+import ast
+import fcntl
+import os
+import shutil
+import signal
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests import mariadb
+from tests.integration.workers import owner_pid, stop_owner
+from tests.projects.project import Project, temporary_project
+
+all_databases = pytest.mark.parametrize("vendor", ["sqlite", "postgresql", "mysql"])
+
+JOBS = """
+    import threading
+    from contextlib import suppress
+    from django.core.signals import request_started
+    from django_belay import Cost, Workflow, step
+    from django_belay.exceptions import *
+    from django_belay.problems import find_problems
+
+    def raises(error, function, *args):
+        with suppress(error):
+            function(*args)
+            raise AssertionError(f"{function} did not raise {error}")
+
+    def die_after_commit():
+        commit = connection.commit
+        connection.commit = lambda: (commit(), os._exit(0))
+
+    def problems():
+        return [problem.key for problem in find_problems()]
+
+    @job
+    def say(text: str):
+        note(text)
+
+    @job(unique=True)
+    def listen(ctx, count: int):
+        note([ctx.wait_signal("go"), *(ctx.receive().payload for _ in range(count))])
+
+    @step(atomic=True, cost=Cost(tokens=7))
+    def book() -> int:
+        query("INSERT INTO bookings VALUES (1)")
+        say.enqueue("booked")
+        die_after_commit()
+        return 42
+
+    @step
+    def book_again() -> None:
+        query("INSERT INTO bookings VALUES (2)")
+        die_after_commit()
+
+    @job(backoff=[0])
+    def checkout(ctx):
+        value = book()
+        with transaction.atomic():
+            book_again()
+        return value
+"""
+
+
+@pytest.fixture(scope="module")
+def mariadb_server(request):
+    with mariadb.start_mariadb(request.config) as server:
+        yield server
+
+
+@pytest.fixture
+def vendor():
+    return "sqlite"
+
+
+@pytest.fixture
+def site(request, tmp_path, vendor):
+    with ExitStack() as stack:
+        if vendor == "postgresql":
+            server = request.getfixturevalue("postgres_server")
+            project = stack.enter_context(temporary_project(tmp_path, server, "journal"))
+        else:
+            database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")}
+            if vendor == "mysql":
+                database = request.getfixturevalue("mariadb_server").create_database()
+            project = Project(tmp_path, database, "journal")
+            stack.callback(project.close)
+        project.create(
+            JOBS, mariadb.INSTALL_DRIVER if vendor == "mysql" else "", LEASE_TTL=3, SWEEP_INTERVAL=0.2
+        )
+        yield project
+
+
+@contextmanager
+def owner_away(site):
+    """Hold the store's lock, as an owner does while it opens the store."""
+    if not (site.path / "journal/store").exists():
+        site.python("client.list_jobs()")
+    stop_owner(site.path / "journal")
+    with open(site.path / "journal/store/.tay-owner.lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def states(site):
+    return [job["state"] for job in site.jobs()]
+
+
+@all_databases
+def test_committed_writes_arrive_once_and_in_order(site):
+    with owner_away(site):
+        duplicate_id = site.python("""
+            listen.enqueue(3).send("outside")
+            with transaction.atomic():
+                duplicate = listen.enqueue(3)
+                print(duplicate.id, flush=True)
+                duplicate.send("inside 🧗")
+                with suppress(KeyError), transaction.atomic():
+                    duplicate.send("rolled back")
+                    say.enqueue("rolled back")
+                    raise KeyError
+                duplicate.signal("go", "cleared")
+                duplicate.clear_signal("go")
+                duplicate.signal("go", "paid")
+                client.send(404, "rejected")
+                client.send(duplicate.id, "last")
+                say.enqueue("cancelled").cancel()
+                workflow = Workflow()
+                workflow.add("only", say, text="cancelled")
+                workflow.enqueue().cancel()
+                die_after_commit()
+        """)
+    site.work()
+    assert site.notes() == [str(["paid", "outside", "inside 🧗", "last"])]
+    assert states(site) == ["succeeded", "cancelled", "cancelled"]
+    assert (
+        site.python(f"print(get_job({duplicate_id}).state, 'rejected-writes' in problems())")
+        == "succeeded True"
+    )
+    assert (
+        "No job has the ID or unique key 404" in site.manage("belay_journal", "rejected", "--dismiss").stdout
+    )
+    site.python("assert 'rejected-writes' not in problems()")
+
+
+@pytest.mark.parametrize("vendor", ["postgresql", "mysql"])
+def test_transactions_may_commit_in_another_order_than_they_wrote(site):
+    site.python("""
+        handle = listen.enqueue(102)
+        handle.signal("go")
+
+        def send(*payloads):
+            for payload in payloads:
+                with transaction.atomic():
+                    handle.send(payload)
+
+        def in_threads(*calls):
+            threads = [threading.Thread(target=send, args=payloads) for payloads in calls]
+            [thread.start() for thread in threads]
+            [thread.join() for thread in threads]
+
+        with transaction.atomic():
+            handle.send(-1)
+            in_threads([-2])
+        in_threads(*(range(start, 100, 4) for start in range(4)))
+        assert not {"rejected-writes", "restored-database"} & {*problems()}
+    """)
+    site.work()
+    _, first, second, *rest = ast.literal_eval(site.notes()[0])
+    assert (first, second) == (-2, -1)
+    assert all([n for n in rest if n % 4 == start] == [*range(start, 100, 4)] for start in range(4))
+
+
+def test_request_goes_on_without_a_stalled_owner_and_gets_its_results_later(site):
+    site.python("client.list_jobs()")
+    owner = owner_pid(site.path / "journal")
+    try:
+        site.python(f"""
+            first = listen.enqueue(2)
+            request_started.send(None)
+            first.signal("go").copy()
+            os.kill({owner}, signal.SIGSTOP)
+            receipt = first.send("sent directly and stored")
+            second, other = listen.enqueue(2), say.enqueue("cancelled")
+            assert second.id > first.id and other.duplicate is False
+            second.send("stored")
+            cancelled = other.cancel()
+            with transaction.atomic():
+                missing = client.cancel(404)
+            assert not missing.is_done
+            os.kill({owner}, signal.SIGCONT)
+            assert cancelled.done and not receipt.duplicate
+            assert second.duplicate and second.id == first.id
+            raises(JobNotFound, missing.get)
+        """)
+    finally:
+        os.kill(owner, signal.SIGCONT)
+    site.work()
+    assert site.notes() == [str([None, "sent directly and stored", "stored"])]
+
+
+def test_missing_recipient_is_raised_in_a_transaction(site):
+    site.python("""
+        from django_belay.db.outbox import client as outbox
+        outbox.RESPONSE_TIMEOUT_S = 30
+        finished = listen.enqueue(1)
+        finished.cancel()
+        with transaction.atomic():
+            receipt = listen.enqueue(2).send("to a new job")
+            for address in (finished.id, 404, "unknown"):
+                raises(NoRecipient, client.send, address)
+        assert not receipt.duplicate
+    """)
+
+
+@all_databases
+def test_steps_commit_with_their_transactions(site):
+    job_id = site.python('query("CREATE TABLE bookings (id integer)"); print(checkout.enqueue().id)')
+    site.start_worker()
+    site.python(f"""
+        assert get_job({job_id}).result(80) == 42
+        job = get_job({job_id}).job
+        assert (job.attempt, job.spent_tokens, query("SELECT count(*) FROM bookings")) == (3, 7, 2)
+        assert len(client.list_jobs()) == 2
+    """)
+
+
+def test_second_run_of_an_atomic_step_finds_an_undelivered_record(site):
+    job_id = site.python("print(say.enqueue('').id)")
+    with owner_away(site):
+        inserted = site.python(f"""
+            from django.utils.timezone import now
+            from django_belay.db.outbox.steps import atomic_step
+            from django_belay.storage.base import NewStep
+            for value in (b"1", b"2"):
+                with atomic_step() as storage:
+                    print(storage.put_step({job_id}, NewStep(name="a", value=value), ancestor_ids=(), now=now()).inserted)
+        """)
+    assert inserted.split() == ["True", "False"]
+
+
+@pytest.mark.parametrize(
+    ("vendor", "block", "choice"),
+    [
+        ("sqlite", "transaction.atomic()", "--discard-jobs"),
+        ("sqlite", "suppress()", "--keep-jobs"),
+        ("postgresql", "transaction.atomic()", "--keep-jobs"),
+    ],
+)
+def test_jobs_newer_than_a_restored_database_wait_for_a_decision(site, block, choice):
+    site.python(f"""
+        with transaction.atomic():
+            say.enqueue("before")
+        query("CREATE TABLE backup AS SELECT * FROM belay_outbox")
+        with {block}:
+            say.enqueue("lost")
+    """)
+    with owner_away(site):
+        site.python("""
+            query("DELETE FROM belay_outbox WHERE id NOT IN (SELECT id FROM backup)")
+            say.enqueue("since")
+        """)
+    assert "adopt --discard-jobs" in site.work()
+    assert states(site) == ["succeeded", "paused", "succeeded"]
+    site.python("assert 'restored-database' in problems()")
+    site.manage("belay_journal", "adopt", choice)
+    assert states(site)[1] == ("ready" if choice == "--keep-jobs" else "cancelled")
+    site.python("assert 'restored-database' not in problems()")
+
+
+def test_restored_journal_receives_later_rows_and_a_new_journal_none(site):
+    store, backup = site.path / "journal/store", site.path / "backup"
+    with owner_away(site):
+        shutil.copytree(store, backup)
+    site.python("with transaction.atomic(): say.enqueue('after the backup')")
+    with owner_away(site):
+        shutil.rmtree(store)
+        backup.rename(store)
+    assert states(site) == ["ready"]
+    with owner_away(site):
+        shutil.rmtree(site.path / "journal")
+    assert states(site) == []
+
+
+@all_databases
+def test_pruning_keeps_undelivered_rows_and_the_chain(site):
+    with owner_away(site):
+        site.python("""
+            from django_belay.db import storage_for_client
+            from django_belay.db.outbox import table
+            for text in "abcd":
+                say.enqueue(text)
+            chain = storage_for_client().outbox.find_chain()
+            chain.read_head()
+            rows = chain.read(0)
+            chain.prune(rows[1].seq)
+            assert chain.read(0) == rows
+            table.KEEP_S = 0
+            chain.prune(rows[1].seq)
+            assert [bool(row.entry) for row in chain.read(0)] == [False, True, True]
+            query("UPDATE belay_outbox SET body = %s WHERE seq = %s", b"[", rows[2].seq)
+        """)
+    report = site.manage("belay_journal", "rejected").stdout
+    assert "the writes between them are lost" in report
+    assert "A row is damaged" in report
+    assert states(site) == ["ready"]
+
+
+def test_export_includes_undelivered_jobs_of_a_split_enqueue(site):
+    with owner_away(site):
+        site.python("""
+            from django_belay.db import journal
+            journal._MAX_JOBS_PER_WRITE = 2
+            with transaction.atomic():
+                report = say.enqueue_many({"text": text} for text in "abcde")
+            assert len(set(report.new_ids)) == 5
+            assert query("SELECT count(body) FROM belay_outbox") == 3
+        """)
+    assert "jobs: 5" in site.manage("belay_journal", "export", "jobs.export").stdout
+
+
+@all_databases
+def test_project_works_before_it_has_migrated(site):
+    site.python("""
+        from django.core.checks import run_checks
+        warnings = lambda: {one.id for one in run_checks(include_deployment_checks=True)} & {"belay.W008", "belay.W033"}
+        assert not warnings()
+        query("DROP TABLE belay_outbox")
+        assert len(warnings()) == 2
+        say.enqueue("outside")
+        with transaction.atomic():
+            say.enqueue("inside").cancel()
+    """)
+    assert states(site) == ["ready", "cancelled"]
+
+
+def test_enqueue_works_while_another_connection_has_the_write_lock(site):
+    site.python("""
+        import sqlite3
+        client.list_jobs()
+        (writer := sqlite3.connect("db")).execute("BEGIN IMMEDIATE")
+        say.enqueue("outside")
+        with transaction.atomic():
+            query("SELECT count(*) FROM django_migrations")
+            say.enqueue("in a transaction that only reads")
+    """)
+    assert states(site) == ["ready", "ready"]
