@@ -92,6 +92,7 @@ nav:
           - reference/history.md
           - reference/jobs.md
           - reference/journal.md
+          - reference/outbox.md
           - reference/monitoring.md
           - reference/postgresql.md
           - reference/progress.md

@@ -65,22 +65,21 @@ class JournalClient:
     def insert(self, write: Enqueue, *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs now, or after the commit if the caller has a transaction open."""
         check_database()
+        is_whole = write.history is not None or write.workflow_id is not None
+        if is_whole:  # It cannot be split into several requests, so fail now if it is too large.
+            table.encode(Entry("", 0, replace(write, ids=[2**53] * len(write.jobs))))
         outbox = None if db.after_insert_hooks else self.outbox
         if outbox and outbox.find_chain() and (insertion := _post_jobs(outbox, write, now, then)):
             return insertion
         in_transaction = self.session.is_in_callers_transaction()
-        if write.history is None and write.workflow_id is None and not in_transaction:
+        if not (is_whole or in_transaction):
             then(results := self.storage.insert_jobs(write.jobs, now=now))
             return Insertion(results)
 
         write = replace(write, ids=self.storage.reserve_ids(len(write.jobs), now=now))
         results = write.list_results(duplicate=None)
-        if (
-            write.history is not None or write.workflow_id is not None
-        ):  # Fail now rather than after the commit.
-            table.encode(Entry("", 0, write))
-            if in_transaction and write.workflow_id and self.storage.workflow_states(write.workflow_id):
-                raise duplicate_workflow_error(write.workflow_id)
+        if in_transaction and write.workflow_id and self.storage.workflow_states(write.workflow_id):
+            raise duplicate_workflow_error(write.workflow_id)
 
         def work() -> list[Inserted]:
             # The delay of a debounced job starts at the commit.

@@ -111,6 +111,10 @@ def test_journal_follows_its_database(sqlite, tmp_path_factory):
     copy = Project(tmp_path_factory.mktemp("copy ?#é"), database={})
     shutil.copytree(sqlite.path, copy.path, dirs_exist_ok=True)
     copy.work()
+    assert "locked" not in copy.notes()  # It is newer than the backup.
+    copy.manage(*KEEP.split())
+    copy.work()
+    stop_owner(copy.path / "db.sqlite3.belay")
     assert sorted(copy.notes()) == ["locked", "old", "vacuumed"]
 
 

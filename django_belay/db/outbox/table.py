@@ -22,11 +22,12 @@ from django.db import DatabaseError, connections, models, transaction
 from django_belay import conf
 from django_belay.conf._default_journal import sqlite_file
 from django_belay.storage.journal.rpc.codec import build_codec
-from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, encode_frame
+from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, TooMuch, encode_frame
 from django_belay.storage.journal.store.outbox import Entry, OutboxRow
 
 #: How long rows are kept, so that a journal that is restored from an older backup can receive them again.
 KEEP_S: Final = 3600
+MAX_BODY_BYTES: Final = REQUEST_BYTES - 1024
 _BATCH_BYTES: Final = 2**20
 _ENTRY: Final = build_codec(Entry, where="outbox")
 _TIME: Final = build_codec(datetime | None, where="outbox")
@@ -87,7 +88,12 @@ def create(alias: str) -> None:
 def encode(entry: Entry) -> bytes:
     """Return the body of an entry's row. Raise ``TooMuch`` if the row would not fit in a request."""
     subject = f"The journal request for {entry.write}"
-    return encode_frame(_ENTRY.to_json(entry), limit=REQUEST_BYTES - 1024, subject=subject)[4:]
+    try:
+        return encode_frame(_ENTRY.to_json(entry), limit=MAX_BODY_BYTES, subject=subject)[4:]
+    except TooMuch as error:
+        if getattr(entry.write, "history", None):
+            error.args = (f"{subject} is too large with its kept steps. Fork from an earlier step.",)
+        raise
 
 
 class Chain(NamedTuple):

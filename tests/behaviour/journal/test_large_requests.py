@@ -5,11 +5,14 @@ from __future__ import annotations
 import pytest
 
 from django_belay.contract.job import NewJob
+from django_belay.db.outbox import table
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import JobFilter
+from django_belay.storage.base.writes import Enqueue
 from django_belay.storage.journal.rpc import client, connection
-from django_belay.storage.journal.rpc.client import RemoteStore, check_workflow_size
+from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.frames import MAX_VALUES, TooMuch, encode_frame
+from django_belay.storage.journal.store.outbox import Entry
 from django_belay.testing.clock import SimClock
 
 
@@ -43,12 +46,12 @@ def test_oversized_job_is_rejected(remote_store: RemoteStore, clock: SimClock) -
         remote_store.insert_jobs(make_jobs(1, 4000), now=clock.now())
 
 
-def test_oversized_workflow_is_rejected_up_front(remote_store: RemoteStore, clock: SimClock) -> None:
+def test_oversized_workflow_is_rejected_up_front(monkeypatch: pytest.MonkeyPatch) -> None:
     """The insert may be deferred until after a commit, when it is too late to roll back."""
-    now = clock.now()
-    check_workflow_size(make_jobs(2, 300), workflow_id="w", now=now)
+    monkeypatch.setattr(table, "MAX_BODY_BYTES", 4000)
+    table.encode(Entry("", 0, Enqueue(make_jobs(2, 300), workflow_id="w")))
     with pytest.raises(StorageError, match="bytes, but the limit is 4,000"):
-        check_workflow_size(make_jobs(50, 300), workflow_id="w", now=now)
+        table.encode(Entry("", 0, Enqueue(make_jobs(50, 300), workflow_id="w")))
 
 
 def test_frame_with_too_many_values_is_not_sent() -> None:

@@ -366,7 +366,7 @@ def test_fork_follows_the_callers_transaction():
 
 
 def test_large_history_is_rejected_before_the_commit_on_the_journal(monkeypatch):
-    monkeypatch.setattr("django_belay.storage.journal.rpc.client.REQUEST_BYTES", 1_000)
+    monkeypatch.setattr("django_belay.db.outbox.table.MAX_BODY_BYTES", 1_000)
     original = start(lambda ctx: len(ctx.step("large", lambda: "x" * 1_000)))
     if conf.get().journal is None:
         assert result(original.fork()) == 1_000
