@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from datetime import timedelta
 from itertools import groupby, islice
 from pathlib import Path
 from typing import Final
+
+from django.db.transaction import atomic, set_rollback
 
 from django_belay import conf
 from django_belay.db import storage_for_client
@@ -28,7 +31,7 @@ def export(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
     Raises:
         TransferError: Jobs, workers or a journal owner are running, or the file already exists.
     """
-    with _open_storage(is_importing=False) as source:
+    with _open_storage(is_importing=False, dry_run=dry_run) as source:
         _check_not_in_use(source)
         if dry_run:
             return source.count()
@@ -38,23 +41,22 @@ def export(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
 def load(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
     """Import a file into the configured storage, and return the number of rows per table.
 
-    The whole file is verified before anything is written. On PostgreSQL, the import is one transaction. A
-    journal cannot be opened after an interrupted import.
+    The whole file is verified before anything is written. On PostgreSQL, the import is one transaction, and
+    conflicts with existing rows are printed. A journal cannot be opened after an interrupted import.
 
     Raises:
-        TransferError: The file is damaged, or the storage is in use or not empty.
+        StorageError: The file is damaged or was already imported, or the journal is in use or not empty.
     """
     counts = transfer_file.check(path)
-    total, done = sum(counts.values()), 0
-    with _open_storage(is_importing=not dry_run) as target:
-        _check_not_in_use(target)
-        _check_empty(target)
-        if dry_run:
+    total, done, conflicts = sum(counts.values()), 0, []
+    is_journal = conf.get().journal is not None
+    with _open_storage(is_importing=True, dry_run=dry_run) as target:
+        if dry_run and is_journal:
             return counts
         now = conf.clock().now()
         for table, rows in _batches(path):
             try:
-                target.load(table, rows, now=now)
+                conflicts += target.load(table, rows, now=now)
             except (KeyError, TypeError, ValueError, AttributeError) as error:
                 raise TransferError(
                     f"{path} is not a valid export: a row of {table} is invalid ({type(error).__name__}). "
@@ -62,14 +64,15 @@ def load(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
                 ) from error
             done += len(rows)
             progress(table, done, total)
-        target.finish(now=now)
-        imported = target.count()
-        if imported != counts:
+        if not dry_run:
+            target.finish(now=now)
+        if is_journal and (imported := target.count()) != counts:
             raise TransferError(
                 f"The imported row counts {imported} do not match those in {path}: {counts}. "
                 "Stop all processes that use the storage, and import into a new database or journal."
             )
-    return counts
+    sys.stderr.writelines(f"{conflict}\n" for conflict in conflicts)
+    return {**counts, "conflicts": len(conflicts)} if conflicts else counts
 
 
 def _batches(path: Path) -> Iterator[tuple[str, list[Row]]]:
@@ -97,21 +100,23 @@ def _check_empty(target: Transferable) -> None:
     counts = {table: count for table, count in target.count().items() if count}
     if counts:
         summary = ", ".join(f"{table}: {count:,}" for table, count in counts.items())
-        raise TransferError(f"The storage is not empty ({summary}). Import into a new database or journal.")
+        raise TransferError(f"The journal is not empty ({summary}). Import into a new journal.")
 
 
 @contextmanager
-def _open_storage(*, is_importing: bool) -> Iterator[Transferable]:
-    """Open the configured storage for exclusive use by this process."""
+def _open_storage(*, is_importing: bool, dry_run: bool) -> Iterator[Transferable]:
+    """Open the configured storage. Other writers are excluded, except from an import into PostgreSQL."""
     options = conf.get().journal
     if options is None:
         from django_belay.db.postgres import DjangoSession
         from django_belay.storage.postgres.transfer import PostgresRows
 
         session = DjangoSession(conf.get().postgres.database)
-        with session.transaction() as transaction:
-            transaction.run("load_begin")
-            yield PostgresRows(session, transaction)
+        with session.transaction(), atomic(session.alias):
+            if not is_importing:
+                session.run("dump_begin")
+            yield PostgresRows(session)
+            set_rollback(dry_run, session.alias)
         return
     from django_belay.db import journal_connection
     from django_belay.storage.journal.store.transfer import JournalRows
@@ -132,9 +137,7 @@ def _open_storage(*, is_importing: bool) -> Iterator[Transferable]:
         if outbox := storage_for_client().outbox:
             outbox.deliver(owner.storage)
         rows = JournalRows(owner.storage)
-        if not is_importing:
-            yield rows
-            return
-        _check_empty(rows)
-        with journal.importing():
+        if is_importing:
+            _check_empty(rows)
+        with journal.importing() if is_importing and not dry_run else nullcontext():
             yield rows

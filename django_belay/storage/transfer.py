@@ -38,7 +38,7 @@ BYTES_COLUMNS: Final[Mapping[str, str]] = {"jobs": "result", "steps": "value"}
 
 
 class Transferable(Protocol):
-    """Bulk access to a storage backend's rows. The caller must have exclusive use of the backend."""
+    """Bulk access to a storage backend's rows. Only an import into PostgreSQL allows other writers."""
 
     def count(self) -> dict[str, int]:
         """Return the row count of each table, excluding steps and events of deleted jobs."""
@@ -56,8 +56,8 @@ class Transferable(Protocol):
         """Yield every row of a table. Jobs are ordered by ID, steps and events by job and ``seq``."""
         ...
 
-    def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
-        """Insert exported rows unchanged."""
+    def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> list[str]:
+        """Insert exported rows, and describe each conflict with an existing row, which takes precedence."""
         ...
 
     def finish(self, *, now: datetime) -> None:

@@ -148,6 +148,27 @@ def test_check_reports_jobs_left_behind_by_a_move_to_postgresql(project):
     assert is_reported()
 
 
+@pytest.mark.full
+def test_hint_moves_jobs_left_behind_while_postgresql_is_in_use(project):
+    project.create(JOBS, SETTINGS + SQLITE)
+    project.python("touch.enqueue('old')")
+    project.create(JOBS, SETTINGS)
+    project.python("late.enqueue()")
+    project.start_worker()
+    project.until(lambda: project.notes() == ["started"])
+    export, load = re.findall(r"'manage.py (belay_journal .*?)'", project.manage("check").stderr)
+    project.create(JOBS, SETTINGS + SQLITE, migrate=False)
+    project.manage(*export.split())
+    project.create(JOBS, SETTINGS, migrate=False)
+    with project.connect() as request, request.transaction():
+        request.execute("LOCK belay_jobs IN ROW EXCLUSIVE MODE")  # As an uncommitted enqueue does.
+        project.manage(*load.split())
+    project.until(lambda: project.notes() == ["started", "old"])
+    project.write("go")
+    shutil.rmtree(project.path / "db.sqlite3.belay")
+    assert "belay.W030" not in project.manage("check").stderr
+
+
 @pytest.mark.parametrize("start_method", ["fork", "spawn"])
 def test_parallel_tests_leave_no_temporary_journal(tmp_path, start_method):
     project = Project(tmp_path, database={})

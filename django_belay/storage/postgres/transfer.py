@@ -8,11 +8,14 @@ from datetime import datetime
 from typing import Any, Final
 
 from django_belay.contract.envelope import Opaque
+from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import JSON, Job
+from django_belay.contract.names import parse_workflow_scope, workflow_scope
+from django_belay.contract.state import INCOMPLETE
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import ForeignCronRow
 from django_belay.storage.postgres.rows import to_params
-from django_belay.storage.postgres.session import Params, Rows, Session, Transaction
+from django_belay.storage.postgres.session import Rows, Session
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.storage.transfer import (
     BYTES_COLUMNS,
@@ -31,13 +34,12 @@ _MIN_ID: Final = -(2**63 - 1)
 
 
 class PostgresRows:
-    """Bulk access to the PostgreSQL tables. Imports run in ``transaction``, which the caller keeps open."""
+    """Bulk access to the PostgreSQL tables. The caller keeps the session's transaction open."""
 
-    def __init__(self, session: Session, transaction: Transaction | None = None) -> None:
+    def __init__(self, session: Session) -> None:
         self._store = PostgresStore(session)
-        self._run: Callable[[str, Params | None], Rows] = (
-            session.run if transaction is None else transaction.run
-        )
+        self._run = session.run
+        self._workflow_ids: dict[str | None, str] = {}  # The stored ID of each imported workflow.
 
     def count(self) -> dict[str, int]:
         [counts] = self._run("dump_counts", None)
@@ -111,15 +113,50 @@ class PostgresRows:
             row = _export(to_params(cron).items(), f"schedule {cron.name!r}")
             yield {**row, "foreign": True} if isinstance(cron, ForeignCronRow) else row
 
-    def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
-        if table == "queues":
+    def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> list[str]:
+        if table == "jobs":
+            return self._load_jobs(rows, now)
+        if table in ("queues", "crons"):
+            label, load = ("Queue", self._load_queue) if table == "queues" else ("Schedule", self._load_cron)
+            taken = {row["name"] for row in self.dump(table)} & {row["name"] for row in rows}
             for row in rows:
-                self._load_queue(row, now)
-        elif table == "crons":
-            for row in rows:
-                self._load_cron(row, now)
-        elif rows:
-            self._run(f"load_{table}", {"rows": _to_json([_hex_encode(table, row) for row in rows])})
+                if row["name"] not in taken:
+                    load(row, now)
+            return [f"{label} {name!r} exists and is skipped." for name in sorted(taken)]
+        if table == "signals":
+            rows = [{**row, "scope": self._rename_scope(row["scope"])} for row in rows]
+        skipped = self._insert(table, rows)
+        return [f"Signal {name!r} in scope {scope!r} exists and is skipped." for scope, name in skipped]
+
+    def _insert(self, table: str, rows: Iterable[Row]) -> Rows:
+        return self._run(f"load_{table}", {"rows": _to_json([_hex_encode(table, row) for row in rows])})
+
+    def _load_jobs(self, rows: Sequence[Row], now: datetime) -> list[str]:
+        """Insert every job. One whose workflow ID, unique key or slot is taken gives it up and does not run."""
+        new = {row["workflow_id"]: row["id"] for row in rows if row["workflow_id"] not in self._workflow_ids}
+        taken = {name for (name,) in self._run("load_taken_workflows", {"ids": list(new)})}
+        self._workflow_ids |= {name: f"{name}-{new[name]}" if name in taken else name for name in new}
+        if known := self._run("load_receipt", {"rows": _to_json(rows)}):
+            raise StorageError(f"Job {known[0][0]} was already imported. Nothing was changed.")
+        jobs, conflicts = {row["id"]: dict(row) for row in rows}, []
+        for job in jobs.values():
+            if (name := self._workflow_ids[job["workflow_id"]]) != job["workflow_id"]:
+                conflicts.append(_set_aside(job, f"its workflow's ID is taken and becomes {name!r}", now))
+                job["workflow_id"] = name
+        for (job_id,) in self._insert("jobs", jobs.values()):
+            del jobs[job_id]
+        for job in jobs.values():
+            conflicts.append(_set_aside(job, "another job has its unique key or schedule slot", now))
+            job.update(cron_name=None, cron_slot=None)
+            if job["unique_mode"] != "incomplete":  # A failed job does not hold such a key.
+                job.update(unique_key=None, unique_mode=None)
+        if used := jobs.keys() - {job_id for (job_id,) in self._insert("jobs", jobs.values())}:
+            raise StorageError(f"Job {min(used)} already exists. Nothing was changed. Use a new database.")
+        return conflicts
+
+    def _rename_scope(self, scope: str) -> str:
+        name = self._workflow_ids.get(parse_workflow_scope(scope))
+        return scope if name is None else workflow_scope(name)
 
     def _load_queue(self, row: Row, now: datetime) -> None:
         updated_at = parse_timestamp(row["updated_at"]) or now
@@ -138,6 +175,16 @@ class PostgresRows:
         self._run("load_sequence", None)
 
 
+def _set_aside(job: Row, reason: str, now: datetime) -> str:
+    """Fail a conflicting job if it is unfinished, so that an operator can retry it. Describe the conflict."""
+    if job["state"] in INCOMPLETE:
+        entry = named_entry("import_conflict", attempt=job["attempt"], at=now, detail=reason)
+        job.update(state="failed", finished_at=encode_column(now), errors=[*job["errors"], entry])
+        job.update(await_scope=None, await_name=None)
+        reason += f". To run it anyway, use 'manage.py belay_jobs retry {job['id']}'"
+    return f"Job {job['id']} is imported as {job['state']}: {reason}."
+
+
 def _export(columns: Iterable[tuple[str, Any]], label: str) -> Row:
     """Convert ``(name, value)`` pairs to an export row. ``label`` names the row in an error."""
     row = {name: encode_column(value) for name, value in columns}
@@ -152,10 +199,8 @@ def _export(columns: Iterable[tuple[str, Any]], label: str) -> Row:
 def _hex_encode(table: str, row: Row) -> Row:
     """Return the row with its bytes in hexadecimal, as ``json_populate_recordset`` expects."""
     column = BYTES_COLUMNS.get(table)
-    if column is None or row[column] is None:
+    if column is None or (data := decode_bytes(row[column])) is None:
         return row
-    data = decode_bytes(row[column])
-    assert data is not None
     return {**row, column: f"\\x{data.hex()}"}
 
 

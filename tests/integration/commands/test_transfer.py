@@ -192,12 +192,81 @@ def test_export_with_running_jobs_is_rejected(tmp_path: Path) -> None:
     assert not (tmp_path / "file").exists()
 
 
-def test_existing_data_is_not_overwritten(tmp_path: Path) -> None:
+def test_existing_data_is_not_overwritten(tmp_path: Path, use_journal: Callable[[], Any]) -> None:
     jobs.echo.enqueue(1)
     file = tmp_path / "file"
     transfer("export", str(file))
-    assert "not empty (jobs: 1)" in transfer_error("import", str(file))
+    assert "already exists. Nothing was changed" in transfer_error("import", str(file))
+    with use_journal():
+        transfer("import", str(file))
+        assert "not empty (jobs: 1)" in transfer_error("import", str(file))
     assert "already exists" in transfer_error("export", str(file))
+
+
+def test_import_keeps_existing_rows_and_reports_conflicts(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("django_belay.management.transfer.BATCH_SIZE", 1)
+    storage, now = storage_for_client().storage, timezone.now()
+
+    def fill(number: int) -> list[int]:
+        queues.put("mail", limit=number)
+        schedules.put("nightly", f"0 {number} * * *", jobs.plain, {"number": 1})
+        storage.debit_rate("queue:mail", amount=number, period_s=60, now=now)
+        for scope in ("shop", "wf:w"):
+            storage.write_signal(scope, "go", number, now=now)
+        with connection.cursor() as cursor:
+            cursor.execute("INSERT INTO belay_x_cron_slots VALUES ('nightly', now(), now())")
+        return [
+            insert_job(unique_key="a", unique_mode="incomplete"),
+            insert_job(unique_key="b", unique_mode="always"),
+            insert_job(cron_name="nightly", cron_slot=now),
+            insert_job(workflow_id="w", wf_name="a"),
+            insert_job(workflow_id="w", wf_name="b", wf_deps=["a"], state="held"),
+            insert_job(unique_key="c", unique_mode="always", state="succeeded"),
+            insert_job(workflow_id=f"w{number}", wf_name="a"),
+            insert_job(workflow_id=f"w{number}", wf_name="b"),
+        ]
+
+    def dump(name: str) -> dict[str, list[dict[str, Any]]]:
+        transfer("export", str(tmp_path / name))
+        return read_rows(tmp_path / name)
+
+    old = fill(1)
+    transfer("export", file := str(tmp_path / "file"))
+    empty_tables()
+    new = fill(2)
+    before = dump("before")
+    assert transfer("import", file, "--dry-run")["conflicts"] == 9
+    preview = capsys.readouterr().err
+    assert dump("previewed") == before
+    transfer("import", file)
+    assert capsys.readouterr().err == preview
+    for text in (f"belay_jobs retry {old[0]}", "Queue 'mail'", "Schedule 'nightly'", "scope 'shop'"):
+        assert text in preview
+    after = dump("after")
+    assert [row["count"] for row in after.pop("rate")] == [3]
+    assert all(row in after[table] for table in after for row in before[table])
+    assert [client.get_row(pk).state for pk in old] == [*["failed"] * 5, "succeeded", "ready", "ready"]
+    [renamed] = {client.get_row(pk).workflow_id for pk in old[3:5]}
+    assert [signal.payload for signal in storage.list_signals(f"wf:{renamed}")] == [1]
+    client.cancel(new[0])
+    for pk in old[:5]:
+        call_command("belay_jobs", "retry", str(pk), stdout=StringIO())
+    assert [client.get_row(pk).state for pk in old[:5]] == [*["ready"] * 4, "held"]
+
+
+def test_second_import_is_rejected_after_the_jobs_were_pruned(tmp_path: Path) -> None:
+    jobs.echo.enqueue(1)
+    transfer("export", file := str(tmp_path / "file"))
+    pruned = jobs.echo.enqueue(2)
+    empty_tables()
+    transfer("import", file)
+    with connection.cursor() as cursor:
+        cursor.execute("DELETE FROM belay_jobs")
+    assert "was already imported" in transfer_error("import", file)
+    assert client.list_jobs(limit=10) == []
+    assert jobs.echo.enqueue(3).id > pruned.id
 
 
 def test_missing_tables_error_suggests_fix(tmp_path: Path) -> None:

@@ -87,7 +87,7 @@ class JournalRows:
         rows = Transaction(self._memory, "read", to_datetime(0)).table(table)
         return ((key, row) for key, row in rows if table != "queues" or key in queue_names)
 
-    def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
+    def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> list[str]:
         import_row = self._import_job if table == "jobs" else partial(_import_row, table)
 
         def import_rows(txn: Transaction) -> None:
@@ -96,6 +96,7 @@ class JournalRows:
                 import_row(txn, row)
 
         self._store._write("transfer", now, import_rows)
+        return []  # The journal was empty.
 
     def _import_job(self, txn: Transaction, row: Row) -> None:
         job_id = row["id"]

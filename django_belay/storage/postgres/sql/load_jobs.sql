@@ -1,5 +1,5 @@
 -- load_jobs · belay_jobs primary key
--- Insert exported jobs unchanged, including their IDs.
+-- Insert exported jobs unchanged, including their IDs. Skip those whose ID, unique key or slot is taken.
 INSERT INTO belay_jobs (
        id, kind, queue, state, input, meta, priority, attempt, max_attempts, partition_key, ready_at,
        lease_until, leased_by, await_scope, await_name, workflow_id, wf_name, wf_deps, wf_ignore,
@@ -12,3 +12,5 @@ SELECT g.id, g.kind, g.queue, g.state, g.input, g.meta, g.priority, g.attempt, g
        g.unique_mode, g.parent_id, g.budget_usd_micros, g.budget_tokens, g.spent_usd_micros,
        g.spent_tokens, g.result, g.errors, g.cancel_requested, g.inserted_at, g.started_at, g.finished_at
   FROM json_populate_recordset(NULL::belay_jobs, %(rows)s::json) AS g
+ON CONFLICT DO NOTHING
+RETURNING id
