@@ -28,27 +28,21 @@ __all__ = [
 
 # Imported on first use, because pytest loads the plugin before Django's settings are configured.
 _LAZY = {
-    "BelayTestMixin": "_case",
-    "Crons": "_time",
-    "DrainReport": "_drain",
-    "DrainedRun": "_drain",
-    "SimClock": "clock",
-    "adrain": "_drain",
-    "assert_enqueued": "_assertions",
-    "assert_not_enqueued": "_assertions",
-    "drain": "_drain",
-    "override_belay": "_time",
-    "run_inline": "_drain",
-    "simulated_time": "_time",
+    "_assertions": ["assert_enqueued", "assert_not_enqueued"],
+    "_case": ["BelayTestMixin"],
+    "_drain": ["DrainReport", "DrainedRun", "adrain", "drain", "run_inline"],
+    "_time": ["Crons", "override_belay", "simulated_time"],
+    "clock": ["SimClock"],
 }
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _LAZY:
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(f"{__name__}.{_LAZY[name]}"), name)
+    module = next(module for module, names in _LAZY.items() if name in names)
+    return getattr(import_module(f"{__name__}.{module}"), name)
 
 
 def __dir__() -> list[str]:
