@@ -26,6 +26,7 @@ import os
 import pwd
 import shutil
 import signal
+import stat
 import subprocess
 import tempfile
 import threading
@@ -177,12 +178,7 @@ def _open_kept(parent: Path, account: Account, name: str) -> tuple[Path, int]:
 
 def _is_private_directory(base: Path, account: Account) -> bool:
     status = base.lstat()
-    return (
-        base.is_dir()
-        and not base.is_symlink()
-        and status.st_uid == account.uid
-        and not status.st_mode & 0o077
-    )
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == account.uid and not status.st_mode & 0o077
 
 
 def _lock(path: Path, operation: int) -> int:

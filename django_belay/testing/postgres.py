@@ -206,8 +206,6 @@ def _as_url(parameters: dict[str, str]) -> str:
     if "/" in host or "," in host:  # a socket directory, or several hosts
         rest["host"] = host
         host = ""
-        if port := rest.pop("port", ""):
-            rest["port"] = port
     elif ":" in host:
         host = f"[{host}]"
     port = f":{rest.pop('port')}" if host and "port" in rest else ""
