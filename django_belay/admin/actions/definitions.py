@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
@@ -155,6 +155,23 @@ def _describe_descendants(jobs: JobListQuerySet) -> str:
     ) % {"count": DisplayCount(MAX_PER_LEVEL)}
 
 
+_CANCEL: Final = Action(
+    name="cancel",
+    label=_("Cancel"),
+    permission=actions.Cancel.permission,
+    effects={
+        **_effects(actions.Cancel.states, _("Cancelled immediately.")),
+        "running": _("Stops at its next step."),
+    },
+    title=ngettext_lazy("Cancel %(count)s job", "Cancel %(count)s jobs", "count"),
+    success_message=ngettext_lazy("%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"),
+    perform=lambda ids, params: bulk.cancel(bulk.where(ids=ids), reason=params["reason"]),
+    log_message=lambda params: gettext("Cancelled."),
+    form=CancelForm,
+    note=_("Workflow jobs that depend on a cancelled job are also cancelled."),
+    order="dependents first",
+    batch_size=100,
+)
 _ALL: Final = (
     Action(
         name="retry",
@@ -245,29 +262,11 @@ _ALL: Final = (
         form=repair.RunNowForm,
         note=_("A job with a pending approval is skipped unless you may answer approvals."),
     ),
-    Action(
-        name="cancel",
-        label=_("Cancel"),
-        permission=actions.Cancel.permission,
-        effects={
-            **_effects(actions.Cancel.states, _("Cancelled immediately.")),
-            "running": _("Stops at its next step."),
-        },
-        title=ngettext_lazy("Cancel %(count)s job", "Cancel %(count)s jobs", "count"),
-        success_message=ngettext_lazy(
-            "%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"
-        ),
-        perform=lambda ids, params: bulk.cancel(bulk.where(ids=ids), reason=params["reason"]),
-        log_message=lambda params: gettext("Cancelled."),
-        form=CancelForm,
-        note=_("Workflow jobs that depend on a cancelled job are also cancelled."),
-        order="dependents first",
-        batch_size=100,
-    ),
-    Action(
+    _CANCEL,
+    replace(
+        _CANCEL,
         name="cancel_tree",
         label=_("Cancel with descendants"),
-        permission=actions.Cancel.permission,
         effects={
             **_effects(actions.Cancel.states, _("Cancelled immediately, along with its descendants.")),
             "running": _("Stops at its next step. Its descendants are also cancelled."),
@@ -276,19 +275,13 @@ _ALL: Final = (
         title=ngettext_lazy(
             "Cancel %(count)s job and its descendants", "Cancel %(count)s jobs and their descendants", "count"
         ),
-        success_message=ngettext_lazy(
-            "%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"
-        ),
-        perform=lambda ids, params: bulk.cancel(bulk.where(ids=ids), reason=params["reason"]),
-        log_message=lambda params: gettext("Cancelled."),
-        form=CancelForm,
         note=_(
             "If this action is interrupted, run it again on the same jobs, even if they are already "
             "cancelled."
         ),
         describe_impact=_describe_descendants,
-        order="dependents first",
         recursive=True,
+        batch_size=10,
     ),
     Action(
         name="signal",
