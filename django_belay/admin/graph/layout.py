@@ -7,9 +7,9 @@ crossings. A cycle is drawn with one edge pointing backward.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import deque
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from graphlib import TopologicalSorter
 from itertools import pairwise
 from typing import Final, Generic, TypeVar
 
@@ -92,13 +92,12 @@ def arrange(keys: Sequence[Key], edges: Iterable[tuple[Key, Key]]) -> Layout[Key
 def _back_edges(count: int, edges: Sequence[tuple[int, int]]) -> set[tuple[int, int]]:
     """Return the edges that close a cycle, using a depth-first search."""
     successors: list[list[int]] = [[] for _ in range(count)]
-    has_predecessor = [False] * count
+    targets = {b for _, b in edges}
     for a, b in edges:
         successors[a].append(b)
-        has_predecessor[b] = True
     back_edges = set()
     state = [0] * count  # 0: unvisited, 1: on the current path, 2: finished
-    for start in sorted(range(count), key=lambda node: has_predecessor[node]):
+    for start in sorted(range(count), key=lambda node: node in targets):
         if state[start]:
             continue
         state[start] = 1
@@ -120,24 +119,21 @@ def _back_edges(count: int, edges: Sequence[tuple[int, int]]) -> set[tuple[int, 
 def _columns(count: int, edges: Sequence[tuple[int, int]]) -> list[int]:
     """Assign each node the leftmost possible column, then move root nodes next to their dependents."""
     successors: list[list[int]] = [[] for _ in range(count)]
-    in_degree = [0] * count
+    predecessors: dict[int, list[int]] = {node: [] for node in range(count)}
     for a, b in edges:
         successors[a].append(b)
-        in_degree[b] += 1
-    is_root = [not number for number in in_degree]
+        predecessors[b].append(a)
     column = [0] * count
-    free = deque(node for node in range(count) if is_root[node])
-    while free:
-        node = free.popleft()
-        for successor in successors[node]:
-            column[successor] = max(column[successor], column[node] + 1)
-            in_degree[successor] -= 1
-            if not in_degree[successor]:
-                free.append(successor)
+    for node in TopologicalSorter(predecessors).static_order():
+        column[node] = max((column[other] + 1 for other in predecessors[node]), default=0)
     for node in range(count):
-        if is_root[node] and successors[node]:
+        if successors[node] and not predecessors[node]:
             column[node] = min(column[successor] for successor in successors[node]) - 1
     return column
+
+
+def _barycenter(items: Sequence[int], places: Sequence[float]) -> float:
+    return sum(places[item] for item in items) / len(items)
 
 
 class _Grid:
@@ -194,11 +190,7 @@ class _Grid:
         self._layers = best
 
     def _sort(self, layer: list[int], neighbors: list[list[int]], position: list[int]) -> None:
-        def barycenter(item: int) -> float:
-            near = neighbors[item]
-            return sum(position[other] for other in near) / len(near) if near else position[item]
-
-        layer.sort(key=barycenter)
+        layer.sort(key=lambda item: _barycenter(neighbors[item] or [item], position))
         for place, item in enumerate(layer):
             position[item] = place
 
@@ -231,17 +223,14 @@ class _Grid:
         for walk in (range(1, last + 1), range(last - 1, -1, -1), range(1, last + 1)):
             for number in walk:
                 layer = self._layers[number]
-                wanted = [self._wanted(item, row) for item in layer]
+                neighbors = (self._predecessors[item] + self._successors[item] or [item] for item in layer)
+                wanted = [_barycenter(near, row) for near in neighbors]
                 for item, place in zip(layer, self._spread(layer, wanted), strict=True):
                     row[item] = place
         top = min(
             (row[layer[0]] - self._height(layer[0]) / 2 for layer in self._layers if layer), default=0.0
         )
         return [round(place - top, 3) for place in row]
-
-    def _wanted(self, item: int, row: list[float]) -> float:
-        near = [*self._predecessors[item], *self._successors[item]]
-        return sum(row[other] for other in near) / len(near) if near else row[item]
 
     def _height(self, item: int) -> float:
         return 1.0 if item < self._nodes else BEND_HEIGHT
