@@ -336,7 +336,8 @@ class CronAdmin(NamedObjectAdmin):
             digest = _preview_digest(entry, warning)
             if request.POST.get("seen") == digest and self._save(request, entry):
                 return HttpResponseRedirect(self.change_url(entry["name"]))
-            runs = _next_runs(entry["expression"], entry["timezone"])
+            slots = parse_schedule(entry["expression"], entry["timezone"]).after(conf.clock().now())
+            runs = list(islice(slots, PREVIEW_RUNS))
             extra = {**extra, "seen": digest, "zone": entry["timezone"], "warning": warning}
         title = (
             gettext("Add schedule")
@@ -409,10 +410,6 @@ def _available_actions(schedule: Schedule) -> list[str]:
     if not schedule.is_external:
         names.append("run")
     return names if schedule.origin == "settings" or schedule.scheduler else [*names, "delete"]
-
-
-def _next_runs(expression: str, zone: str | None) -> list[datetime]:
-    return list(islice(parse_schedule(expression, zone).after(conf.clock().now()), PREVIEW_RUNS))
 
 
 def _format_run(run: datetime, zone: str, now: datetime) -> str:

@@ -130,7 +130,8 @@ class NamedObjectAdmin(BelayModelAdmin):
         is_confirmed = "sure" in request.POST
         form = action.form(request.POST if is_confirmed else None)
         if not is_confirmed or not form.is_valid():
-            return self._confirm(request, action, name, form)
+            title, back = action.title % {"name": sanitize(name)}, self.change_url(name)
+            return self.render_page(request, "confirm_one", title, action=action, form=form, back=back)
         is_done = self.apply_change(
             request,
             name,
@@ -168,11 +169,3 @@ class NamedObjectAdmin(BelayModelAdmin):
             for action in self.object_actions
             if action.name in action_names and has_perm(request, action.permission)
         ]
-
-    def _confirm(
-        self, request: HttpRequest, action: ObjectAction, name: str, form: forms.Form
-    ) -> HttpResponse:
-        title = action.title % {"name": sanitize(name)}
-        return self.render_page(
-            request, "confirm_one", title, action=action, form=form, back=self.change_url(name)
-        )

@@ -374,17 +374,13 @@ def _build_messages(run: ActionRun, action: Action) -> list[str]:
 
 
 def _describe_skipped(skipped: SkippedJobs) -> str:
+    ids = ", ".join(map(str, skipped.ids))
     return _SKIP_MESSAGES[skipped.code] % {
         "count": DisplayCount(skipped.count, has_more=skipped.has_more),
-        "ids": _format_ids(skipped),
+        "ids": ids if skipped.count <= len(skipped.ids) else _("%(ids)s and others") % {"ids": ids},
         "reason": skipped.detail.removesuffix("."),
         "state": dict(JobState.choices).get(skipped.detail, skipped.detail),
     }
-
-
-def _format_ids(skipped: SkippedJobs) -> str:
-    ids = ", ".join(map(str, skipped.ids))
-    return ids if skipped.count <= len(skipped.ids) else _("%(ids)s and others") % {"ids": ids}
 
 
 def _log(request: HttpRequest, action: Action, run: ActionRun, at: datetime, done: list[Job]) -> None:
