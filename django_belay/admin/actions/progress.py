@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
-from itertools import groupby, islice
+from itertools import accumulate, groupby, islice, pairwise
 from typing import Any, Final, Literal
 
 from django.core import signing
@@ -122,7 +122,7 @@ class ActionRun:
         """Serialize the run as a signed token that is valid only for this user."""
         data = asdict(self)
         # The IDs are mostly consecutive, so their differences compress well.
-        data["ahead"] = [after - before for before, after in zip([0, *self.ahead], self.ahead, strict=False)]
+        data["ahead"] = [after - before for before, after in pairwise([0, *self.ahead])]
         return signing.dumps(data, salt=_salt(user_id), compress=True)
 
     @classmethod
@@ -138,8 +138,7 @@ class ActionRun:
         run = cls(**data)
         run.skipped = [SkippedJobs(**entry) for entry in run.skipped]  # type: ignore[arg-type]
         run.tree_stack = [ChildCursor(**entry) for entry in run.tree_stack]  # type: ignore[arg-type]
-        last = 0
-        run.ahead = [last := last + delta for delta in run.ahead]
+        run.ahead = list(accumulate(run.ahead))
         return run
 
     def includes(self, job: Job) -> bool:
