@@ -42,16 +42,6 @@ class InputCodec:
         takes_context: Whether the function's first parameter is the job context, which is not stored.
     """
 
-    __slots__ = (
-        "_compiled",
-        "_function",
-        "_positional",
-        "_signature",
-        "parameters",
-        "required",
-        "takes_context",
-    )
-
     def __init__(
         self, function: Callable[..., Any], signature: inspect.Signature, *, takes_context: bool
     ) -> None:
@@ -243,8 +233,6 @@ class ModelArguments(dict[str, Any]):
 
 class ModelInputCodec(InputCodec):
     """The codec of a chunk job's Pydantic model. It checks names, and leaves the values to Pydantic."""
-
-    __slots__ = ()
 
     def __init__(self, model: type) -> None:
         parameters = [

@@ -219,18 +219,13 @@ def typed_dict_codec(name: str, members: dict[str, TypeCodec], required: frozens
     encoders = {key: codec.encode for key, codec in members.items()}
     decoders = {key: codec.decode for key, codec in members.items()}
 
-    def convert(value: Any, converters: Mapping[str, Callable[[Any], Any]]) -> dict[str, Any]:
+    def convert(converters: Mapping[str, Callable[[Any], Any]], value: Any) -> dict[str, Any]:
         if not isinstance(value, dict):
             raise wrong_type_error(value, name)
         _check_names(value, members, required, name)
         return _convert_members(value, converters)
 
-    return TypeCodec(
-        name,
-        lambda value: convert(value, encoders),
-        lambda value: convert(value, decoders),
-        frozenset({"object"}),
-    )
+    return TypeCodec(name, partial(convert, encoders), partial(convert, decoders), frozenset({"object"}))
 
 
 def optional_codec(arm: TypeCodec) -> TypeCodec:

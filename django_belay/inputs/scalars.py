@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
 from enum import Enum, Flag, FlagBoundary
-from functools import reduce
+from functools import partial, reduce
 from operator import or_
 from typing import Any, Literal
 from uuid import UUID
@@ -201,10 +201,7 @@ def enum_codec(enum: type[Enum]) -> TypeCodec:
             raise wrong_type_error(value, enum.__name__)
         return _plain_scalar(encode_enum(value))
 
-    def decode(value: Any) -> Any:
-        return _decode_choice(by_encoding, value, enum.__name__)
-
-    return TypeCodec(enum.__name__, encode, decode, kinds)
+    return TypeCodec(enum.__name__, encode, partial(_decode_choice, by_encoding, enum.__name__), kinds)
 
 
 def _flag_codec(enum: type[Flag]) -> TypeCodec:
@@ -246,9 +243,7 @@ def literal_codec(values: Iterable[Any]) -> TypeCodec:
                 return encoded
         raise wrong_type_error(value, name)
 
-    def decode(value: Any) -> Any:
-        return _decode_choice(by_encoding, value, name)
-
+    decode = partial(_decode_choice, by_encoding, name)
     return TypeCodec(name, encode, decode, frozenset(KINDS[kind] for kind, _ in by_encoding))
 
 
@@ -266,7 +261,7 @@ def _lookup_key(value: Any) -> tuple[type, Any]:
     return type(value), value
 
 
-def _decode_choice(by_encoding: dict[tuple[type, Any], Any], value: Any, expected: str) -> Any:
+def _decode_choice(by_encoding: dict[tuple[type, Any], Any], expected: str, value: Any) -> Any:
     if type(value) not in (list, dict):
         choice = by_encoding.get((type(value), value), by_encoding)
         if choice is by_encoding and type(value) is int:
