@@ -12,10 +12,10 @@ from django_belay.exceptions import Contended
 from django_belay.records.messages import Inbox, message_record
 from django_belay.records.reserved import MESSAGE_SIGNAL
 from django_belay.storage.base import Inserted, NewStep
-from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
+from django_belay.storage.postgres.insert import insert_follow_ups
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.rows import from_row, holder_params, json_text
-from django_belay.storage.postgres.session import Run, Transaction, atomically
+from django_belay.storage.postgres.session import Transaction, atomically
 from django_belay.storage.postgres.signals import SignalMixin
 
 # How long to wait for an open transaction that is inserting a job with the same unique key.
@@ -45,7 +45,7 @@ class MessageMixin(SignalMixin):
 
         def put_and_start(job: NewJob, transaction: Transaction) -> list[Inserted] | None:
             rows = transaction.run("put_message", params)
-            return [self._start(transaction.run, rows[0][0], job, now)] if rows else None
+            return [self._start(transaction, rows[0][0], job, now)] if rows else None
 
         # If the holder finishes without reading the message, resettle_messages() starts the next job.
         holder = start and self.find_last_job(inbox)
@@ -80,7 +80,7 @@ class MessageMixin(SignalMixin):
         def reconcile(inbox: Inbox, name: str, start: JSON, transaction: Transaction) -> None:
             lock(transaction, scopes=[inbox.scope], wait_ms=RESTART_WAIT_MS)
             if start is not None and transaction.run("lock_message", {"name": name}):
-                self._start(transaction.run, name, NewJob(**start), now)
+                self._start(transaction, name, NewJob(**start), now)
 
         prefix = None if address is None else Inbox(address).prefix
         rows = self.session.run("find_stranded_messages", {"prefix": prefix})
@@ -91,10 +91,8 @@ class MessageMixin(SignalMixin):
                 self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
         return len(rows)
 
-    def _start(self, run: Run, name: str, job: NewJob, now: datetime) -> Inserted:
-        [inserted] = insert_rows(
-            run, [job], pokes=get_queues_to_poke([job], poke=self.poke, now=now), now=now
-        )
+    def _start(self, transaction: Transaction, name: str, job: NewJob, now: datetime) -> Inserted:
+        [inserted] = insert_follow_ups(transaction, [job], poke=self.poke, now=now)
         if not inserted.duplicate:
-            run("mark_message_started", {"name": name})
+            transaction.run("mark_message_started", {"name": name})
         return inserted

@@ -211,9 +211,7 @@ class PoolSession:
         if is_direct:
             connection.execute(_SET_REQUIRED_SETTINGS)
         else:  # A session's settings would pass to the pooler's other clients.
-            connection.has_required_settings = connection.execute(_HAS_REQUIRED_SETTINGS).fetchall() == [
-                (True,)
-            ]
+            [(connection.has_required_settings,)] = connection.execute(_HAS_REQUIRED_SETTINGS).fetchall()
         if prepare and is_direct:
             # A plan that is prepared while a table is small would keep scanning it as it grows. The high
             # estimate for an unavoidable scan must not start the JIT compiler.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
+from itertools import groupby
 from typing import Any, Final
 
 from django_belay.contract.envelope import Opaque
@@ -81,36 +82,32 @@ class PostgresRows:
             after = ids[-1]
 
     def _dump_steps(self) -> Iterator[Row]:
-        # Renumber each job's steps, because another SDK may have left gaps.
-        job_id, seq = None, 0
-        for row in self._read_by_job("dump_steps"):
-            seq = seq + 1 if row[0] == job_id else 1
-            job_id = row[0]
-            columns = ("job_id", "seq", "name", "value", "usd_micros", "tokens", "inserted_at")
-            yield _export(zip(columns, (job_id, seq, *row[2:]), strict=True), f"step {seq} of job {job_id}")
+        columns = ("job_id", "seq", "name", "value", "usd_micros", "tokens", "inserted_at")
+        for job_id, steps in groupby(self._read_by_job("dump_steps"), key=lambda row: row[0]):
+            for seq, row in enumerate(steps, 1):  # Renumber them, because another SDK may have left gaps.
+                yield _export(columns, (job_id, seq, *row[2:]), f"step {seq} of job {job_id}")
 
     def _dump_events(self) -> Iterator[Row]:
         for row in self._read_by_job("dump_events"):
-            columns = zip(("job_id", "seq", "payload", "inserted_at"), row, strict=True)
-            yield _export(columns, f"event {row[1]} of job {row[0]}")
+            columns = ("job_id", "seq", "payload", "inserted_at")
+            yield _export(columns, row, f"event {row[1]} of job {row[0]}")
 
     def _dump_signals(self) -> Iterator[Row]:
         scope = name = ""
         while rows := self._run("dump_signals", {"scope": scope, "name": name, "limit": PAGE_SIZE}):
             for row in rows:
                 scope, name = row[:2]
-                columns = zip(("scope", "name", "payload", "inserted_at"), row, strict=True)
-                yield _export(columns, f"signal {name!r} in scope {scope!r}")
+                columns = ("scope", "name", "payload", "inserted_at")
+                yield _export(columns, row, f"signal {name!r} in scope {scope!r}")
 
     def _dump_table(self, statement: str, columns: Sequence[str]) -> Iterator[Row]:
         for row in self._run(statement, None):
-            yield _export(
-                zip(columns, row, strict=True), f"row {row[0]!r} of {statement.removeprefix('dump_')}"
-            )
+            yield _export(columns, row, f"row {row[0]!r} of {statement.removeprefix('dump_')}")
 
     def _dump_crons(self) -> Iterator[Row]:
         for cron in self._store.list_crons():
-            row = _export(to_params(cron).items(), f"schedule {cron.name!r}")
+            params = to_params(cron)
+            row = _export(params, params.values(), f"schedule {cron.name!r}")
             yield {**row, "foreign": True} if isinstance(cron, ForeignCronRow) else row
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> list[str]:
@@ -185,9 +182,9 @@ def _set_aside(job: Row, reason: str, now: datetime) -> str:
     return f"Job {job['id']} is imported as {job['state']}: {reason}."
 
 
-def _export(columns: Iterable[tuple[str, Any]], label: str) -> Row:
-    """Convert ``(name, value)`` pairs to an export row. ``label`` names the row in an error."""
-    row = {name: encode_column(value) for name, value in columns}
+def _export(columns: Iterable[str], values: Iterable[Any], label: str) -> Row:
+    """Convert the values of these columns to an export row. ``label`` names the row in an error."""
+    row = {name: encode_column(value) for name, value in zip(columns, values, strict=True)}
     for value in row.values():
         if isinstance(value, Opaque):
             raise StorageError(
