@@ -234,16 +234,12 @@ class ChildRowBuilder:
 def resolve_child(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:
     if isinstance(job, str):
         definition = registry.find(job)
-        resolved = (job, None, JobOptions()) if definition is None else (job, definition, definition.options)
-    elif isinstance(job, Spawnable):
-        resolved = (job.definition.kind, job.definition, job.options)
-    elif isinstance(job, ForeignSpawnable):
-        resolved = (job.kind, None, job.options)
-    else:
-        raise TypeError(
-            f"job must be a @job function, a call_kind() or a kind name, got {type(job).__name__}."
-        )
-    return resolved
+        return (job, None, JobOptions()) if definition is None else (job, definition, definition.options)
+    if isinstance(job, Spawnable):
+        return (job.definition.kind, job.definition, job.options)
+    if isinstance(job, ForeignSpawnable):
+        return (job.kind, None, job.options)
+    raise TypeError(f"job must be a @job function, a call_kind() or a kind name, got {type(job).__name__}.")
 
 
 def _ready_at(run_after: datetime | timedelta | None, now: datetime) -> datetime | None:

@@ -167,14 +167,6 @@ class AckWriter:
         elif group:
             self._send([_Delayed(ack, 0.0) for ack in group])
 
-    def flush(self, timeout_s: float) -> bool:
-        """Wait for the writer thread to write all acks, and return whether it did so in time."""
-        deadline = time.monotonic() + timeout_s
-        pause = threading.Event()
-        while self.pending and time.monotonic() < deadline:
-            pause.wait(0.01)
-        return not self.pending
-
     def _queue_overdue(self) -> float:
         """Queue the deferred acks if no claim took them in time. Return the seconds until the next check."""
         with self._unwritten_lock:

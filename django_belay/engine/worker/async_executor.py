@@ -22,7 +22,7 @@ from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import AsyncRun, Resource, Run, active_run, current_run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import Hooks, call_hook, worker_log
+from django_belay.engine.telemetry import Hooks, call_hook
 from django_belay.storage.base import Ack
 
 MAX_BLOCKING_THREADS = 8
@@ -131,7 +131,6 @@ class AsyncExecutor:
             with self._services.hooks.around_attempt(run.job):
                 acks = await self._execute(run)
         except BaseException as error:
-            worker_log.critical("Internal error while running job %s.", run.job.id, exc_info=True)
             acks = self._on_error(run, error)
         del self._tasks[run]
         self._on_finished(run, acks)

@@ -194,12 +194,12 @@ class Executor:
             else:
                 acks = self._runner.execute_all(run)
         except BaseException as error:
-            worker_log.critical("Internal error while running job %s.", run.job.id, exc_info=True)
             acks = self._on_error(run, error)
         self._on_finished(run, acks)
         return True
 
     def _on_error(self, run: Run, error: BaseException) -> list[Ack]:
+        worker_log.critical("Internal error while running job %s.", run.job.id, exc_info=error)
         reason, acks = f"the engine failed: {type(error).__name__}", []
         for lease in run.leases:
             self._services.rollups.count_failure(run.job, is_final=True)

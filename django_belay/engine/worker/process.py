@@ -327,7 +327,7 @@ class WorkerProcess:
 
     def _release_jobs(self) -> None:
         """Release unfinished jobs without consuming an attempt, and make a last try at the delayed acks."""
-        self.acks.flush(CLEANUP_S)
+        self._wait(lambda: not self.acks.pending, CLEANUP_S)
         acks = self.acks.unwritten()
         finished = {ack.lease.key for ack in acks}
         leases = [lease for lease in self.leases.all() if lease.key not in finished]
