@@ -108,12 +108,16 @@ def report_cancellation(task: Task, job: Job) -> None:
         backend.mark_as_failure(request.args[1]["options"]["task_id"], error)
     # The bridge's backend reads the task's own state from its job, which an operator may retry.
     task_id = None if isinstance(backend, ResultBackend) else request.id
-    is_ignored = task.ignore_result if request.ignore_result is None else request.ignore_result
-    is_stored = not is_ignored or task.store_errors_even_if_ignored
+    is_stored = stores_errors(task, request)
     backend.mark_as_failure(
         task_id, error, request=request, store_result=is_stored, call_errbacks=False, state=states.REVOKED
     )
     signals.task_revoked.send(sender=task, request=request, terminated=False, signum=None, expired=False)
+
+
+def stores_errors(task: Task, request: Context | dict[str, Any]) -> bool:
+    is_ignored = task.ignore_result if request.get("ignore_result") is None else request.get("ignore_result")
+    return not is_ignored or bool(task.store_errors_even_if_ignored)
 
 
 def find_revocation(task_id: str) -> dict[str, Any] | None:

@@ -17,7 +17,7 @@ from django_belay._api.run_signals import task_listeners
 from django_belay.contract.actions import Move
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat, unique_key
-from django_belay.contrib.celery.control import REVOKED, clear_revocation, find_revocation
+from django_belay.contrib.celery.control import REVOKED, clear_revocation, find_revocation, stores_errors
 from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
 from django_belay.contrib.celery.message import Message, read_input
 from django_belay.contrib.celery.monitor import Monitor, Terminated
@@ -201,7 +201,7 @@ class TaskRunner:
         except Exception:
             info = ExceptionInfo()
             task.backend.mark_as_failure(
-                task_id, error, request=Context(request), store_result=self._stores_errors(request)
+                task_id, error, request=Context(request), store_result=stores_errors(task, request)
             )
             if isinstance(error, TimeLimitExceeded):
                 task.on_failure(error, task_id, args, kwargs, info)
@@ -223,18 +223,12 @@ class TaskRunner:
     def _announce_revoked(self, request: dict[str, Any], reason: str, signum: int | None = None) -> None:
         context = Context(request)
         self._task.backend.mark_as_revoked(
-            context.id, reason, request=context, store_result=self._stores_errors(request)
+            context.id, reason, request=context, store_result=stores_errors(self._task, request)
         )
         signals.task_revoked.send(
             sender=self._task, request=context, terminated=signum is not None, signum=signum,
             expired=reason == "expired",
         )  # fmt: skip
-
-    def _stores_errors(self, request: dict[str, Any]) -> bool:
-        is_ignored = (
-            self._task.ignore_result if request.get("ignore_result") is None else request["ignore_result"]
-        )
-        return not is_ignored or bool(self._task.store_errors_even_if_ignored)
 
     def _monitor(self, message: Message, request: dict[str, Any]) -> AbstractContextManager[None]:
         """Enforce the soft time limit and termination if the task has a process to itself."""
