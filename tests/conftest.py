@@ -18,6 +18,7 @@ import pytest
 from django.db import connections
 from hypothesis import HealthCheck, Phase, settings
 
+from django_belay import db
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import ROOT, VECTOR_SETS, VECTORS
 
@@ -189,3 +190,9 @@ def django_db_modify_db_settings(
 def belay_wakeups(request: pytest.FixtureRequest) -> bool:
     """Whether workers in this run use notifications."""
     return request.config.getoption("--belay-wakeups") == "on"
+
+
+@pytest.fixture(autouse=True)
+def _forget_requests() -> None:
+    """Keep one test's HTTP requests from making this a web process for the next."""
+    db.serves_requests.clear()

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -20,10 +21,12 @@ from typing import Any, Final
 
 from django.conf import ENVIRONMENT_VARIABLE
 
-from django_belay import conf, db
+from django_belay import conf
 from django_belay.contract.job import Job
-from django_belay.db.outbox.relay import Relay
+from django_belay.db.outbox.relay import WAIT_S, Relay, deliver, own_connection
 from django_belay.db.outbox.steps import atomic_step
+from django_belay.db.outbox.table import Chain
+from django_belay.db.transactions import call_in_thread
 from django_belay.engine.disk_space import wait_for_disk_space
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, child_environment
 from django_belay.exceptions import JobNotFound, JournalError, JournalLocked, Unavailable
@@ -158,9 +161,11 @@ def remote_store(
         start = partial(start_detached, options)
     connector = Connector(directory, start=start, after_s=after_s, is_dedicated=options.dedicated_owner)
     write_settings = WriteSettings(durability=options.durability, profile=options.profile)
-    return _DjangoStore(
+    store = _DjangoStore(
         connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
     )
+    store.options = options
+    return store
 
 
 def running_owner(options: conf.JournalOptions, timeout_s: float) -> RemoteStore:
@@ -180,19 +185,25 @@ class _WaitingStore(RemoteStore):
 class _DjangoStore(_WaitingStore):
     """A client that also uses the outbox."""
 
+    options: conf.JournalOptions
     atomic_step = staticmethod(atomic_step)
 
     def get_job(self, job_id: int) -> Job:
         with suppress(JobNotFound):
             return super().get_job(job_id)
-        catch_up(self)  # Another process may just have committed the job.
+        catch_up(self, self.options)  # Another process may just have committed the job.
         return super().get_job(job_id)
 
 
-def catch_up(store: Any) -> None:
-    """Try to deliver the committed rows of the outbox, if there is one."""
-    if conf.get().journal and (outbox := db.storage_for_client().outbox):
-        outbox.catch_up(store)
+def catch_up(store: Any, options: conf.JournalOptions) -> None:
+    """Try to deliver the outbox on another connection, whatever the state of the caller's."""
+
+    def run() -> None:
+        with own_connection(alias := options.transaction_alias):
+            deliver(store, Chain(alias, journal_directory(options).read_store_id()))
+
+    if options.profile != "strict":
+        wait([call_in_thread(run)], WAIT_S)
 
 
 class OnDemandStore:
@@ -256,7 +267,7 @@ class OnDemandStore:
         self._check_store()
         with open_owner(self._journal, self._options, wait_s=LOCK_TIMEOUT_S) as owner:
             self._has_owned = True
-            catch_up(owner.storage)
+            catch_up(owner.storage, self._options)
             yield owner.storage
 
     def _check_store(self) -> None:
@@ -307,7 +318,7 @@ class SupervisedStore:
 
     def reclaim_expired(self, **arguments: Any) -> Any:
         if self._current().find_expired(now=arguments["now"], limit=1):
-            catch_up(self)  # The next run must find the steps that the dead worker committed.
+            catch_up(self, self._options)  # The next run must find the dead worker's committed steps.
         return self._current().reclaim_expired(**arguments)
 
     def close(self) -> None:

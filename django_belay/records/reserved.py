@@ -23,6 +23,7 @@ class Lifetime(Enum):
     TTL = "It is newer than `SIGNAL_TTL`"
     LIMIT = "It counts toward a rate limit"
     QUEUE = "Its queue has the option"
+    ALWAYS = "The database exists"
 
 
 class Trait(Enum):
@@ -155,12 +156,13 @@ _key(CELERY_TASK + "<id>", "A Celery task.")
 BEAT_RUN = _key("celery-beat:<previous>:<entry>", "A run of a Celery beat entry.")
 _key(uniqueness.DERIVED_PREFIX + "<digest>", "A job with `unique=True`.")
 
-# The buckets of belay_rate, and the rows of belay_x_queues that hold the flags of a rate limit.
+# The buckets of belay_rate, and the rows of belay_x_queues that hold the flags of a rate limit or a receipt.
 _rate = partial(_declare, Place.RATE, kept=Lifetime.LIMIT)
 SLICE = _rate("$slice:<limit>:<key>", "The usage of a strict limit in a hundredth of its period.")
 MIRROR = _rate("$mirror:<limit>", "The part of a window's usage that slices also count.")
 _rate("$strict:<queue>", "The queue's rate limit is strict.", kept=Lifetime.QUEUE)
 _rate("$per_key:<queue>", "The queue's rate limit applies to each partition key.", kept=Lifetime.QUEUE)
+_rate("$imported:<job>:<time>", "A receipt that prevents a second import of a job.", kept=Lifetime.ALWAYS)
 
 # The keys that mark a stored JSON object.
 _value = partial(_declare, Place.VALUE)

@@ -12,7 +12,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import wait
 from contextlib import suppress
 from datetime import datetime
 from itertools import count
@@ -24,7 +23,7 @@ from django_belay import conf, db
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import journal_connection
 from django_belay.db.outbox import relay, table
-from django_belay.db.transactions import CallersTransaction, call_in_thread
+from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.run import active_run
 from django_belay.exceptions import BelayError, JournalLocked, NoRecipient, Unavailable
@@ -245,15 +244,6 @@ class Outbox:
         with suppress(DatabaseError, UnknownOperation):
             return self.deliver(storage)
         return None
-
-    def catch_up(self, storage: JournalOperations) -> None:
-        """Try to deliver the committed rows on another connection, whatever the state of the caller's."""
-
-        def deliver() -> None:
-            with relay.own_connection(self.session.alias):
-                self.deliver(storage)
-
-        wait([call_in_thread(deliver)], relay.WAIT_S)
 
     def fetch_later(self, posted: Posted[Any] | None = None) -> None:
         """Have a background thread wait for an owner, deliver a write and read its result."""

@@ -9,7 +9,7 @@ from django_belay.db.outbox import table
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import JobFilter
 from django_belay.storage.base.writes import Enqueue
-from django_belay.storage.journal.rpc import client, connection
+from django_belay.storage.journal.rpc import connection
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.frames import MAX_VALUES, TooMuch, encode_frame
 from django_belay.storage.journal.store.outbox import Entry
@@ -18,8 +18,7 @@ from django_belay.testing.clock import SimClock
 
 @pytest.fixture(autouse=True)
 def small_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (connection, client):
-        monkeypatch.setattr(module, "REQUEST_BYTES", 4000)
+    monkeypatch.setattr(connection, "REQUEST_BYTES", 4000)
 
 
 def make_jobs(count: int, size: int) -> list[NewJob]:

@@ -11,11 +11,11 @@ import pytest
 from django.core.management import call_command
 
 from django_belay import bulk, client
-from django_belay._api import control
 from django_belay.admin.actions.definitions import ACTIONS as ADMIN_ACTIONS
 from django_belay.contract.actions import ACTIONS, Action, Cancel, Retry
 from django_belay.management.commands import belay_mcp
 from django_belay.models import Job
+from django_belay.storage.base import writes
 from tests.app import jobs
 
 pytestmark = [
@@ -33,9 +33,9 @@ ADMIN_NAMES = {"erase_payload": "erase", "reschedule": "run_now"}
 def assert_applies(action: type[Action], call: Callable[[int], object]) -> None:
     """Check that calling ``call`` with a job's ID applies the action to that job."""
     job_id = jobs.echo.enqueue(1).id
-    with mock.patch.object(control, "run", wraps=control.run) as run:
+    with mock.patch.object(writes, "control", wraps=writes.control) as run:
         call(job_id)
-    assert [(type(call.args[0]), list(call.args[1])) for call in run.call_args_list] == [(action, [job_id])]
+    assert [(type(call.args[1]), list(call.args[2])) for call in run.call_args_list] == [(action, [job_id])]
 
 
 def test_client_has_a_function(action: type[Action]) -> None:

@@ -11,8 +11,9 @@ import pytest
 from django.core.management import call_command
 from django.db import transaction
 
-from django_belay import Workflow
+from django_belay import Workflow, conf
 from django_belay.db import storage_for_client
+from django_belay.db.journal_connection import journal_directory, try_serve
 from django_belay.exceptions import JournalFull
 from tests.app import jobs
 
@@ -54,8 +55,10 @@ def enqueue_workflow() -> None:
     flow.enqueue()
 
 
-def test_enqueue_is_rejected_before_the_commit(set_budget: Configure) -> None:
+def test_enqueue_is_rejected_before_the_commit(set_budget: Configure, monkeypatch) -> None:
+    monkeypatch.setattr("django_belay.db.outbox.client.RESPONSE_TIMEOUT_S", 30)
     set_budget(1000)
+    options = conf.get().journal
     for enqueue in (
         lambda: jobs.plain.enqueue(1),
         lambda: jobs.plain.enqueue_many([{"number": 1}] * 2),
@@ -63,7 +66,7 @@ def test_enqueue_is_rejected_before_the_commit(set_budget: Configure) -> None:
     ):
         with pytest.raises(JournalFull):
             enqueue()
-        with transaction.atomic(), pytest.raises(JournalFull):
+        with try_serve(journal_directory(options), options), transaction.atomic(), pytest.raises(JournalFull):
             enqueue()
     assert count_jobs() == 0
 
