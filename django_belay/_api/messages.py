@@ -33,8 +33,7 @@ Recipient: TypeAlias = NewJob | Callable[[], int | str]
 class Receipt:
     """The result of sending a message."""
 
-    def __init__(self, message_id: str, get_sent: Callable[[], Sent]) -> None:
-        self._message_id = message_id
+    def __init__(self, get_sent: Callable[[], Sent]) -> None:
         self._get_sent = get_sent
 
     @property
@@ -74,7 +73,7 @@ class Receipt:
                 "message. Wait after the atomic() block."
             )
         sent = self._get_sent()
-        if reply := _find_reply(sent.inbox, self._message_id):
+        if reply := _find_reply(sent):
             return reply
         job = _find_recipient(sent.inbox)
         if sent.inbox.first_id is None and job is not None and job.state == "succeeded":
@@ -82,7 +81,7 @@ class Receipt:
             job = _find_recipient(sent.inbox)
         if job is not None and not is_terminal(job.state):
             return job
-        if reply := _find_reply(sent.inbox, self._message_id):  # It may have replied just before it finished.
+        if reply := _find_reply(sent):  # It may have replied just before it finished.
             return reply
         if job is None or job.state == "succeeded":
             raise NoRecipient("The job finished without replying to the message.")
@@ -91,8 +90,8 @@ class Receipt:
         )
 
 
-def _find_reply(inbox: Inbox, message_id: str) -> Signal | None:
-    receipt = storage_for_client().storage.find_signal([RECEIPT_SCOPE], inbox.prefix + message_id)
+def _find_reply(sent: Sent) -> Signal | None:
+    receipt = storage_for_client().storage.find_signal([RECEIPT_SCOPE], sent.inbox.prefix + sent.message_id)
     return receipt if receipt is not None and "reply" in receipt.payload else None
 
 
@@ -156,7 +155,7 @@ def _build(to: Recipient, payload: JSON, key: str | None) -> Send:
 
 def _skip(write: Send) -> Receipt:
     storage = storage_for_client().storage
-    return Receipt(write.message_id, lambda: Sent(write.find_inbox(storage, was_sent=True), None))
+    return Receipt(lambda: Sent(write.find_inbox(storage, was_sent=True), write.message_id, None))
 
 
 def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
@@ -176,10 +175,10 @@ def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
             description="waking the recipient of a message",
         )
         follow_up(sent)
-        return Receipt(write.message_id, lambda: sent)
+        return Receipt(lambda: sent)
     result: Any = control.submit(write, follow_up)
     if not client.session.is_in_callers_transaction():
-        return Receipt(write.message_id, lambda: result)
+        return Receipt(lambda: result)
     if callable(to):
         result.replace(lambda: control.submit(replace(write, target=to()), follow_up))
-    return Receipt(write.message_id, result.get)
+    return Receipt(result.get)

@@ -46,7 +46,7 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
             hint='Remove the option, or set it to "sync".',
             id="belay.W006",
         )
-    if any(step.atomic for step in steps.definitions) and not is_test_run() and _lacks_outbox(journal):
+    if any(step.atomic for step in steps.definitions) and _lacks_outbox(journal):
         yield checks.Warning(
             f"Steps with atomic=True will fail because the database {journal.transaction_alias!r} has no outbox.",
             hint=NEEDS_OUTBOX,
@@ -90,8 +90,13 @@ def check_deployment(journal: conf.JournalOptions, *, is_default: bool) -> Itera
 
 
 def _lacks_outbox(journal: conf.JournalOptions) -> bool:
+    """Return whether the outbox is impossible, or is missing from a database that has other tables."""
     with suppress(DatabaseError, ConnectionDoesNotExist):
-        return journal.profile == "strict" or not table.exists(journal.transaction_alias)
+        connection = connections[alias := journal.transaction_alias]
+        if journal.profile == "strict" or connection.vendor not in table.VENDORS:
+            return True
+        if table.is_supported(alias) and not is_test_run():
+            return not table.exists(alias) and bool(connection.introspection.table_names())
     return False
 
 

@@ -278,13 +278,14 @@ def test_journal_owner_cannot_be_started(tmp_path: Path, monkeypatch: pytest.Mon
     assert "DJANGO_SETTINGS_MODULE is not set" in str(check_journal(tmp_path, **good)["belay.W007"].msg)
 
 
-def test_deploy_check_warns_that_the_journal_is_written_after_commit() -> None:
-    with override_settings(BELAY={"STORAGE": JOURNAL}):
+def test_deploy_check_warns_that_a_strict_journal_is_written_after_commit() -> None:
+    strict = {**JOURNAL, "OPTIONS": {**JOURNAL["OPTIONS"], "profile": "strict"}}
+    with override_settings(BELAY={"STORAGE": strict}):
         [message] = [
             issue for issue in run_checks(include_deployment_checks=True) if issue.id == "belay.W008"
         ]
     assert "after the commit" in str(message.msg)
-    assert "belay.W008" not in check_settings(STORAGE=JOURNAL)
+    assert "belay.W008" not in check_settings(STORAGE=strict)
 
 
 def test_with_belay_index_leaves_other_databases_unchanged() -> None:

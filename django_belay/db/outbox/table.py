@@ -37,6 +37,7 @@ _IS_WRITABLE: Final = {
     "postgresql": "SELECT 1 WHERE has_table_privilege(to_regclass('belay_outbox'), 'INSERT') "
     "AND current_setting('transaction_read_only') = 'off'",
 }
+VENDORS: Final = frozenset(_IS_WRITABLE)
 
 
 class Head(NamedTuple):
@@ -54,7 +55,7 @@ def exists(alias: str) -> bool:
 def is_supported(alias: str) -> bool:
     """Return whether a database can have an outbox. This never creates a missing SQLite file."""
     vendor = connections[alias].vendor
-    return os.path.exists(sqlite_file(alias) or "") if vendor == "sqlite" else vendor in _IS_WRITABLE
+    return os.path.exists(sqlite_file(alias) or "") if vendor == "sqlite" else vendor in VENDORS
 
 
 def create(alias: str) -> None:

@@ -42,7 +42,6 @@ from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Re
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import get_longest_retention
 from django_belay.storage.journal.store.retention import prune_offline
-from django_belay.utils.printable import printable
 
 EXIT_FAILURE = 1
 EXIT_USAGE = 2

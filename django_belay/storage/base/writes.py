@@ -207,6 +207,7 @@ class Sent:
     """The result of ``Send``. ``inserted`` is ``None`` if the message was dropped as a duplicate."""
 
     inbox: Inbox
+    message_id: str
     inserted: list[Inserted] | None
 
 
@@ -228,7 +229,7 @@ class Send(BaseWrite[Sent]):
         inserted = storage.put_message(
             inbox, self.message_id, self.payload, is_keyed=self.is_keyed, start=self.start, wake=wake, now=now
         )
-        return Sent(inbox, inserted)
+        return Sent(inbox, self.message_id, inserted)
 
     def find_inbox(self, storage: Storage, *, was_sent: bool = False) -> Inbox:
         """Return the recipient's inbox. Raise ``NoRecipient`` if it finished before the message was sent."""
