@@ -88,7 +88,7 @@ class Command(PrintingCommand):
             actions, "export", "Export all jobs from the configured storage backend to a file."
         )
         self._add_transfer_parser(
-            actions, "import", "Import a file into the configured backend, which must be empty."
+            actions, "import", "Import a file into PostgreSQL, which can be in use, or into an empty journal."
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
