@@ -23,15 +23,13 @@ from typing import Any, Protocol
 from soak.driver import checks, features
 from soak.driver.rows import NewJob, Snapshot
 from soak.driver.waves import SIGNAL, make_wave, signal_payload
-from soak.plan import Events, Plan
+from soak.plan import OUTAGE_S, Events, Plan
 from soak.report import Run, format_report
 from soak.workers import WorkerPool, split_commands
 
 #: How long to wait for unfinished jobs after the faults stop.
 DRAIN_TIMEOUT_S = 180.0
 FIRST_SLOT_TIMEOUT_S = 90.0
-#: The storage counts as unavailable if it blocks the driver for longer than this.
-OUTAGE_S = 1.0
 DEFAULT_WORKER = f"{sys.executable} -m soak.worker"
 
 
@@ -60,6 +58,13 @@ class Backend(Protocol):
         """Inject the faults that are due."""
         ...
 
+    def finish(self, events: Events, pauses: list[float]) -> list[float]:
+        """Stop the backend's own workload, and return the duration of each outage.
+
+        A backend that doesn't time its enqueues returns ``pauses``, the periods that blocked the driver.
+        """
+        ...
+
     def run_final_checks(self) -> list[checks.CheckResult]:
         """Run the backend's own checks after all workers have exited."""
         ...
@@ -74,6 +79,7 @@ class Soak:
         self._workers = workers
         self._rng = rng
         self.outages: list[float] = []
+        self._pauses: list[float] = []
         self.events = Events(rng, time.monotonic)
         self._waves = 0
         self._signals: list[tuple[float, int, int]] = []
@@ -85,14 +91,14 @@ class Soak:
         while (now := time.monotonic()) < end or self._is_wave_due(end - start):
             self._run_iteration(now - start)
             if (duration := time.monotonic() - now) > OUTAGE_S:
-                self.outages.append(duration)
-                # A large journal is slow to open, so pause for the outage and an equally long recovery.
+                self._pauses.append(duration)
+                # Give the workers an equally long time to recover.
                 self.events.postpone(2 * duration)
             if time.monotonic() - reported_at > 15:
                 reported_at = time.monotonic()
                 left = max(end - reported_at, 0) / 60
                 print(
-                    f"Waves: {self._waves}, kills: {self.kills}, outages: {sum(self.outages):.0f} s, "
+                    f"Waves: {self._waves}, kills: {self.kills}, paused: {sum(self._pauses):.0f} s, "
                     f"minutes left: {left:.1f}",
                     flush=True,
                 )
@@ -101,9 +107,11 @@ class Soak:
 
     @property
     def kills(self) -> int:
-        """The number of kills and simulated power failures so far."""
+        """The number of kills and simulated power failures so far that could interrupt a job."""
         return sum(
-            times for event, times in self.events.counts.items() if "kill" in event or "power" in event
+            times
+            for event, times in self.events.counts.items()
+            if ("kill" in event or "power" in event) and not event.startswith("Web")
         )
 
     def _run_iteration(self, elapsed_s: float) -> None:
@@ -151,6 +159,7 @@ class Soak:
     def _drain(self) -> float:
         """Wait for all jobs to finish, without injecting faults, and return the elapsed seconds."""
         self._send_signals(include_future=True)
+        self.outages = self._backend.finish(self.events, self._pauses)
         start = time.monotonic()
         self._wait_for_first_slot()
         self._backend.driver.stop_schedule()
@@ -181,6 +190,8 @@ def main(argv: list[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if options.load <= 0:
         parser.error("--load must be greater than 0.")
+    if options.storage == "journal" and "DATABASE_URL" in os.environ:
+        parser.error("Unset DATABASE_URL to test the journal.")
     seed = time.time_ns() % 2**32 if options.seed is None else options.seed
     rng = random.Random(seed)
     plan = Plan.for_duration(options.minutes, options.workers, options.load)
@@ -190,7 +201,7 @@ def main(argv: list[str] | None = None) -> int:
         plan = replace(plan, feature_wave_s=0)
     print(f"Starting a {plan.minutes:g}-minute soak test on {options.storage} with seed {seed}.", flush=True)
     started_at, start = datetime.now(UTC), time.monotonic()
-    with _directory(options.keep) as directory, _backend(options.storage, directory, rng) as backend:
+    with _directory(options.keep) as directory, _backend(options.storage, directory, rng, plan) as backend:
         workers = WorkerPool(
             command,
             plan.workers,
@@ -207,8 +218,7 @@ def main(argv: list[str] | None = None) -> int:
             standard, extended = features.split(snapshot)
             results = [*checks.run_checks(standard), *backend.run_final_checks()]
             if plan.feature_wave_s:
-                feature_checks = features.get_checks(has_transactions=backend.has_transactions)
-                results += checks.run_checks(extended, feature_checks)
+                results += checks.run_checks(extended, features.CHECKS)
         finally:
             workers.kill_all()
         run = Run(
@@ -251,16 +261,14 @@ def _directory(keep: Path | None) -> Iterator[Path]:
 
 
 @contextmanager
-def _backend(storage: str, directory: Path, rng: random.Random) -> Iterator[Backend]:
-    if storage == "journal":
-        from soak.backends import JournalBackend
-
-        yield JournalBackend(directory, rng)
-        return
-    from soak.backends import PostgresBackend
+def _backend(storage: str, directory: Path, rng: random.Random, plan: Plan) -> Iterator[Backend]:
+    from soak.backends import JournalBackend, PostgresBackend
     from soak.failover import FailoverBackend
 
-    backend = FailoverBackend(directory) if storage == "failover" else PostgresBackend(rng)
+    if storage == "journal":
+        backend = JournalBackend(directory, rng, plan)
+    else:
+        backend = FailoverBackend(directory) if storage == "failover" else PostgresBackend(rng)
     with contextlib.closing(backend):
         yield backend
 

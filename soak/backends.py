@@ -7,6 +7,7 @@ import os
 import random
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -18,9 +19,18 @@ from soak.database import fresh_database
 from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
 from soak.journal import JournalDriver
-from soak.plan import Events, Plan
+from soak.owners import find_owner, kill_all_owners, kill_owner
+from soak.plan import OUTAGE_S, Events, Plan
 from soak.proxy import Proxy, dial
+from soak.web.calls import audit_calls
+from soak.web.server import Site, find_outages
+from soak.web.traffic import Traffic
 from soak.workers import ROOT, WorkerPool
+
+#: The fraction of the site's calls whose process is killed.
+KILL_SHARE = 0.07
+#: The number of compactions that a run needs, unless it lasts fewer minutes than this.
+MIN_COMPACTIONS = 3
 
 
 def migrate(dsn: str) -> None:
@@ -76,6 +86,9 @@ class PostgresBackend:
         self._proxy.reset()
         return "Connections reset"
 
+    def finish(self, events: Events, pauses: list[float]) -> list[float]:
+        return pauses
+
     def run_final_checks(self) -> list[CheckResult]:
         return []
 
@@ -87,29 +100,94 @@ class PostgresBackend:
 
 
 class JournalBackend:
-    """A journal that is subjected to owner kills and simulated power failures."""
+    """A journal and a site that are subjected to kills, compactions and simulated power failures."""
 
     name = "journal (Store-v2), durability sync"
     has_transactions = False
     notes: tuple[str, ...] = ()
 
-    def __init__(self, directory: Path, rng: random.Random) -> None:
+    def __init__(self, directory: Path, rng: random.Random, plan: Plan) -> None:
+        self._directory = directory
+        self._journal = directory / "belay"
         self._rng = rng
-        self.driver = JournalDriver(directory / "belay")
+        self._min_compactions = min(MIN_COMPACTIONS, int(plan.minutes))
+        effects = directory / "effects.jsonl"
         self.environment = {
-            "SOAK_JOURNAL": str(self.driver.directory),
-            "SOAK_EFFECTS": str(self.driver.effects),
+            "DJANGO_SETTINGS_MODULE": "soak.worker.settings",
+            "SOAK_JOURNAL": str(self._journal),
+            "SOAK_EFFECTS": str(effects),
         }
-        self.driver.prepare()
+        self._site = Site(directory, self.environment)
+        self._traffic = Traffic(self._site, random.Random(rng.random()), kill_share=KILL_SHARE)
+        self.driver = JournalDriver(self._journal, self._site, effects)
+        self._ownerless_s = self._powerless_s = 0.0
+        try:
+            self.driver.prepare()
+            self._start_site()
+        except BaseException:
+            self.close()
+            raise
+
+    def _start_site(self) -> None:
+        self._site.start()
+        self._traffic.start()
+        self._polled_at = time.monotonic()
 
     def inject_faults(self, events: Events, workers: WorkerPool, plan: Plan) -> None:
-        if events.is_due("restart", plan.restart_s / 4) and self.driver.kill_owner():
+        if (elapsed_s := time.monotonic() - self._polled_at) > 0.2:
+            self._polled_at += elapsed_s
+            self.driver.archive.poll()
+            if find_owner(self._journal) is None:
+                self._ownerless_s += elapsed_s
+                # Otherwise, no owner would live long enough to open a large store and catch up.
+                events.postpone(2 * elapsed_s)
+        if events.is_due("restart", plan.restart_s / 4) and kill_owner(self._journal):
             events.record("Journal owner killed")
         if events.is_due("power", plan.power_s):
+            cut_at = time.monotonic()
+            self._site.kill()
             workers.kill_all()
+            self._traffic.stop()
             events.record(self.driver.cut_power(self._rng))
+            self._start_site()
+            self._powerless_s += time.monotonic() - cut_at
+
+    def finish(self, events: Events, pauses: list[float]) -> list[float]:
+        self._traffic.stop()
+        self._site.request("close")
+        self.driver.cancelled = {call.target for call in self._traffic.calls if call.action == "cancel"}
+        for call, response in self._traffic.calls.items():
+            if call.kill and response.was_killed:
+                events.record(f"Web process killed {call.kill}")
+        return find_outages(self._site.responses, OUTAGE_S)
 
     def run_final_checks(self) -> list[CheckResult]:
         output = self.driver.verify().strip()
-        self.notes = ("", "Final output of `belay_journal verify`:", "", "```", output, "```")
-        return [CheckResult("verify", 1, [] if json.loads(output)["ok"] else [output])]
+        responses, calls = self._site.responses, self._traffic.calls
+        compactions = self.driver.archive.compactions
+        self.notes = (
+            "",
+            f"Requests: {len(responses):,}, slowest: {max(response.duration_s for response in responses):.2f} s. "
+            f"Calls: {len(calls):,}, rollbacks: {sum(call.rolls_back for call in calls):,}. Compactions: {compactions}.",
+            f"The site ran without an owner for {self._ownerless_s:.0f} s. "
+            f"Power failures and salvage stopped it for {self._powerless_s:.0f} s.",
+            *("", "Final output of `belay_journal verify`:", "", "```", output, "```"),
+        )
+        failures = [
+            f"/{response.page} returned {response.status} after {response.duration_s:.2f} s"
+            for response in responses
+            if find_outages([response], OUTAGE_S)
+        ]
+        too_few = f"{compactions} compactions finished, expected at least {self._min_compactions}"
+        return [
+            CheckResult("verify", 1, [] if json.loads(output)["ok"] else [output]),
+            CheckResult("calls-once", len(calls), audit_calls(self._directory, calls).describe()),
+            CheckResult("no-outage", len(responses), failures),
+            CheckResult("compactions", 1, [too_few] if compactions < self._min_compactions else []),
+        ]
+
+    def close(self) -> None:
+        self._site.close()
+        self._traffic.stop()
+        self.driver.close()
+        kill_all_owners(self._journal)

@@ -126,6 +126,9 @@ class FailoverBackend:
         self._primary, self._standby = new, self._start(copy_of=new.dsn)
         return len(running)
 
+    def finish(self, events: Events, pauses: list[float]) -> list[float]:
+        return pauses
+
     def run_final_checks(self) -> list[CheckResult]:
         """Check that IDs were reissued, and that each job's steps, events and result are its own."""
         records = _query(self._primary, _RECORDS)

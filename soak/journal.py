@@ -1,13 +1,12 @@
 """The soak driver for the journal, with owner kills and simulated power failures.
 
-Only django_belay can write to this store, so the driver uses its RPC client. The checks read the inspection
-index, a SQLite database with the same columns as the contract's tables.
+Jobs and signals go through the pages of a Django site. The checks read the inspection index, a SQLite
+database with the same columns as the contract's tables.
 """
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import random
@@ -18,13 +17,18 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from soak.driver.rows import Job, LedgerEntry, NewJob, Snapshot, Step, read_effects
+from soak.driver.rows import Effect, Job, LedgerEntry, NewJob, Snapshot, Step, read_effects
 from soak.driver.waves import CRON_KIND, CRON_NAME
+from soak.generations import Archive
+from soak.owners import kill_all_owners
 from soak.reference_codec import Reader, parse_body, read_store
+from soak.web.calls import read_rows
+from soak.web.server import Site
 from soak.workers import ROOT
 
 T = TypeVar("T")
@@ -40,16 +44,21 @@ _STARTED: Final = 3
 
 
 class JournalDriver:
-    """Insert jobs and signals and read the results, retrying while the journal has no owner.
+    """Insert jobs and signals through the site, and read the results from the journal.
 
     Args:
         directory: The journal directory. The first owner creates the store in it.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, site: Site, effects: Path) -> None:
         self.directory = directory
-        self.effects = directory.parent / "effects.jsonl"
+        self.archive = Archive(directory / "store", directory.parent / "generations")
+        #: The IDs of the jobs that the site was asked to cancel.
+        self.cancelled: set[int] = set()
+        self._site = site
+        self._effects = effects
         self._ledger: list[LedgerEntry] = []
+        self._keyed: dict[tuple[str | None, ...], NewJob] = {}
         self._storage: Any = None
         os.environ |= {"DJANGO_SETTINGS_MODULE": "soak.worker.settings", "SOAK_JOURNAL": str(directory)}
         import django
@@ -90,45 +99,32 @@ class JournalDriver:
         self._retry(lambda store: store.put_cron(cron, now=_now()))
 
     def insert(self, jobs: Sequence[NewJob]) -> list[int]:
-        """Insert jobs, add them to the ledger, and return the IDs of those that were not duplicates."""
-        from django_belay.contract import job as contract
-
-        rows = [
-            contract.NewJob(
-                kind=job.kind,
-                queue=job.queue,
-                input=job.input,
-                max_attempts=job.max_attempts,
-                state="held" if job.wf_deps else "ready",
-                workflow_id=job.workflow_id,
-                wf_name=job.wf_name,
-                wf_deps=job.wf_deps,
-                unique_key=job.unique_key,
-                unique_mode=None if job.unique_key is None else "always",
-                budget_usd_micros=job.budget_usd_micros,
-            )
-            for job in jobs
-        ]
-        # Reserve the IDs first, so that a retry cannot insert a job twice.
-        ids = self._retry(lambda store: store.reserve_ids(len(rows), now=_now()))
-        results = self._retry(lambda store: store.insert_reserved(rows, ids, now=_now()))
-        new = [
-            (job, result.job_id) for job, result in zip(jobs, results, strict=True) if not result.duplicate
-        ]
-        self._ledger += [LedgerEntry(job_id, job.kind, job.expected) for job, job_id in new]
-        return [job_id for _, job_id in new]
+        """Insert jobs in one transaction, add them to the ledger, and return the IDs that are known at once."""
+        response = self._site.request("insert", rows=[asdict(job) for job in jobs])
+        if response.is_error:  # This fails the outage check.
+            return []
+        ids: list[int] = response.value
+        if ids:
+            self._ledger += [
+                LedgerEntry(pk, job.kind, job.expected) for job, pk in zip(jobs, ids, strict=True)
+            ]
+        else:
+            self._keyed |= {_key(job): job for job in jobs}
+        return ids
 
     def signal(self, job_id: int, name: str, payload: Any) -> None:
         """Deliver a signal to a job's own scope."""
-        self._retry(lambda store: store.put_signal(f"job:{job_id}", name, payload, to_job=True, now=_now()))
+        self._site.request("signal", job_id=job_id, name=name, payload=payload)
 
     def has_schedule_fired(self) -> bool:
+        self.archive.poll()
         return CRON_NAME in self._retry(lambda store: store.last_cron_slots())
 
     def stop_schedule(self) -> None:
         self._retry(lambda store: store.pause_cron(CRON_NAME, now=_now()))
 
     def count_unfinished(self) -> int:
+        self.archive.poll()
         return int(self._retry(lambda store: store.stats()["jobs_open"]))
 
     def load(self) -> Snapshot:
@@ -153,82 +149,62 @@ class JournalDriver:
             cells = dict(row)
             for name in _JSON:
                 cells[name] = json.loads(cells[name])
-            jobs[row["id"]] = Job(**cells)
+            if not (row["state"] == "cancelled" and row["id"] in self.cancelled):
+                jobs[row["id"]] = Job(**cells)
         steps = [Step(*row) for row in connection.execute("SELECT job_id, name, usd_micros FROM belay_steps")]
-        auditor = self._read_history()
+        ids = {_key(job): job.id for job in jobs.values()}
+        keyed = [LedgerEntry(ids.get(key, 0), job.kind, job.expected) for key, job in self._keyed.items()]
+        writes = read_rows(
+            self.directory.parent / "db.sqlite3", "SELECT job_id, step, attempt FROM web_write ORDER BY id"
+        )
+        leases, releases = self._audit_history()
         return Snapshot(
             jobs=jobs,
             steps=steps,
-            effects=read_effects(self.effects),
-            ledger=self._ledger,
-            leases=auditor.leases,
-            releases=auditor.releases,
+            effects=[*read_effects(self._effects), *(Effect(*row) for row in writes)],
+            ledger=[*self._ledger, *keyed],
+            leases=leases,
+            releases=releases,
         )
 
-    def _read_history(self) -> _Auditor:
-        """Scan the store for contract violations with a reader that is independent of django_belay."""
-        for _ in range(5):
+    def _audit_history(self) -> tuple[list[str], list[str]]:
+        """Scan each generation for contract violations with a reader that is independent of django_belay."""
+        self.close()
+        self._stop_and_archive()
+        leases, releases = [], []
+        for number, store in enumerate(self.archive.copies, start=1):
+            print(f"Auditing generation {number} of {len(self.archive.copies)}.", flush=True)
             auditor = _Auditor()
-            with contextlib.suppress(AssertionError, struct.error, IndexError):
-                read_store(self.directory / "store", auditor)
-                return auditor
-            time.sleep(1)  # The owner is still running and may have been writing.
-        auditor.leases.append("an independent reader cannot read the store")
-        return auditor
+            try:
+                read_store(store, auditor)
+            except (AssertionError, struct.error, IndexError) as error:
+                leases.append(f"an independent reader cannot read {store}: {error!r}")
+            leases += auditor.leases
+            releases += auditor.releases
+        return leases, releases
 
-    def owner(self) -> int | None:
-        """Return the journal owner's process ID, or ``None`` if there is no owner."""
-        from django_belay.storage.journal.rpc.directory import JournalDirectory
-
-        return JournalDirectory(self.directory).find_owner()
-
-    def kill_owner(self, *, with_writer: bool = False) -> bool:
-        """Send SIGKILL to the journal owner, and return whether there was an owner to kill."""
-        import psutil
-
-        pid = self.owner()
-        if pid is None or pid == os.getpid():
-            return False
-        with contextlib.suppress(psutil.NoSuchProcess):
-            descendants = psutil.Process(pid).children(recursive=True) if with_writer else []
-            for process in (psutil.Process(pid), *descendants):
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    process.kill()
-        return True
+    def _stop_and_archive(self) -> None:
+        kill_all_owners(self.directory)
+        self.archive.poll()
+        self.archive.save()
 
     def cut_power(self, rng: random.Random) -> str:
-        """Simulate a power failure after the workers were killed, and return the event's label.
+        """Simulate a power failure after the site and workers were killed, and return the event's label.
 
         Sometimes an incomplete record is appended. The store must then fail verification and is salvaged.
         """
         self._storage = None
-        self._kill_owners()
+        self._stop_and_archive()
         if rng.random() < 0.4:
             return "Simulated power failure between writes"
-        segment = max(
-            self.directory.glob("store/epochs/e-*/segments/*.tay"), key=lambda path: path.stat().st_mtime
-        )
+        # An interrupted compaction may have left a newer generation that is not in use.
+        epoch = (self.directory / "store/CURRENT").read_bytes()[24:40].hex()
+        segment = max(self.directory.glob(f"store/epochs/e-{epoch}/segments/*.tay"))
         torn = _torn_record(segment, rng)
         with segment.open("ab") as file:
             file.write(torn)
         self._salvage(torn)
         return "Simulated power failure during a write (salvaged)"
-
-    def _kill_owners(self) -> None:
-        """Kill the owner and any processes waiting to take over, until the store's lock is free."""
-        import psutil
-
-        with (self.directory / "store/.tay-owner.lock").open() as lock:
-            while True:
-                for process in psutil.process_iter(["cmdline"]):
-                    if str(self.directory) in (process.info["cmdline"] or ()):
-                        with contextlib.suppress(psutil.NoSuchProcess):
-                            process.kill()
-                self.kill_owner(with_writer=True)
-                with contextlib.suppress(BlockingIOError):
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    return
-                time.sleep(0.05)
 
     def _salvage(self, torn: bytes) -> None:
         store, salvaged = self.directory / "store", self.directory / "salvaged"
@@ -245,7 +221,7 @@ class JournalDriver:
     def verify(self) -> str:
         """Kill the owner and return the JSON output of ``belay_journal verify``."""
         self.close()
-        self._kill_owners()
+        kill_all_owners(self.directory)
         return _journal_command("verify", str(self.directory / "store"), "--format", "json").stdout
 
     def close(self) -> None:
@@ -297,6 +273,11 @@ class _Auditor(Reader):
         if change == _STARTED and self.jobs[job_id]["state"] == "executing":
             self.leases.append(f"job {job_id.hex()} was started while it was already running")
         super()._change(job_id, change, before, at, body)
+
+
+def _key(job: Job | NewJob) -> tuple[str | None, ...]:
+    """Identify a workflow member or a unique job without its ID."""
+    return (job.workflow_id, job.wf_name) if job.workflow_id else (job.unique_key,)
 
 
 def _lease(row: dict[str, Any]) -> tuple[str | None, int]:

@@ -6,6 +6,9 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+#: The storage counts as unavailable if an enqueue takes longer than this.
+OUTAGE_S = 1.0
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:

@@ -36,7 +36,9 @@ def make_wave(rng: random.Random, *, has_transactions: bool) -> list[NewJob]:
         jobs.append(make("Soak.Sender", expected, room=room, total=8, texts=texts, use_keys=name == "keyed"))
     jobs += [make("Soak.Canceller", when_parked=when_parked) for when_parked in (False, True)]
     jobs.append(make("Soak.Dispatcher", rounds=ROUNDS))
-    return [*jobs, make("Soak.Atomic", rounds=ROUNDS)] if has_transactions else jobs
+    if has_transactions:
+        return [*jobs, make("Soak.Atomic", rounds=ROUNDS)]
+    return [*jobs, make("Soak.AtomicStep", rounds=ROUNDS, crashes=rng.random() < 0.15)]
 
 
 def split(snapshot: Snapshot) -> tuple[Snapshot, Snapshot]:
@@ -171,25 +173,24 @@ def _published(snapshot: Snapshot) -> Findings:
 
 
 def _atomic(snapshot: Snapshot) -> Findings:
-    """Check that the write of each step inside ``atomic()`` was committed exactly once."""
+    """Check that the write of each step in a transaction was committed exactly once."""
 
     def check(job: Job, effects: list[Effect]) -> Iterator[str]:
         if (written := _named(effects, "write")) != [str(number) for number in range(ROUNDS)]:
             yield f"committed the writes {written}"
 
-    return _check_each(_of_kind(snapshot, "Soak.Atomic"), snapshot, check)
+    return _check_each(_of_kind(snapshot, "Soak.Atomic", "Soak.AtomicStep"), snapshot, check)
 
 
-def get_checks(*, has_transactions: bool) -> dict[str, Check]:
-    checks = {
-        "feature-outcomes": _outcomes,
-        "races": _replays("Soak.Race", "Soak.AsyncRace"),
-        "concurrent-waits": _replays("Soak.Gather"),
-        "messages": _messages,
-        "cleanup-running": partial(_cleanup, by_cleanup_job=False),
-        "cleanup-parked": partial(_cleanup, by_cleanup_job=True),
-        "call": _calls,
-        "enqueue-once": _enqueues,
-        "publish": _published,
-    }
-    return {**checks, "atomic-step": _atomic} if has_transactions else checks
+CHECKS: Final[dict[str, Check]] = {
+    "feature-outcomes": _outcomes,
+    "races": _replays("Soak.Race", "Soak.AsyncRace"),
+    "concurrent-waits": _replays("Soak.Gather"),
+    "messages": _messages,
+    "cleanup-running": partial(_cleanup, by_cleanup_job=False),
+    "cleanup-parked": partial(_cleanup, by_cleanup_job=True),
+    "call": _calls,
+    "enqueue-once": _enqueues,
+    "publish": _published,
+    "atomic-step": _atomic,
+}

@@ -39,7 +39,16 @@ if url := os.environ.get("DATABASE_URL"):
     }
 else:
     DIRECTORY = os.environ["SOAK_JOURNAL"]
-    DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+    INSTALLED_APPS = ["django_belay", "soak.worker.compaction.FrequentCompaction", "soak.web"]
+    ROOT_URLCONF = "soak.web.urls"
+    DATABASES = {
+        "default": {
+            "ENGINE": "django.db.backends.sqlite3",
+            "NAME": os.path.join(os.path.dirname(DIRECTORY), "db.sqlite3"),
+            "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 30},
+        }
+    }
+    BELAY["QUEUES"]["web"] = 10
     BELAY["STORAGE"] = {
         "BACKEND": "django_belay.storage.journal",
         "OPTIONS": {"directory": DIRECTORY, "validated_filesystem": True, "segment_bytes": 16_777_352},

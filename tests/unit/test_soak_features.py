@@ -13,7 +13,7 @@ from soak.driver.checks import run_checks
 from soak.driver.rows import Effect, Job, LedgerEntry, Snapshot
 from tests.unit.test_soak_checks import change, duplicate, remove, remove_effects, valid_snapshot
 
-CHECKS = features.get_checks(has_transactions=True)
+CHECKS = features.CHECKS
 
 
 def add_feature_jobs(snapshot: Snapshot) -> Snapshot:

@@ -1,0 +1,9 @@
+"""The site's WSGI application."""
+
+from importlib import import_module
+
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+
+application = get_wsgi_application()
+import_module(settings.ROOT_URLCONF)  # Otherwise, each new process would import it during a request.
