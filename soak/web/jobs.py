@@ -52,18 +52,18 @@ def order(ctx: JobContext, token: int) -> list[int]:
     return tokens
 
 
-@step(atomic=True)
-def write(job_id: int, number: int, attempt: int, *, crashes: bool) -> None:
-    Write.objects.create(job_id=job_id, step=f"write {number}", attempt=attempt)
-    time.sleep(0.02)
-    if (number, attempt) == (0, 1) and crashes:
-        kill_after_commit()
-    if (number, attempt) == (1, 1):
-        raise RuntimeError("Planned rollback.")
-
-
 @web_job(kind="Soak.AtomicStep", queue="features")
 def atomic_steps(ctx: JobContext, rounds: int, crashes: bool) -> None:
     """Write a row per step. The first attempt either rolls back a step or is killed right after a commit."""
+
+    @step(atomic=True)
+    def write(number: int) -> None:
+        Write.objects.create(job_id=ctx.id, step=f"write {number}", attempt=ctx.attempt)
+        time.sleep(0.02)
+        if (number, ctx.attempt) == (0, 1) and crashes:
+            kill_after_commit()
+        if (number, ctx.attempt) == (1, 1):
+            raise RuntimeError("Planned rollback.")
+
     for number in range(rounds):
-        write(ctx.id, number, ctx.attempt, crashes=crashes)
+        write(number)

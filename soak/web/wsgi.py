@@ -6,4 +6,6 @@ from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 
 application = get_wsgi_application()
-import_module(settings.ROOT_URLCONF)  # Otherwise, each new process would import it during a request.
+# Otherwise, each new process would import these during a request, possibly with the database locked.
+import_module(settings.ROOT_URLCONF)
+import_module("django_belay.db.journal")
