@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import os
+from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
@@ -28,6 +29,7 @@ class BelayConfig(AppConfig):
     def ready(self) -> None:
         from django_belay import checks, conf, routers  # noqa: F401 - importing checks registers them
         from django_belay._api import discovery
+        from django_belay.conf._default_journal import is_supported
         from django_belay.db import temporary_directories
         from django_belay.management.worker_logging import enable_loggers
 
@@ -40,6 +42,8 @@ class BelayConfig(AppConfig):
         config, _problems = conf.read(getattr(settings, "BELAY", {}))
         if config.journal is not None:
             prepend_router(routers.BelayRouter(), ROUTER)
+            if is_supported():  # Spare the first enqueue this import, as it may hold the write lock.
+                import_module("django_belay.db.journal")
         discovery.track_startup()
         if config.autodiscover:
             autodiscover_modules(config.autodiscover)

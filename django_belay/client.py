@@ -11,7 +11,7 @@ payload raises ``InvalidInput``.
 - Inside ``atomic()``, they run after the commit and return a ``Deferred`` instead.
 - With ``join=True``, they run immediately in the current transaction, which then holds their locks until it
   ends. The journal backend cannot join a transaction and raises ``ConfigurationError``.
-- If the journal owner is away, they store the change and return a lazy result, which waits when it is used.
+- If the journal owner is unavailable, they store the change and return a lazy result, which waits when it is used.
 """
 
 from __future__ import annotations

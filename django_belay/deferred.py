@@ -23,7 +23,7 @@ class Deferred(Generic[T]):
     ``on_commit()`` callback, which is lost if the process dies just after the commit.
     """
 
-    #: Whether the operation was committed to the outbox while the journal owner was away.
+    #: Whether the operation was committed to the outbox while the journal owner was unavailable.
     is_delayed = False
 
     def __init__(self, work: Callable[[], T], description: str) -> None:

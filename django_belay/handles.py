@@ -76,7 +76,7 @@ class JobHandle(Generic[R_co]):
 
     On the journal backend, a job enqueued inside ``atomic()`` is inserted after the commit. Until then,
     ``duplicate`` is ``None``. If the job turns out to be a duplicate, ``id`` changes to the ID of the existing
-    job. While the journal owner is away, ``id`` is available at once, but ``duplicate`` may wait for it.
+    job. While the journal owner is unavailable, ``id`` is available at once, but ``duplicate`` may wait for it.
 
     On both backends, a debounced job that is enqueued inside ``atomic()`` has no ID until the commit. Reading
     ``id`` or calling a method before then raises ``StillDeferred``.

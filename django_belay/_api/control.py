@@ -174,8 +174,11 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
 
 def _write_signal(write: writes.PutSignal, *, join: bool) -> list[int] | Deferred[list[int]]:
     client = storage_for_client()
-    if join or not is_joined():
-        return submit(write, list, join=join)
+    if join or not can_join():
+        woken = submit(write, list, join=join)
+        return (
+            [] if type(woken) is cast(type, SimpleLazyObject) else woken
+        )  # A stored signal has woken no job yet.
     scope, _ = write.store(client.storage, client.storage.write_signal, _now())
     return after_commit(
         lambda: storage_for_client().storage.wake_awaiting(scope, write.name, now=_now()),
@@ -183,7 +186,7 @@ def _write_signal(write: writes.PutSignal, *, join: bool) -> list[int] | Deferre
     )
 
 
-def is_joined() -> bool:
+def can_join() -> bool:
     """Return whether the caller has a transaction open on the database that stores the jobs."""
     client = storage_for_client()
     return client.storage.capabilities.transactional_enqueue and client.session.is_in_callers_transaction()
@@ -205,7 +208,7 @@ def submit(write: writes.BaseWrite[R], then: Callable[[R], T], *, join: bool = F
     def work() -> T:
         return then(write.run(storage_for_client().storage, _now()))
 
-    if (join or write.joins) and is_joined():
+    if (join or write.joins) and can_join():
         return work()
     if join and in_transaction:
         raise ConfigurationError(

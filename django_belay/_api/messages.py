@@ -155,7 +155,7 @@ def _build(to: Recipient, payload: JSON, key: str | None) -> Send:
 
 def _skip(write: Send) -> Receipt:
     storage = storage_for_client().storage
-    return Receipt(lambda: Sent(write.find_inbox(storage, was_sent=True), write.message_id, None))
+    return Receipt(lambda: Sent(write.find_inbox(storage, was_sent=True)[0], write.message_id, None))
 
 
 def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
@@ -168,7 +168,7 @@ def _send(to: Recipient, payload: JSON, key: str | None) -> Receipt:
             hook()
         return sent
 
-    if control.is_joined():
+    if control.can_join():
         sent = write.run(client.storage, conf.clock().now(), wake=False)
         control.after_commit(
             lambda: client.storage.put_signal(sent.inbox.scope, MESSAGE_SIGNAL, None, now=conf.clock().now()),

@@ -103,8 +103,7 @@ def _check_sqlite_transactions(config: conf.Settings) -> Iterator[checks.CheckMe
     """Report deferred transactions, which ignore SQLite's busy timeout when they write after reading."""
     aliases = {"default", config.journal.transaction_alias if config.journal else "default"}
     for alias in sorted(aliases.intersection(connections)):
-        mode = str(connections[alias].settings_dict["OPTIONS"].get("transaction_mode")).upper()
-        if _default_journal.sqlite_file(alias) and mode not in ("IMMEDIATE", "EXCLUSIVE"):
+        if _default_journal.has_deferred_transactions(alias):
             yield checks.Warning(
                 f"The SQLite database {alias!r} uses deferred transactions. While a job writes to it, "
                 'requests and other jobs can fail with "database is locked".',

@@ -31,6 +31,12 @@ def sqlite_file(alias: str = DEFAULT_DB_ALIAS) -> str | None:
     return None if name in ("", ":memory:") else os.path.realpath(name)
 
 
+def has_deferred_transactions(alias: str) -> bool:
+    """Return whether a database is a SQLite file whose transactions begin without the write lock."""
+    mode = str(connections[alias].settings_dict["OPTIONS"].get("transaction_mode")).upper()
+    return bool(sqlite_file(alias)) and mode not in ("IMMEDIATE", "EXCLUSIVE")
+
+
 def directory() -> str:
     """Return a directory next to the database file, so that both are on the same volume."""
     file = sqlite_file() or os.path.realpath(os.path.join(getattr(settings, "BASE_DIR", ""), "memory"))

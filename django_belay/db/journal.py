@@ -170,7 +170,7 @@ def storage_for_supervisor() -> Iterator[Storage]:
     with closing(journal_connection.SupervisedStore(_options())) as store:
         if tie := database_tie():
             tie.check(cast(Storage, store))
-        journal_connection.catch_up(
+        journal_connection.deliver_outbox(
             store, _options()
         )  # Notice a restored database before any job is claimed.
         yield cast(Storage, store)

@@ -191,11 +191,11 @@ class _DjangoStore(_WaitingStore):
     def get_job(self, job_id: int) -> Job:
         with suppress(JobNotFound):
             return super().get_job(job_id)
-        catch_up(self, self.options)  # Another process may just have committed the job.
+        deliver_outbox(self, self.options)  # Another process may just have committed the job.
         return super().get_job(job_id)
 
 
-def catch_up(store: Any, options: conf.JournalOptions) -> None:
+def deliver_outbox(store: Any, options: conf.JournalOptions) -> None:
     """Try to deliver the outbox on another connection, whatever the state of the caller's."""
 
     def run() -> None:
@@ -267,7 +267,7 @@ class OnDemandStore:
         self._check_store()
         with open_owner(self._journal, self._options, wait_s=LOCK_TIMEOUT_S) as owner:
             self._has_owned = True
-            catch_up(owner.storage, self._options)
+            deliver_outbox(owner.storage, self._options)
             yield owner.storage
 
     def _check_store(self) -> None:
@@ -318,7 +318,7 @@ class SupervisedStore:
 
     def reclaim_expired(self, **arguments: Any) -> Any:
         if self._current().find_expired(now=arguments["now"], limit=1):
-            catch_up(self, self._options)  # The next run must find the dead worker's committed steps.
+            deliver_outbox(self, self._options)  # The next run must find the dead worker's committed steps.
         return self._current().reclaim_expired(**arguments)
 
     def close(self) -> None:

@@ -6,6 +6,5 @@ from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 
 application = get_wsgi_application()
-# Otherwise, each new process would import these during a request, possibly with the database locked.
+# Otherwise, each new process would import this during a request.
 import_module(settings.ROOT_URLCONF)
-import_module("django_belay.db.journal")

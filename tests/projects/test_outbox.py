@@ -179,13 +179,15 @@ def test_request_goes_on_without_a_stalled_owner_and_gets_its_results_later(site
     try:
         site.python(f"""
             first = listen.enqueue(2)
+            first.signal("go")
             request_started.send(None)
-            first.signal("go").copy()
+            first.clear_signal("connects")
             os.kill({owner}, signal.SIGSTOP)
             receipt = first.send("sent directly and stored")
             second, other = listen.enqueue(2), say.enqueue("cancelled")
             assert second.id > first.id and other.duplicate is False
             second.send("stored")
+            assert type(second.signal("other")) is list
             cancelled = other.cancel()
             with transaction.atomic():
                 missing = client.cancel(404)
@@ -270,6 +272,54 @@ def test_jobs_newer_than_a_restored_database_wait_for_a_decision(site, block, ch
     site.python("assert 'restored-database' not in problems()")
 
 
+@pytest.mark.parametrize("call", ["send(7)", "signal('go', 7)"])
+def test_older_job_with_newer_data_is_frozen(site, call):
+    site.python(f"""
+        with transaction.atomic():
+            handle = listen.enqueue(1)
+        query("CREATE TABLE backup AS SELECT * FROM belay_outbox")
+        handle.{call}
+    """)
+    with owner_away(site):
+        site.python('query("DELETE FROM belay_outbox WHERE id NOT IN (SELECT id FROM backup)")')
+    assert states(site) == ["paused"]
+
+
+@pytest.mark.parametrize("vendor", ["postgresql"])
+def test_row_that_a_backup_has_without_a_number_is_not_delivered_again(site):
+    site.python("""
+        with transaction.atomic():
+            (handle := listen.enqueue(3)).signal("go")
+            handle.send("one")
+            query("CREATE TABLE backup AS SELECT * FROM belay_outbox")
+        handle.send("two")
+    """)
+    with owner_away(site):
+        site.python("""
+            query("DELETE FROM belay_outbox; INSERT INTO belay_outbox SELECT * FROM backup")
+            listen.enqueue(3).send("three")
+        """)
+    site.manage("belay_journal", "adopt", "--keep-jobs")
+    site.work()
+    assert site.notes() == [str([None, "one", "two", "three"])]
+
+
+def test_owner_of_an_earlier_release_gets_no_rows(site):
+    site.python("""
+        from django_belay import conf
+        from django_belay.db.journal_connection import journal_directory, try_serve
+        from django_belay.storage.journal.rpc.operations import OPERATIONS
+        with try_serve(journal_directory(options := conf.get().journal), options):
+            say.enqueue("to the new owner")
+            for name in ("apply_entry", "check_room", "deliver_rows", "read_cursors", "read_result"):
+                del OPERATIONS[name]
+            say.enqueue("outside")
+            with transaction.atomic():
+                say.enqueue("inside")
+            assert (len(client.list_jobs()), query("SELECT count(body) FROM belay_outbox")) == (3, 0)
+    """)
+
+
 def test_restored_journal_receives_later_rows_and_a_new_journal_none(site):
     store, backup = site.path / "journal/store", site.path / "backup"
     with owner_away(site):
@@ -345,5 +395,7 @@ def test_enqueue_works_while_another_connection_has_the_write_lock(site):
         with transaction.atomic():
             query("SELECT count(*) FROM django_migrations")
             say.enqueue("in a transaction that only reads")
+            writer.rollback()
+        assert query("SELECT count(body) FROM belay_outbox") == 1
     """)
     assert states(site) == ["ready", "ready"]

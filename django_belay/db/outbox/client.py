@@ -1,12 +1,14 @@
 """Make the writes of application code without depending on the journal owner.
 
 In a transaction, a write becomes a row of the outbox, which is delivered after the commit. Outside one, it goes
-straight to the owner, after any earlier rows, and becomes a row only if the owner does not answer. It has the
+straight to the owner, after any earlier rows, and becomes a row only if the owner does not respond. It has the
 same identity both ways, so it is applied once.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
 import os
 import threading
 import time
@@ -14,7 +16,6 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
-from itertools import count
 from typing import Any, Final, TypeVar, cast
 
 from django.db import DatabaseError, Error, OperationalError, connections
@@ -24,7 +25,7 @@ from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import journal_connection
 from django_belay.db.outbox import relay, table
 from django_belay.db.transactions import CallersTransaction
-from django_belay.deferred import JoiningDeferred
+from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
 from django_belay.exceptions import BelayError, JournalLocked, NoRecipient, Unavailable
 from django_belay.storage.base.writes import BaseWrite, Enqueue, Send, Write
@@ -44,27 +45,31 @@ T = TypeVar("T")
 
 #: How long a web process or an open transaction waits for the owner's response.
 RESPONSE_TIMEOUT_S: Final = 0.3
-#: How long it then goes on without the owner, so that a request with many writes waits only once.
+#: How long it then continues without the owner, so that a request with many writes waits only once.
 PAUSE_S: Final = 1.0
 _MAX_WAITING: Final = 10_000
+_STORED: Final = object()
 
 
-class Posted(JoiningDeferred[T]):
+class OutboxResult(JoiningDeferred[T]):
     """The result of a write that is made through the outbox. It runs even if this process dies."""
 
     def __init__(
         self, outbox: Outbox, entry: Entry, then: Callable[[Any], T], on_delay: Callable[[], object]
     ):
         super().__init__(self._convert, str(entry.write))
-        self.identity = entry.sender, entry.request
+        self.entry = entry
+        #: Stores the write after the commit, if the transaction could not.
+        self.store: Callable[[], object] = lambda: None
         self._outbox, self._then, self._on_delay = outbox, then, on_delay
         self._response: tuple[Any, Any] = None, None
         self._finished = threading.Event()
 
     def run(self) -> None:
         """Deliver the committed row if the owner is there, and otherwise leave that to the background."""
+        JoiningDeferred(self.store, self._description).run()
         try:
-            self._outbox.ask(self.fetch)
+            self._outbox.call_owner(self.fetch)
         except (BelayError, Error):
             self.delay()
 
@@ -75,13 +80,13 @@ class Posted(JoiningDeferred[T]):
 
     def fetch(self, storage: JournalOperations) -> None:
         self._outbox.deliver(storage)
-        self._response = storage.read_result(*self.identity)
+        self._response = storage.read_result(self.entry.sender, self.entry.request)
         super().run()
         self._finished.set()
 
     def _convert(self) -> T:
         if not self.is_delayed:  # Otherwise the owner may still read a direct request that timed out.
-            self._outbox.free_senders.append(self.identity[0])
+            self._outbox.free_senders.append(self.entry.sender)
         if self._response[1]:
             raise decode_error(self._response[1], self._response[1][1])
         return self._then(responses.unpack(self._response[0]))
@@ -109,20 +114,20 @@ class Outbox:
         #: The senders whose latest result has been read. Reusing them keeps the journal's results few.
         self.free_senders: list[str] = []
         self._options, self._store = options, store
-        self._hurried = journal_connection.running_owner(options, RESPONSE_TIMEOUT_S)
-        self._unhurried = journal_connection.running_owner(options, journal_connection.REQUEST_TIMEOUT_S)
+        self._short_timeout = journal_connection.running_owner(options, RESPONSE_TIMEOUT_S)
+        self._long_timeout = journal_connection.running_owner(options, journal_connection.REQUEST_TIMEOUT_S)
         self._paused_until = 0.0
-        self._requests = count(1)
+        self._requests = itertools.count(1)
         self._chain: table.Chain | None = None
         self._head: table.Head | None = None
-        self._waiting: deque[Posted[Any]] = deque(maxlen=_MAX_WAITING)
+        self._waiting: deque[OutboxResult[Any]] = deque(maxlen=_MAX_WAITING)
         self._is_fetching = threading.Lock()
-        self._is_closed = False
+        self._is_closed = self._is_owner_old = False
 
     def close(self) -> None:
         self._is_closed = True
-        self._hurried.close()
-        self._unhurried.close()
+        self._short_timeout.close()
+        self._long_timeout.close()
 
     def find_chain(self) -> table.Chain | None:
         """Return the store's chain, or ``None`` if the store is unusable. The first call creates the store."""
@@ -147,7 +152,7 @@ class Outbox:
 
         Args:
             then: Converts the write's result when that is known, possibly in another thread.
-            on_delay: Called if the write is committed while the owner is away.
+            on_delay: Called if the write is committed while the owner is unavailable.
             key: Makes the row unique. A second one raises ``IntegrityError``.
         """
         if (chain := self.find_chain()) is None or self.session.has_failed():
@@ -156,61 +161,90 @@ class Outbox:
         with suppress(IndexError):
             sender = self.free_senders.pop()
         entry = Entry(sender, next(self._requests), cast(Write, write))
-        posted = Posted(self, entry, then, on_delay)
-        if self.session.is_joined():
-            is_atomic = self.session.connection.in_atomic_block  # A manual transaction has no commit hook.
-            is_added = is_atomic and self._check(chain, entry.write) and _add(chain, entry, now, key)
-            return posted.schedule(chain.alias) if is_added else None
+        posted = OutboxResult(self, entry, then, on_delay)
+        if not self.session.is_joined():
+            return self._send(chain, posted, then, now)
+        # A manual transaction has no commit hook.
+        if not (self.session.connection.in_atomic_block and self._check(chain, entry.write)):
+            return None
         try:
-            if self.ask(self._try_deliver) is None:
+            if not chain.try_add(entry, now=now, key=key):
                 return None
-            result = self.ask(lambda storage: storage.apply_entry(entry, now=now))
-            self.free_senders.append(sender)
+        except OperationalError as error:
+            if key or not table.is_locked(error):
+                raise
+            # The transaction has only read so far, which needed no lock before there was an outbox.
+            logger.warning("SQLite is locked, so %s waits for the commit. See the check belay.W015.", write)
+            posted.store = lambda: self._store_or_apply(chain, entry, now)
+        return posted.schedule(chain.alias)
+
+    def _send(
+        self, chain: table.Chain, posted: OutboxResult[T], then: Callable[[Any], T], now: datetime
+    ) -> JoiningDeferred[T] | None:
+        """Send a write to the owner, or store it if the owner is unavailable."""
+        entry = posted.entry
+        try:
+            if self.call_owner(self.deliver) is None:
+                return None
+            result = self.call_owner(lambda storage: storage.apply_entry(entry, now=now))
+            self.free_senders.append(entry.sender)
+            self._is_owner_old = False
+        except DatabaseError:
+            return None
+        except UnknownOperation:
+            self._is_owner_old = True
+            return None
         except (Unavailable, JournalLocked) as error:
             if isinstance(error.__cause__, ConnectionRejected):
                 raise
-            if _add(chain, entry, now, key):
+            if (result := self._store_or_apply(chain, entry, now)) is _STORED:
                 posted.delay()
                 return posted
-            result = self._store.apply_entry(entry, now=now)
         return JoiningDeferred.of(then(responses.unpack(result)))
+
+    def _store_or_apply(self, chain: table.Chain, entry: Entry, now: datetime) -> Any:
+        """Store an entry. If the database can't, wait for the owner and return the result."""
+        with suppress(DatabaseError):
+            if chain.try_add(entry, now=now):
+                return _STORED
+        return self._store.apply_entry(entry, now=now)
 
     def _check(self, chain: table.Chain, write: Write) -> bool:
         """Raise the errors that can be known before the commit. Return whether the owner can take the write."""
-        jobs = (
-            len(write.jobs) if isinstance(write, Enqueue) else isinstance(write, Send) and bool(write.start)
-        )
 
         def check(storage: JournalOperations) -> None:
-            storage.check_room(int(jobs))
-            if (
-                isinstance(write, Enqueue)
-                and write.workflow_id
-                and storage.workflow_states(write.workflow_id)
-            ):
-                raise duplicate_workflow_error(write.workflow_id)
-            if isinstance(write, Send):
-                # Read the cursor first, because the recipient's row may be delivered at any moment.
-                cursor = max(
-                    (seq for name, seq in storage.read_cursors().items() if chain.store in name), default=0
-                )
-                try:
-                    write.find_inbox(storage)
-                except NoRecipient:
-                    if table.exists(chain.alias) and not any(
-                        entry.write.may_start(write.target) for entry in chain.list_entries(cursor)
-                    ):
-                        raise
+            storage.check_room(len(write.jobs) if isinstance(write, Enqueue) else 0)
+            self._is_owner_old = False
+            match write:
+                case Enqueue(workflow_id=str(workflow_id)) if storage.workflow_states(workflow_id):
+                    raise duplicate_workflow_error(workflow_id)
+                case Send(start=None):
+                    self._check_recipient(storage, chain, write)
+                case Send() if not storage.find_last_job(write.find_inbox(storage)[0]):
+                    storage.check_room(1)
 
         try:
             with suppress(Unavailable):
-                self.ask(check)
-        except UnknownOperation:  # The owner runs a release without the outbox.
-            return False
-        return True
+                self.call_owner(check)
+        except UnknownOperation:
+            self._is_owner_old = True
+        return not self._is_owner_old
 
-    def ask(self, call: Callable[[JournalOperations], T]) -> T:
-        """Call the owner. Raise ``Unavailable`` if it is away and the caller must not wait.
+    def _check_recipient(self, storage: JournalOperations, chain: table.Chain, write: Send) -> None:
+        """Raise ``NoRecipient`` unless the journal has the job, or an undelivered write may start it."""
+        # Read the cursor first, because the recipient's row may be delivered at any moment.
+        cursor = max((seq for name, seq in storage.read_cursors().items() if chain.store in name), default=0)
+        try:
+            write.find_inbox(storage)
+        except NoRecipient:
+            pending = reversed(list_pending_writes(self.session.connection))
+            own = (one.entry for one in pending if isinstance(one, OutboxResult))
+            entries = itertools.chain(own, chain.list_entries(cursor))
+            if table.exists(chain.alias) and not any(one.write.may_start(write.target) for one in entries):
+                raise
+
+    def call_owner(self, call: Callable[[JournalOperations], T]) -> T:
+        """Call the owner. Raise ``Unavailable`` if it is unavailable and the caller must not wait.
 
         A web process and an open transaction never wait, and a job always does. Any other caller waits only if
         no other process is opening the store.
@@ -219,7 +253,7 @@ class Outbox:
             return call(self._store)
         if not (self.session.is_joined() or db.serves_requests.is_set()):
             try:
-                return call(self._unhurried)
+                return call(self._long_timeout)
             except Unavailable:
                 if self._options.dedicated_owner or self.journal.is_locked():
                     raise
@@ -227,7 +261,7 @@ class Outbox:
         if (started_at := time.monotonic()) < self._paused_until:
             raise Unavailable(f"The owner of the journal at {self.journal.directory} is not responding.")
         try:
-            return call(self._hurried)
+            return call(self._short_timeout)
         except Unavailable:
             if time.monotonic() - started_at >= RESPONSE_TIMEOUT_S:
                 self._paused_until = time.monotonic() + PAUSE_S
@@ -236,16 +270,11 @@ class Outbox:
     def deliver(self, storage: JournalOperations) -> table.Head | None:
         """Deliver the committed rows, and return ``None`` if there is no outbox. Call it in autocommit mode."""
         chain = self._chain or self.find_chain()
-        head = self._head = relay.deliver(storage, chain, known=self._head) if chain else None
+        timeout_s = RESPONSE_TIMEOUT_S if storage is self._short_timeout else math.inf
+        head = self._head = chain and relay.deliver(storage, chain, known=self._head, timeout_s=timeout_s)
         return head
 
-    def _try_deliver(self, storage: JournalOperations) -> table.Head | None:
-        """Like ``deliver()``, but return ``None`` if the database is down or the owner is too old."""
-        with suppress(DatabaseError, UnknownOperation):
-            return self.deliver(storage)
-        return None
-
-    def fetch_later(self, posted: Posted[Any] | None = None) -> None:
+    def fetch_later(self, posted: OutboxResult[Any] | None = None) -> None:
         """Have a background thread wait for an owner, deliver a write and read its result."""
         if posted is not None:
             self._waiting.append(posted)
@@ -272,24 +301,3 @@ class Outbox:
         connections.close_all()
         self._is_fetching.release()
         self.fetch_later()
-
-
-def _add(chain: table.Chain, entry: Entry, now: datetime, key: str | None) -> bool:
-    """Insert an entry's row, and return whether the database could take it."""
-    body, is_sqlite = table.encode(entry), connections[chain.alias].vendor == "sqlite"
-    # SQLite is not asked first, because a deferred transaction that has read cannot wait for the write lock.
-    if not (is_sqlite or table.exists(chain.alias)):
-        return False
-    try:
-        chain.add(body, now=now, key=key)
-    except OperationalError as error:
-        # A transaction that cannot get the lock has written nothing that the entry could belong to.
-        code = getattr(error.__cause__, "sqlite_errorname", "")
-        if code.startswith(("SQLITE_BUSY", "SQLITE_READONLY")):
-            logger.warning(
-                "Could not use the outbox while %s, so the journal must be available: %s", entry.write, error
-            )
-        elif not is_sqlite or table.exists(chain.alias):
-            raise
-        return False
-    return True

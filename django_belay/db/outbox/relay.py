@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -11,8 +12,10 @@ from typing import Final
 from django.db import connections
 
 from django_belay import conf
+from django_belay.conf._default_journal import has_deferred_transactions
 from django_belay.db.database_tie import database_tie
-from django_belay.db.outbox.table import Chain, Head, exists, is_supported
+from django_belay.db.outbox.table import KEEP_S, Chain, Head, exists, is_supported
+from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.store.store import JournalOperations, JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms, to_datetime
 from django_belay.utils.log import get_logger
@@ -26,12 +29,16 @@ PRUNE_INTERVAL_S: Final = 60.0
 WAIT_S: Final = 3.0
 
 
-def deliver(storage: JournalOperations, chain: Chain, *, known: Head | None = None) -> Head | None:
+def deliver(
+    storage: JournalOperations, chain: Chain, *, known: Head | None = None, timeout_s: float = math.inf
+) -> Head | None:
     """Deliver a chain's committed rows and return its head, or ``None`` if there is no outbox.
 
     Args:
         known: The result of an earlier call. The journal is not contacted if the head is still the same.
+        timeout_s: Raise ``Unavailable`` if rows remain after this long.
     """
+    deadline = time.monotonic() + timeout_s
     if (head := chain.read_head()) is None or head == known:
         return head
     name, cursors = f"{head.database}:{chain.store}", storage.read_cursors()
@@ -40,8 +47,10 @@ def deliver(storage: JournalOperations, chain: Chain, *, known: Head | None = No
     cursor = cursors.get(name, start := 1 if is_replaced else 0)
     if head.seq < cursor and (head := chain.read_head()) and head.seq < cursor:
         chain.add(None, now=conf.clock().now(), after=cursor)  # This row shows the journal what was lost.
-        head = chain.read_head(after=cursor)
+        head = chain.read_head()
     while head and cursor < head.seq and (rows := chain.read(cursor)):
+        if time.monotonic() > deadline:
+            raise Unavailable("The outbox has too many rows to deliver now.")
         storage.deliver_rows(name, rows, start=start, now=conf.clock().now())
         cursor = rows[-1].seq
     return head
@@ -67,7 +76,11 @@ class Relay:
     def __init__(self, store: JournalStore, *, alias: str) -> None:
         self._store = store
         self._chain = Chain(alias, store.journal.store_id.hex())
-        self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
+        # Any write can make a deferred SQLite transaction fail, so the owner then writes only when it prunes.
+        self._may_write = not has_deferred_transactions(alias)
+        self._prune_interval_s = PRUNE_INTERVAL_S if self._may_write else KEEP_S
+        self._prune_at = time.monotonic() + self._prune_interval_s
+        self._changed_at = 0
         self._error = ""
         self._started, self._stopping = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="belay-journal-relay", daemon=True)
@@ -83,6 +96,7 @@ class Relay:
         self._started.set()
         while not self._stopping.wait(POLL_S):
             self._poll()
+        self._prune_at = 0
         self._poll()
         connections.close_all()
 
@@ -105,16 +119,17 @@ class Relay:
             chain = self._chain._replace(store=store)
             if (head := deliver(self._store, chain)) and is_pruning:
                 has_pruned |= chain.prune(head.seq)
-            if head and chain == self._chain:
+            if head and chain == self._chain and (self._may_write or is_pruning):
                 self._mark(head)
         if is_pruning and not has_pruned:
-            self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
+            self._prune_at = time.monotonic() + self._prune_interval_s
 
     def _mark(self, head: Head) -> None:
         """Add an empty row if unfinished jobs have changed since the last one, so that a restore is noticed."""
         with self._store.journal.lock:
-            changed_at = max(self._store.memory.changed_at.values(), default=0)
+            changed_at = self._changed_at = max([self._changed_at, *self._store.memory.changed_at.values()])
             self._store.memory.changed_at.clear()
         if changed_at and all(floor_ms(row.at) < changed_at for row in self._chain.read(head.seq - 1)):
             self._chain.add(None, now=max(conf.clock().now(), to_datetime(changed_at)))
             deliver(self._store, self._chain)
+        self._changed_at = 0

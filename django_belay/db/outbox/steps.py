@@ -61,7 +61,7 @@ class StepRecorder:
         # Another run's record is found by its row's key or, once that row has been pruned, in the journal.
         is_new, key = True, sha256(f"{job_id}:{step.name}".encode()).hexdigest()
         with suppress(Unavailable):
-            is_new = outbox.ask(lambda owner: owner.find_step(job_id, step.name)) is None
+            is_new = outbox.call_owner(lambda owner: owner.find_step(job_id, step.name)) is None
         try:
             with transaction.atomic(using=outbox.session.alias):
                 if is_new and not outbox.post(RecordStep(job_id, step, ancestor_ids), bool, now=now, key=key):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
@@ -37,6 +38,14 @@ _IS_WRITABLE: Final = {
     "postgresql": "SELECT 1 WHERE has_table_privilege(to_regclass('belay_outbox'), 'INSERT') "
     "AND current_setting('transaction_read_only') = 'off'",
 }
+_INSERT: Final = (
+    "INSERT INTO belay_outbox (store, row_key, body, written_at, lowest_seq) VALUES (%s, %s, %s, %s, %s)"
+)
+_INSERT_NUMBERED: Final = (
+    "INSERT INTO belay_outbox (store, row_key, body, written_at, previous_seq, seq) "
+    "SELECT %s, %s, %s, %s, newest, MAX(newest + 1, %s) "
+    "FROM (SELECT COALESCE(MAX(seq), 0) AS newest FROM belay_outbox WHERE store = %s)"
+)
 VENDORS: Final = frozenset(_IS_WRITABLE)
 
 
@@ -65,6 +74,7 @@ def create(alias: str) -> None:
         id: Any = models.BigAutoField(primary_key=True)
         store: Any = models.CharField(max_length=32)
         seq: Any = models.BigIntegerField(null=True)
+        lowest_seq: Any = models.BigIntegerField(null=True)
         previous_seq: Any = models.BigIntegerField(null=True)
         written_at: Any = models.BigIntegerField(null=True)
         row_key: Any = models.CharField(max_length=64, null=True, unique=True)  # noqa: DJ001
@@ -86,6 +96,11 @@ def create(alias: str) -> None:
     )
 
 
+def is_locked(error: DatabaseError) -> bool:
+    """Return whether an error means that SQLite did not grant its write lock."""
+    return getattr(error.__cause__, "sqlite_errorname", "").startswith(("SQLITE_BUSY", "SQLITE_READONLY"))
+
+
 def encode(entry: Entry) -> bytes:
     """Return the body of an entry's row. Raise ``TooMuch`` if the row would not fit in a request."""
     subject = f"The journal request for {entry.write}"
@@ -103,21 +118,28 @@ class Chain(NamedTuple):
     alias: str
     store: str
 
-    def add(self, body: bytes | None, *, now: datetime, key: str | None = None, after: int = 0) -> None:
-        """Insert a row. Raise ``IntegrityError`` if another row has the key."""
-        if connections[self.alias].vendor != "sqlite":
-            self._query(
-                "INSERT INTO belay_outbox (store, row_key, body) VALUES (%s, %s, %s)", self.store, key, body
-            )
-            return
-        self._query(
-            "INSERT INTO belay_outbox (store, row_key, body, written_at, previous_seq, seq) "
-            "SELECT %s, %s, %s, %s, newest, MAX(newest + 1, %s) "
-            "FROM (SELECT COALESCE(MAX(seq), 0) AS newest FROM belay_outbox WHERE store = %s)",
-            *(self.store, key, body, _TIME.to_json(now), _next_seq(after), self.store),
-        )
+    def try_add(self, entry: Entry, *, now: datetime, key: str | None = None) -> bool:
+        """Insert an entry's row, or return ``False`` if there is no table."""
+        # SQLite is not asked first, because a deferred transaction that has read cannot wait for the lock.
+        is_sqlite = connections[self.alias].vendor == "sqlite"
+        try:
+            if is_sqlite or exists(self.alias):
+                self.add(encode(entry), now=now, key=key)
+                return True
+        except DatabaseError:
+            if not is_sqlite or exists(self.alias):
+                raise
+        return False
 
-    def read_head(self, *, after: int = 0) -> Head | None:
+    def add(self, body: bytes | None, *, now: datetime, key: str | None = None, after: int = 0) -> None:
+        """Insert a row that will be numbered above ``after``. Raise ``IntegrityError`` if the key is in use."""
+        values = self.store, key, body, _TIME.to_json(now), _next_seq(after)
+        if connections[self.alias].vendor == "sqlite":
+            self._query(_INSERT_NUMBERED, *values, self.store)
+        else:
+            self._query(_INSERT, *values)
+
+    def read_head(self) -> Head | None:
         """Number the new rows and return the head, or ``None`` if there is no table. Call it in autocommit mode."""
         try:
             found = is_supported(self.alias) and self._query(
@@ -131,22 +153,25 @@ class Chain(NamedTuple):
                 raise
             return None
         for database, seq, has_new in found or ():
-            return Head(database, self._number_rows(after) if has_new else seq)
+            return Head(database, self._number_rows() if has_new else seq)
         return None
 
-    def _number_rows(self, after: int) -> int:
+    def _number_rows(self) -> int:
+        """Give the new rows ascending numbers and times. A row in a restored backup gets the same number again."""
+        last = (
+            "SELECT seq, written_at FROM belay_outbox WHERE store = %s AND seq > 0 ORDER BY seq DESC LIMIT 1"
+        )
+        new = (
+            "SELECT id, lowest_seq, written_at FROM belay_outbox WHERE store = %s AND seq IS NULL ORDER BY id"
+        )
+        update = "UPDATE belay_outbox SET previous_seq = %s, seq = %s, written_at = %s WHERE id = %s"
         with transaction.atomic(using=self.alias):
             self._query("UPDATE belay_outbox SET seq = 0 WHERE store = '' AND seq = 0")  # Takes a lock.
-            [(seq,)] = self._query(
-                "SELECT COALESCE(MAX(seq), 0) FROM belay_outbox WHERE store = %s", self.store
-            )
-            new = self._query(
-                "SELECT id FROM belay_outbox WHERE store = %s AND seq IS NULL ORDER BY id", self.store
-            )
-            update = "UPDATE belay_outbox SET previous_seq = %s, seq = %s, written_at = %s WHERE id = %s"
-            for (pk,) in new:
-                previous, seq = seq, _next_seq(max(seq, after))
-                self._query(update, previous, seq, _TIME.to_json(conf.clock().now()), pk)
+            [(seq, at)] = self._query(last, self.store) or [(0, 0)]
+            for pk, lowest, written_at in self._query(new, self.store):
+                previous, seq = seq, max(seq + 1, lowest)
+                at = max(written_at, min(at + 1000, _TIME.to_json(conf.clock().now())))
+                self._query(update, previous, seq, at, pk)
         return int(seq)
 
     def read(self, after: int) -> list[OutboxRow]:
@@ -168,10 +193,10 @@ class Chain(NamedTuple):
             )
         return rows
 
-    def list_entries(self, after: int) -> list[Entry]:
-        """Return the entries after a number, including those of the caller's open transaction."""
+    def list_entries(self, after: int) -> Iterator[Entry]:
+        """Yield the entries after a number, including those of the caller's open transaction."""
         select = "SELECT body FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL)"
-        return [entry for (body,) in self._query(select, self.store, after) if (entry := _decode(body)[0])]
+        yield from filter(None, (_decode(body)[0] for (body,) in self._query(select, self.store, after)))
 
     def prune(self, delivered: int) -> bool:
         """Delete some old rows, and return whether there may be more. The last delivered row only loses its body."""

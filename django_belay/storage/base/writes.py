@@ -225,22 +225,26 @@ class Send(BaseWrite[Sent]):
         return "sending a message"
 
     def run(self, storage: Storage, now: datetime, *, wake: bool = True) -> Sent:
-        inbox = self.find_inbox(storage)
+        inbox, is_finished = self.find_inbox(storage)
+        if is_finished:
+            return Sent(inbox, self.message_id, None)
         inserted = storage.put_message(
             inbox, self.message_id, self.payload, is_keyed=self.is_keyed, start=self.start, wake=wake, now=now
         )
         return Sent(inbox, self.message_id, inserted)
 
-    def find_inbox(self, storage: Storage, *, was_sent: bool = False) -> Inbox:
-        """Return the recipient's inbox. Raise ``NoRecipient`` if it finished before the message was sent."""
+    def find_inbox(self, storage: Storage, *, was_sent: bool = False) -> tuple[Inbox, bool]:
+        """Return the inbox and whether its job has finished. Raise ``NoRecipient`` if the message is too late."""
         if self.start is not None:
-            return Inbox(str(self.target))
+            return Inbox(str(self.target)), False
         if (job := find_job(storage, self.target)) is None:
             raise NoRecipient(f"No job has the ID or unique key {self.target!r:.120}.")
-        inbox, is_late = Inbox.of(job), is_terminal(job.state) and not was_sent
-        if is_late and storage.find_signal([RECEIPT_SCOPE], inbox.prefix + self.message_id) is None:
+        inbox, is_finished = Inbox.of(job), is_terminal(job.state)
+        if is_finished and not (
+            was_sent or storage.find_signal([RECEIPT_SCOPE], inbox.prefix + self.message_id)
+        ):
             raise NoRecipient(f"Job {job.id} cannot receive a message because it has finished.")
-        return inbox
+        return inbox, is_finished
 
     def may_start(self, address: int | str) -> bool:
         return self.start is not None and self.target == address

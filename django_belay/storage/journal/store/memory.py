@@ -70,7 +70,7 @@ class Memory:
         self.observers: list[Observer] = []
         #: The number of finished jobs that haven't been pruned.
         self.finished_count = 0
-        #: When unfinished jobs were inserted or last recorded a step. The outbox's relay clears this.
+        #: When unfinished jobs last got new data, by ID or under 0. The outbox's relay clears this.
         self.changed_at: dict[int, int] = {}
         self._open_keys: dict[int, bytes] = {}
         # For unfinished jobs, these cache the table key of each step name, and the last event's number.

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from django_belay.contract.job import JSON
-from django_belay.exceptions import JournalFull, StorageError
+from django_belay.exceptions import JournalError, StorageError
 from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE
 from django_belay.storage.base import Storage
 from django_belay.storage.base.marks import read, write
@@ -33,6 +33,7 @@ logger = get_logger("django_belay.journal")
 # The cursors are stored as a response that never expires, which earlier releases also keep.
 _CURSORS: Final = "outbox"
 _NEVER_MS: Final = 2**53
+_TEMPORARY: Final = ("insufficient_space", "mutation_not_admitted")
 _LOST: Final = "The journal is older than the oldest row of the outbox, so the writes between them are lost."
 
 
@@ -64,6 +65,8 @@ class OutboxOperations(Operations):
         """Apply a write unless it has been applied, and return its packed result."""
         result = self._run(txn, entry)
         self.capacity.check_inserts(txn)
+        if entry.write.joins and not (txn.keys or txn.is_empty):  # It passes data to some existing job.
+            self.memory.changed_at[0] = txn.now_ms
         if not (txn.is_empty or isinstance(entry.write, Enqueue)):  # Jobs are recognized by their IDs.
             _store_result(txn, entry, result)
         return responses.pack(result)
@@ -90,7 +93,7 @@ class OutboxOperations(Operations):
             try:
                 self._transact("write", row.at if joins else now, partial(deliver, None))
             except Exception as error:
-                if isinstance(error, JournalFull) and error.refusal == "insufficient_space":
+                if isinstance(error, JournalError) and error.refusal in _TEMPORARY:
                     raise
                 self._transact("write", now, partial(deliver, error))
         self._wait()
