@@ -12,7 +12,6 @@ from typing import Final
 from django.db import connections
 
 from django_belay import conf
-from django_belay.conf._default_journal import has_deferred_transactions
 from django_belay.db.database_tie import database_tie
 from django_belay.db.outbox.table import KEEP_S, Chain, Head, exists, is_supported
 from django_belay.exceptions import Unavailable
@@ -76,8 +75,8 @@ class Relay:
     def __init__(self, store: JournalStore, *, alias: str) -> None:
         self._store = store
         self._chain = Chain(alias, store.journal.store_id.hex())
-        # Any write can make a deferred SQLite transaction fail, so the owner then writes only when it prunes.
-        self._may_write = not has_deferred_transactions(alias)
+        # On SQLite, a write can break a deferred transaction or an iterator() loop, so the owner rarely writes.
+        self._may_write = connections[alias].vendor != "sqlite"
         self._prune_interval_s = PRUNE_INTERVAL_S if self._may_write else KEEP_S
         self._prune_at = time.monotonic() + self._prune_interval_s
         self._changed_at = 0
