@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import os
-from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
@@ -43,7 +42,7 @@ class BelayConfig(AppConfig):
         if config.journal is not None:
             prepend_router(routers.BelayRouter(), ROUTER)
             if is_supported():  # Spare the first enqueue this import, as it may hold the write lock.
-                import_module("django_belay.db.journal")
+                import django_belay.db.journal  # noqa: F401
         discovery.track_startup()
         if config.autodiscover:
             autodiscover_modules(config.autodiscover)
