@@ -178,7 +178,7 @@ def test_continuation(admin_client):
         handle.send(text)
     drain()
     handle.send("third")
-    latest = control.find_latest(handle.id).id
+    latest = control.follow(handle.refresh().job).id
     old, new = read(admin_client, handle.id), read(admin_client, latest)
     assert f"Latest continuation {latest}" in old
     assert "unread" not in old

@@ -39,6 +39,7 @@ from django_belay.storage.journal.files.filesystem import Durability, check_stor
 from django_belay.storage.journal.files.writer_process import fsync, rename_noreplace
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.metadata import decode_marker
+from django_belay.storage.journal.store.ids import IDS_PER_S
 
 from .peer_credentials import ROOT, get_peer_pid, get_peer_uid, is_trusted
 
@@ -369,7 +370,8 @@ class JournalDirectory:
     def take_ids(self, lowest: int, count: int) -> int:
         """Take ``count`` consecutive job IDs from the counter that all processes share, and return the first.
 
-        The file isn't synced. After a machine crash, ``lowest`` is beyond the lost IDs, as it follows the clock.
+        ``lowest`` follows the clock, so the file isn't synced. A new counter starts randomly one to two seconds
+        ahead, because IDs that were taken from a lost one can be ahead of the clock too.
 
         Raises:
             JournalError: The file can't be written.
@@ -380,7 +382,8 @@ class JournalDirectory:
         with disk.wrap_os_errors(str(path)), contextlib.closing(_Lock(path)) as file:
             fcntl.flock(file.fd, fcntl.LOCK_EX)
             last = os.read(file.fd, 16)
-            first = max(lowest, int(last) + 1) if last.isdigit() else lowest
+            ahead = IDS_PER_S + int.from_bytes(os.urandom(4)) % IDS_PER_S
+            first = max(lowest, int(last) + 1) if last.isdigit() else lowest + ahead
             # The width is fixed, so a kill leaves the old or the new value.
             os.pwrite(file.fd, b"%016d\n" % (first + count - 1), 0)
         return first

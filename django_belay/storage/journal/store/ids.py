@@ -17,6 +17,7 @@ from django_belay.storage.journal.state.store_state import MAX_JOB_ID, derive_id
 
 _EPOCH_MS: Final = 1_577_836_800_000  # 2020-01-01T00:00:00Z
 _COUNTER_BITS: Final = 12
+IDS_PER_S: Final = 1000 << _COUNTER_BITS
 _HALF: Final = 8
 _FOREIGN_PREFIX: Final = (MAX_JOB_ID + 1).to_bytes(_HALF)
 # How many IDs the owner takes from the shared counter at a time.
