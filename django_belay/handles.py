@@ -320,9 +320,10 @@ class JobHandle(Generic[R_co]):
 
     def _require_insert(self) -> None:
         """Raise an exception if the job's deferred insert has not run or has failed."""
-        if self._insertion is not None and self._insertion.deferred is not None:
+        if self._insertion is not None and (deferred := self._insertion.deferred) is not None:
             storage_for_client()  # In a TestCase, this runs the deferred inserts.
-            self._insertion.deferred.get()
+            if deferred.is_done or not deferred.is_delayed:  # A job in the outbox can be read.
+                deferred.get()
 
     def __repr__(self) -> str:
         self._resolve_insert()

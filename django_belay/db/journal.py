@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cache
@@ -25,13 +25,15 @@ from django_belay.db import InsertCallback, Insertion, journal_connection
 from django_belay.db.database_tie import TiedStore, database_tie
 from django_belay.db.outbox import table
 from django_belay.db.outbox.client import Outbox
+from django_belay.db.outbox.reads import RequestStore
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
+from django_belay.engine.run import active_run
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
-from django_belay.records.reserved import RESTORED_SCOPE
-from django_belay.storage.base import Inserted, JobFilter, Storage
+from django_belay.storage.base import Inserted, Storage
 from django_belay.storage.base.writes import Enqueue
 from django_belay.storage.journal.rollups import JournalRollups
+from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.frames import TooMuch
 from django_belay.storage.journal.store.ids import first_id_at
 from django_belay.storage.journal.store.outbox import Entry
@@ -53,7 +55,11 @@ class JournalClient:
 
     @property
     def storage(self) -> JournalOperations:
-        return _shared_store()
+        store, is_request = _shared_store(), db.serves_requests.is_set() and not active_run()
+        # A process that opens the journal for each operation changes it without updating the index.
+        if is_request and journal_connection.expects_owner(_options()) and (outbox := self.outbox):
+            return cast(JournalOperations, RequestStore(store, outbox))
+        return store
 
     @property
     def outbox(self) -> Outbox | None:
@@ -170,9 +176,8 @@ def storage_for_supervisor() -> Iterator[Storage]:
     with closing(journal_connection.SupervisedStore(_options())) as store:
         if tie := database_tie():
             tie.check(cast(Storage, store))
-        journal_connection.deliver_outbox(
-            store, _options()
-        )  # Notice a restored database before any job is claimed.
+        # Notice a restored database before any job is claimed.
+        journal_connection.deliver_outbox(store, _options())
         yield cast(Storage, store)
 
 
@@ -182,23 +187,20 @@ def check_database() -> None:
         tie.check(_shared_store())
 
 
-def adopt_database(*, discard_jobs: bool) -> int:
-    """Cancel or release the jobs that are newer than the database, and return the number cancelled."""
+def adopt_database(*, discard_jobs: bool) -> dict[str, int]:
+    """Cancel or unfreeze the jobs that are newer than the database, and return how many."""
     if conf.get().journal is None:
         raise ConfigurationError("Only the journal backend needs to adopt a database.")
-    client = db.storage_for_client()
+    client = cast(JournalClient, db.storage_for_client())
     storage, tie = client.storage, db.journal_provider().database_tie()
     if client.outbox:
-        client.outbox.deliver(_shared_store())
-    cancelled: int = tie.adopt(storage, discard_jobs=discard_jobs) if tie else 0
+        client.outbox.deliver(storage)
+    counts = {"cancelled": tie.adopt(storage, discard_jobs=discard_jobs) if tie else 0, "unfrozen": 0}
     action = Cancel(reason="the database was restored") if discard_jobs else Unfreeze()
-    marked = [int(signal.name) for signal in storage.list_signals(RESTORED_SCOPE)]
-    frozen = storage.list_jobs(JobFilter(ids=marked, states=["paused", "held"]), limit=len(marked))
-    if frozen:
-        storage.control(action, [job.id for job in frozen], now=conf.clock().now())
-    for job_id in marked:
-        storage.clear_signal(RESTORED_SCOPE, str(job_id))
-    return cancelled + (len(frozen) if discard_jobs else 0)
+    with suppress(UnknownOperation):  # An owner of an earlier release has frozen nothing.
+        while (count := storage.resolve_frozen(action, limit=1000, now=conf.clock().now())) is not None:
+            counts["cancelled" if discard_jobs else "unfrozen"] += count
+    return counts
 
 
 def rollup_store(_storage: Storage) -> JournalRollups:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from django.conf import ENVIRONMENT_VARIABLE
+from django.db import Error
 
 from django_belay import conf
 from django_belay.contract.job import Job
@@ -29,7 +30,7 @@ from django_belay.db.outbox.table import Chain
 from django_belay.db.transactions import call_in_thread
 from django_belay.engine.disk_space import wait_for_disk_space
 from django_belay.engine.launcher import IDLE_EXIT_VARIABLE, child_environment
-from django_belay.exceptions import JobNotFound, JournalError, JournalLocked, Unavailable
+from django_belay.exceptions import BelayError, JobNotFound, JournalError, JournalLocked, Unavailable
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
@@ -38,6 +39,9 @@ from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, ensure_store
 from django_belay.storage.journal.store.store import JournalStore
+from django_belay.utils.log import get_logger
+
+logger = get_logger("django_belay.journal")
 
 #: The largest store that a client opens for a single operation. A larger one is too slow for a web request.
 MAX_ON_DEMAND_BYTES: Final = 32 * 2**20
@@ -117,6 +121,11 @@ def auto_serve_blocker(options: conf.JournalOptions) -> str | None:
     if not os.environ.get(ENVIRONMENT_VARIABLE):
         return f"{ENVIRONMENT_VARIABLE} is not set"
     return None
+
+
+def expects_owner(options: conf.JournalOptions) -> bool:
+    """Return whether this process relies on an owner, instead of opening the journal for each operation."""
+    return options.dedicated_owner or auto_serve_blocker(options) is None
 
 
 def start_detached(options: conf.JournalOptions) -> None:
@@ -199,8 +208,11 @@ def deliver_outbox(store: Any, options: conf.JournalOptions) -> None:
     """Try to deliver the outbox on another connection, whatever the state of the caller's."""
 
     def run() -> None:
-        with own_connection(alias := options.transaction_alias):
-            deliver(store, Chain(alias, journal_directory(options).read_store_id()))
+        try:
+            with own_connection(alias := options.transaction_alias):
+                deliver(store, Chain(alias, journal_directory(options).read_store_id()))
+        except (BelayError, Error, OSError) as error:
+            logger.warning("Could not deliver the outbox to the journal: %s", error)
 
     if options.profile != "strict":
         wait([call_in_thread(run)], WAIT_S)

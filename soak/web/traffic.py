@@ -15,11 +15,11 @@ from .server import Response, Site
 
 REQUESTS_PER_S: Final = 10
 #: The relative frequency of each kind of request.
-WEIGHTS: Final = {"home": 6, "enqueue": 3, "order": 3, "signal": 3, "send": 3, "cancel": 2}
+WEIGHTS: Final = {"home": 4, "status": 2, "enqueue": 3, "order": 3, "signal": 3, "send": 3, "cancel": 2}
 
 
 class Traffic:
-    """A random mix of pages without jobs and pages that make a call.
+    """A random mix of pages without jobs, pages that read a job and pages that make a call.
 
     Args:
         kill_share: The fraction of the calls whose process is killed.
@@ -33,6 +33,7 @@ class Traffic:
         self._tokens = count(LAST_TOKEN + 1)
         # An order is the target either of signals and messages or of one cancellation.
         self._recipient = 0
+        self._last_atomic_order = 0
         self._unused_orders: deque[int] = deque()
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
@@ -59,11 +60,11 @@ class Traffic:
         for request in requests:
             request.join()
 
-    def _choose(self) -> Call | None:
+    def _choose(self) -> Call | str:
         rng = self._rng
         (action,) = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))
-        if action == "home":
-            return None
+        if action in ("home", "status"):
+            return action
         target = 0
         if action in ("signal", "send", "cancel"):
             target = self._choose_target(action)
@@ -88,10 +89,17 @@ class Traffic:
             self._recipient = self._unused_orders.pop()
         return self._recipient
 
-    def _request(self, call: Call | None) -> None:
-        if call is None:
+    def _request(self, call: Call | str) -> None:
+        if call == "status" and self._last_atomic_order:
+            self._site.request("status", job_id=self._last_atomic_order)
+        elif isinstance(call, str):
             self._site.request("home")
-            return
+        else:
+            self._call(call)
+
+    def _call(self, call: Call) -> None:
         response = self.calls[call] = self._site.request("visit", **asdict(call))
         if call.action == "order" and response.status == 200 and not call.rolls_back:
             self._unused_orders.append(response.value)
+            if call.is_atomic:
+                self._last_atomic_order = response.value

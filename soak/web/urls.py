@@ -48,6 +48,13 @@ def home() -> bool:
 
 
 @page
+def status(job_id: int) -> list[Any]:
+    """Read a job, as a progress bar does."""
+    handle = client.get(job_id)
+    return [handle.state, handle.published()]
+
+
+@page
 def visit(**fields: Any) -> int | None:
     """Write a row and make a call. Return the ID of the job, if the call enqueues one."""
     call = Call(**fields)

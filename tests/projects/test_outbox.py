@@ -18,8 +18,9 @@ all_databases = pytest.mark.parametrize("vendor", ["sqlite", "postgresql", "mysq
 JOBS = """
     import threading
     from contextlib import suppress
+    from datetime import timedelta
     from django.core.signals import request_started
-    from django_belay import Cost, Workflow, step
+    from django_belay import Cost, Debounce, Unique, Workflow, approvals, step, workflows
     from django_belay.exceptions import *
     from django_belay.problems import find_problems
 
@@ -43,6 +44,17 @@ JOBS = """
     def listen(ctx, count: int):
         note([ctx.wait_signal("go"), *(ctx.receive().payload for _ in range(count))])
 
+    @job(debounce=Debounce(0.01, key="key"))
+    def refresh(text: str):
+        note(text)
+
+    @job
+    def report(ctx):
+        ctx.step("count", lambda: {"rows": 3})
+        ctx.emit("started")
+        ctx.publish({"done": 50})
+        note(approvals.request("Send it?").approved)
+
     @step(atomic=True, cost=Cost(tokens=7))
     def book() -> int:
         query("INSERT INTO bookings VALUES (1)")
@@ -62,6 +74,7 @@ JOBS = """
             book_again()
         return value
 """
+RESTORE = 'query("DELETE FROM belay_outbox WHERE id NOT IN (SELECT id FROM backup)")'
 
 
 @pytest.fixture(scope="module")
@@ -267,9 +280,57 @@ def test_jobs_newer_than_a_restored_database_wait_for_a_decision(site, block, ch
     assert "adopt --discard-jobs" in site.work()
     assert states(site) == ["succeeded", "paused", "succeeded"]
     site.python("assert 'restored-database' in problems()")
-    site.manage("belay_journal", "adopt", choice)
+    counts = site.manage("belay_journal", "adopt", choice).stdout
+    assert ("unfrozen: 1" if choice == "--keep-jobs" else "cancelled: 1") in counts
     assert states(site)[1] == ("ready" if choice == "--keep-jobs" else "cancelled")
     site.python("assert 'restored-database' not in problems()")
+
+
+@all_databases
+def test_restore_is_noticed_after_a_direct_write_and_a_crash(site):
+    site.python("""
+        say.enqueue("before")
+        query("CREATE TABLE backup AS SELECT * FROM belay_outbox")
+    """)
+    site.python("say.enqueue('lost')")
+    os.kill(owner_pid(site.path / "journal"), signal.SIGKILL)
+    site.python(RESTORE)
+    site.work()
+    assert states(site) == ["succeeded", "paused"]
+
+
+def test_direct_writes_share_an_empty_row(site):
+    site.python("""
+        from django_belay.db.outbox import client as outbox
+        outbox.MARK_INTERVAL_S = 600
+        for text in "abc":
+            say.enqueue(text)
+        assert query("SELECT count(*) - count(body) FROM belay_outbox WHERE seq > 0") == 1
+    """)
+
+
+def test_new_calls_are_not_discarded_with_frozen_jobs(site):
+    site.python("""
+        with transaction.atomic():
+            known = say.using(unique="known", run_after=timedelta(minutes=10)).enqueue("known")
+        query("CREATE TABLE backup AS SELECT * FROM belay_outbox")
+        with transaction.atomic():
+            known.signal("newer")
+            say.using(unique="key").enqueue("lost")
+            refresh.enqueue("lost")
+    """)
+    with owner_away(site):
+        site.python(RESTORE)
+    site.python("""
+        assert say.using(unique="known").enqueue("known").duplicate
+        assert not say.using(unique="key").enqueue("new unique").duplicate
+        assert say.using(unique="key").enqueue("duplicate").duplicate
+        with transaction.atomic():
+            refresh.enqueue("new debounced")
+    """)
+    assert "cancelled: 3" in site.manage("belay_journal", "adopt", "--discard-jobs").stdout
+    site.work()
+    assert sorted(site.notes()) == ["new debounced", "new unique"]
 
 
 @pytest.mark.parametrize("call", ["send(7)", "signal('go', 7)"])
@@ -281,7 +342,7 @@ def test_older_job_with_newer_data_is_frozen(site, call):
         handle.{call}
     """)
     with owner_away(site):
-        site.python('query("DELETE FROM belay_outbox WHERE id NOT IN (SELECT id FROM backup)")')
+        site.python(RESTORE)
     assert states(site) == ["paused"]
 
 
@@ -340,8 +401,9 @@ def test_pruning_keeps_undelivered_rows_and_the_chain(site):
         site.python("""
             from django_belay.db import storage_for_client
             from django_belay.db.outbox import table
-            for text in "abcd":
-                say.enqueue(text)
+            with transaction.atomic():
+                for text in "abcd":
+                    say.enqueue(text)
             chain = storage_for_client().outbox.find_chain()
             chain.read_head()
             rows = chain.read(0)
@@ -396,6 +458,85 @@ def test_enqueue_works_while_another_connection_has_the_write_lock(site):
             query("SELECT count(*) FROM django_migrations")
             say.enqueue("in a transaction that only reads")
             writer.rollback()
-        assert query("SELECT count(body) FROM belay_outbox") == 1
+        assert (query("SELECT count(body) FROM belay_outbox"), query("PRAGMA busy_timeout")) == (1, 5000)
     """)
     assert states(site) == ["ready", "ready"]
+
+
+@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
+def test_transaction_that_gets_the_write_lock_later_commits_its_rows(site, journal_mode):
+    site.python(f"""
+        import sqlite3
+        query("PRAGMA journal_mode={journal_mode}")
+        query("CREATE TABLE bookings (id integer)")
+        (handle := listen.enqueue(2)).signal("go")
+        (writer := sqlite3.connect("db")).execute("BEGIN IMMEDIATE")
+        with transaction.atomic():
+            query("SELECT count(*) FROM bookings")
+            handle.send("first")
+            with suppress(KeyError), transaction.atomic():
+                handle.send("rolled back")
+                writer.rollback()
+                query("INSERT INTO bookings VALUES (1)")
+                raise KeyError
+            handle.send("second")
+            die_after_commit()
+    """)
+    site.work()
+    assert site.notes() == [str([None, "first", "second"])]
+
+
+def test_request_reads_and_approves_jobs_without_an_owner(site):
+    finished, waiting = site.python("""
+        workflow = Workflow(id="flow")
+        workflow.add("only", say, text="member")
+        workflow.enqueue()
+        print(say.using(unique=Unique("key", scope="always")).enqueue("done").id, report.enqueue().id)
+    """).split()
+    site.work()
+    read = f"""
+        from django.test import RequestFactory
+        from django_belay.contrib.sse import event_stream, job_status
+        from django_belay.db import storage_for_client
+        request_started.send(None)
+        request, handle = RequestFactory().get("/"), get_job({waiting})
+        print(handle.job, handle.steps(), handle.events(), handle.signals(), approvals.pending(handle.id))
+        print(get_job({finished}).job, get_job({finished}).result(), storage_for_client().storage.find_by_unique_key("key"))
+        print(storage_for_client().storage.workflow_jobs(workflows.get("flow").id))
+        print(job_status(request, handle.id, permission=lambda *_: True).content)
+        print(list(event_stream(request, handle.id, permission=lambda *_: True, published=True)))
+    """
+    site.python("client.list_jobs()")
+    from_owner = site.python(read)
+    assert '"published":{"done":50}' in from_owner
+    with owner_away(site):
+        assert site.python(read) == from_owner
+        queued = site.python(f"""
+            request_started.send(None)
+            with transaction.atomic():
+                approvals.approve({waiting}, by="editor")
+                handle = listen.enqueue(1)
+            print(handle.refresh().job)
+        """)
+    job_id = queued.partition("id=")[2].partition(",")[0]
+    assert site.python(f"print(get_job({job_id}).job)") == queued
+    site.work()
+    assert site.notes()[-1] == "True"
+
+
+def test_request_does_not_wait_for_the_first_start_of_a_dedicated_owner(site):
+    site.create(JOBS, 'BELAY["STORAGE"]["OPTIONS"]["dedicated_owner"] = True')
+    site.python("request_started.send(None); say.enqueue('early')")
+    site.create(JOBS)
+    assert states(site) == ["ready"]
+
+
+def test_export_includes_the_rows_for_a_store_that_was_salvaged(site):
+    store = site.path / "journal/store"
+    site.python("with transaction.atomic(): say.enqueue('delivered')")
+    with owner_away(site):
+        site.python("say.enqueue('undelivered')")
+    site.manage("belay_journal", "salvage", store, store.with_name("salvaged"))
+    shutil.rmtree(store)
+    store.with_name("salvaged").rename(store)
+    assert "jobs: 2" in site.manage("belay_journal", "export", "jobs.export").stdout

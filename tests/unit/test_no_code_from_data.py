@@ -61,6 +61,7 @@ SQL = {
     "db/job_connections/pool.py:inspect": "a module constant",
     "db/job_connections/transactions.py:_execute": "an execute wrapper, which passes on the job's own SQL",
     "db/outbox/table.py:_query": "constant strings",
+    "db/outbox/table.py:mark": "an integer from SQLite, because a pragma takes no parameters",
     "db/postgres.py:_run": "packaged SQL files, with positional placeholders",
     "inspection/base.py:_has_tables": "a constant string",
     "inspection/base.py:get_new_connection": "packaged SQL files",

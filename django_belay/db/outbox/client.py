@@ -2,7 +2,8 @@
 
 In a transaction, a write becomes a row of the outbox, which is delivered after the commit. Outside one, it goes
 straight to the owner, after any earlier rows, and becomes a row only if the owner does not respond. It has the
-same identity both ways, so it is applied once.
+same identity both ways, so it is applied once. A direct write leaves an empty row, at most once a second per process,
+so that the journal notices if the database is later restored from an older backup.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Any, Final, TypeVar, cast
 from django.db import DatabaseError, Error, OperationalError, connections
 
 from django_belay import conf, db
+from django_belay._compat.django import keep_execute_wrapper, without_execute_wrappers
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import journal_connection
 from django_belay.db.outbox import relay, table
@@ -47,6 +49,7 @@ T = TypeVar("T")
 RESPONSE_TIMEOUT_S: Final = 0.3
 #: How long it then continues without the owner, so that a request with many writes waits only once.
 PAUSE_S: Final = 1.0
+MARK_INTERVAL_S: Final = 1.0
 _MAX_WAITING: Final = 10_000
 _STORED: Final = object()
 
@@ -59,15 +62,18 @@ class OutboxResult(JoiningDeferred[T]):
     ):
         super().__init__(self._convert, str(entry.write))
         self.entry = entry
-        #: Stores the write after the commit, if the transaction could not.
-        self.store: Callable[[], object] = lambda: None
+        #: The arguments for storing the write, while SQLite denies its transaction the write lock.
+        self.postponed: tuple[table.Chain, datetime] | None = None
         self._outbox, self._then, self._on_delay = outbox, then, on_delay
         self._response: tuple[Any, Any] = None, None
         self._finished = threading.Event()
 
     def run(self) -> None:
         """Deliver the committed row if the owner is there, and otherwise leave that to the background."""
-        JoiningDeferred(self.store, self._description).run()
+        if (
+            self.postponed
+        ):  # If this fails, the transaction has written nothing, so the caller gets the error.
+            self._outbox.store_or_apply(self.entry, *self.postponed)
         try:
             self._outbox.call_owner(self.fetch)
         except (BelayError, Error):
@@ -113,10 +119,11 @@ class Outbox:
         self.session = CallersTransaction(options.transaction_alias)
         #: The senders whose latest result has been read. Reusing them keeps the journal's results few.
         self.free_senders: list[str] = []
+        #: A client that raises ``Unavailable`` at once if there is no owner.
+        self.running_owner = journal_connection.running_owner(options, journal_connection.REQUEST_TIMEOUT_S)
         self._options, self._store = options, store
         self._short_timeout = journal_connection.running_owner(options, RESPONSE_TIMEOUT_S)
-        self._long_timeout = journal_connection.running_owner(options, journal_connection.REQUEST_TIMEOUT_S)
-        self._paused_until = 0.0
+        self._paused_until = self._mark_at = 0.0
         self._requests = itertools.count(1)
         self._chain: table.Chain | None = None
         self._head: table.Head | None = None
@@ -127,13 +134,13 @@ class Outbox:
     def close(self) -> None:
         self._is_closed = True
         self._short_timeout.close()
-        self._long_timeout.close()
+        self.running_owner.close()
 
     def find_chain(self) -> table.Chain | None:
         """Return the store's chain, or ``None`` if the store is unusable. The first call creates the store."""
         options = self._options
         with suppress(OSError, BelayError):
-            if not (self._chain or options.dedicated_owner or self.journal.store.exists()):
+            if not (self._chain or self.journal.store.exists()):
                 ensure_store(self.journal, journal_connection.owner_options(options), now=conf.clock().now())
             self._chain = table.Chain(self.session.alias, self.journal.read_store_id())
             return self._chain
@@ -168,14 +175,14 @@ class Outbox:
         if not (self.session.connection.in_atomic_block and self._check(chain, entry.write)):
             return None
         try:
+            _add_postponed(self.session.connection)
             if not chain.try_add(entry, now=now, key=key):
                 return None
         except OperationalError as error:
             if key or not table.is_locked(error):
                 raise
-            # The transaction has only read so far, which needed no lock before there was an outbox.
-            logger.warning("SQLite is locked, so %s waits for the commit. See the check belay.W015.", write)
-            posted.store = lambda: self._store_or_apply(chain, entry, now)
+            posted.postponed = chain, now
+            keep_execute_wrapper(self.session.connection, _retry_postponed)
         return posted.schedule(chain.alias)
 
     def _send(
@@ -183,6 +190,8 @@ class Outbox:
     ) -> JoiningDeferred[T] | None:
         """Send a write to the owner, or store it if the owner is unavailable."""
         entry = posted.entry
+        if entry.write.joins and time.monotonic() >= self._mark_at and chain.mark(now=now):
+            self._mark_at = time.monotonic() + MARK_INTERVAL_S
         try:
             if self.call_owner(self.deliver) is None:
                 return None
@@ -197,15 +206,15 @@ class Outbox:
         except (Unavailable, JournalLocked) as error:
             if isinstance(error.__cause__, ConnectionRejected):
                 raise
-            if (result := self._store_or_apply(chain, entry, now)) is _STORED:
+            if (result := self.store_or_apply(entry, chain, now)) is _STORED:
                 posted.delay()
                 return posted
         return JoiningDeferred.of(then(responses.unpack(result)))
 
-    def _store_or_apply(self, chain: table.Chain, entry: Entry, now: datetime) -> Any:
+    def store_or_apply(self, entry: Entry, chain: table.Chain, now: datetime) -> Any:
         """Store an entry. If the database can't, wait for the owner and return the result."""
         with suppress(DatabaseError):
-            if chain.try_add(entry, now=now):
+            if chain.add_once(entry, now=now):
                 return _STORED
         return self._store.apply_entry(entry, now=now)
 
@@ -239,7 +248,7 @@ class Outbox:
         except NoRecipient:
             pending = reversed(list_pending_writes(self.session.connection))
             own = (one.entry for one in pending if isinstance(one, OutboxResult))
-            entries = itertools.chain(own, chain.list_entries(cursor))
+            entries = itertools.chain(own, (entry for entry, _ in chain.list_entries(cursor)))
             if table.exists(chain.alias) and not any(one.write.may_start(write.target) for one in entries):
                 raise
 
@@ -253,7 +262,7 @@ class Outbox:
             return call(self._store)
         if not (self.session.is_joined() or db.serves_requests.is_set()):
             try:
-                return call(self._long_timeout)
+                return call(self.running_owner)
             except Unavailable:
                 if self._options.dedicated_owner or self.journal.is_locked():
                     raise
@@ -275,10 +284,10 @@ class Outbox:
         return head
 
     def fetch_later(self, posted: OutboxResult[Any] | None = None) -> None:
-        """Have a background thread wait for an owner, deliver a write and read its result."""
+        """Have a background thread wait for an owner, or start one, and then deliver a write and read its result."""
         if posted is not None:
             self._waiting.append(posted)
-        if self._waiting and not self._is_closed and self._is_fetching.acquire(blocking=False):
+        if not self._is_closed and self._is_fetching.acquire(blocking=False):
             try:
                 threading.Thread(target=self._fetch_waiting, name="belay-outbox", daemon=True).start()
             except RuntimeError:  # No thread is available. The owner delivers the write.
@@ -286,18 +295,47 @@ class Outbox:
 
     def _fetch_waiting(self) -> None:
         has_warned = False
-        while self._waiting and not self._is_closed:
-            posted = self._waiting.popleft()
+        while not self._is_closed:
             try:
                 self._store.check_room(0)  # Waits for an owner.
-                with relay.own_connection(self.session.alias):
-                    posted.fetch(self._store)
+                while self._waiting:
+                    with relay.own_connection(self.session.alias):
+                        self._waiting[0].fetch(self._store)
+                    self._waiting.popleft()
+                break
             except Exception as error:
                 if not has_warned:
-                    logger.warning("Writes are waiting in the outbox: %s", error)
+                    logger.warning("Waiting for the journal owner: %s", error)
                 has_warned = True
-                self._waiting.appendleft(posted)
                 time.sleep(PAUSE_S)
         connections.close_all()
         self._is_fetching.release()
-        self.fetch_later()
+        if self._waiting:
+            self.fetch_later()
+
+
+def _add_postponed(connection: Any) -> None:
+    """Insert the rows for which SQLite has denied a transaction the write lock. Raise if it still does."""
+    if _retry_postponed in connection.execute_wrappers:
+        with without_execute_wrappers(connection):
+            for posted in list_pending_writes(connection):
+                if isinstance(posted, OutboxResult) and posted.postponed:
+                    chain, now = posted.postponed
+                    chain.add_once(posted.entry, now=now)
+
+
+def _retry_postponed(execute: Callable[..., T], sql: str, params: Any, many: bool, context: Any) -> T:
+    """Make sure that a transaction's changes never commit without its rows.
+
+    A deferred SQLite transaction that has only read cannot wait for the write lock. If it never gets the lock, it
+    has no changes, and its rows are stored when it ends. If it does, they are inserted after that statement.
+    """
+    result = execute(sql, params, many, context)
+    # Django discards a savepoint's callbacks only after this statement, and then releases the savepoint.
+    if context["connection"].in_atomic_block and not sql.startswith("ROLLBACK"):
+        try:
+            _add_postponed(context["connection"])
+        except OperationalError as error:
+            if not table.is_locked(error):
+                raise
+    return result

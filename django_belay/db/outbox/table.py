@@ -13,12 +13,13 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 import orjson
 from django.apps.registry import Apps
-from django.db import DatabaseError, connections, models, transaction
+from django.db import DatabaseError, IntegrityError, connections, models, transaction
 
 from django_belay import conf
 from django_belay.conf._default_journal import sqlite_file
@@ -118,18 +119,24 @@ class Chain(NamedTuple):
     alias: str
     store: str
 
-    def try_add(self, entry: Entry, *, now: datetime, key: str | None = None) -> bool:
+    def try_add(self, entry: Entry | None, *, now: datetime, key: str | None = None) -> bool:
         """Insert an entry's row, or return ``False`` if there is no table."""
         # SQLite is not asked first, because a deferred transaction that has read cannot wait for the lock.
         is_sqlite = connections[self.alias].vendor == "sqlite"
         try:
             if is_sqlite or exists(self.alias):
-                self.add(encode(entry), now=now, key=key)
+                self.add(encode(entry) if entry else None, now=now, key=key)
                 return True
         except DatabaseError:
             if not is_sqlite or exists(self.alias):
                 raise
         return False
+
+    def add_once(self, entry: Entry, *, now: datetime) -> bool:
+        """Like ``try_add()``, but do nothing if an earlier call has inserted the row."""
+        with suppress(IntegrityError):
+            return self.try_add(entry, now=now, key=f"{entry.sender}/{entry.request}")
+        return True
 
     def add(self, body: bytes | None, *, now: datetime, key: str | None = None, after: int = 0) -> None:
         """Insert a row that will be numbered above ``after``. Raise ``IntegrityError`` if the key is in use."""
@@ -138,6 +145,22 @@ class Chain(NamedTuple):
             self._query(_INSERT_NUMBERED, *values, self.store)
         else:
             self._query(_INSERT, *values)
+
+    def mark(self, *, now: datetime) -> bool:
+        """Commit an empty row, whose absence reveals a restored backup. Return ``False`` rather than wait or fail."""
+        with suppress(DatabaseError), ExitStack() as stack:
+            if not is_supported(self.alias):
+                return False
+            if (connection := connections[self.alias]).vendor == "sqlite":
+                [(timeout_ms,)] = self._query("PRAGMA busy_timeout")
+                if (
+                    connection.connection.in_transaction
+                ):  # Django did not begin it, and it may be rolled back.
+                    return False
+                stack.callback(self._query, f"PRAGMA busy_timeout = {timeout_ms:d}")
+                self._query("PRAGMA busy_timeout = 0")
+            return self.try_add(None, now=now)
+        return False
 
     def read_head(self) -> Head | None:
         """Number the new rows and return the head, or ``None`` if there is no table. Call it in autocommit mode."""
@@ -193,10 +216,12 @@ class Chain(NamedTuple):
             )
         return rows
 
-    def list_entries(self, after: int) -> Iterator[Entry]:
-        """Yield the entries after a number, including those of the caller's open transaction."""
-        select = "SELECT body FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL)"
-        yield from filter(None, (_decode(body)[0] for (body,) in self._query(select, self.store, after)))
+    def list_entries(self, after: int, *, containing: bytes = b"") -> Iterator[tuple[Entry, datetime]]:
+        """Yield the entries after a number with their times, including those of the caller's open transaction."""
+        select = "SELECT body, written_at FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL)"
+        for body, at in self._query(select, self.store, after):
+            if body and containing in bytes(body) and (entry := _decode(body)[0]):
+                yield entry, _TIME.from_json(at)
 
     def prune(self, delivered: int) -> bool:
         """Delete some old rows, and return whether there may be more. The last delivered row only loses its body."""

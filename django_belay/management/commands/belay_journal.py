@@ -237,7 +237,7 @@ class Command(PrintingCommand):
     def do_adopt(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.db.journal import adopt_database
 
-        return {"cancelled": adopt_database(discard_jobs=options["discard_jobs"])}
+        return adopt_database(discard_jobs=options["discard_jobs"])
 
     def do_rejected(self, options: dict[str, Any]) -> dict[str, Any]:
         storage, writes = storage_for_client().storage, {}

@@ -70,8 +70,6 @@ class Memory:
         self.observers: list[Observer] = []
         #: The number of finished jobs that haven't been pruned.
         self.finished_count = 0
-        #: When unfinished jobs last got new data, by ID or under 0. The outbox's relay clears this.
-        self.changed_at: dict[int, int] = {}
         self._open_keys: dict[int, bytes] = {}
         # For unfinished jobs, these cache the table key of each step name, and the last event's number.
         self._step_keys: dict[int, dict[str, str]] = {}
@@ -198,7 +196,6 @@ class Memory:
             raise
         if txn.keys:
             self.ids.advance(max(txn.keys))
-            self.changed_at.update(dict.fromkeys(txn.keys, txn.now_ms))
         for job_id, row in txn.rows.items():
             key = records.keys[job_id]
             if self.profile == "strict":
@@ -217,7 +214,7 @@ class Memory:
             self.finished_count -= 1
         if after["state"] in TERMINAL:
             self.finished_count += 1
-            for cache in (self._open_keys, self._step_keys, self._last_events, self.changed_at):
+            for cache in (self._open_keys, self._step_keys, self._last_events):
                 cache.pop(job_id, None)
         else:
             self._open_keys[job_id] = key
@@ -230,7 +227,6 @@ class Memory:
         for key, step in tables.get("steps", {}).items():
             if step is not None and step["job_id"] in self._step_keys:
                 self._step_keys[step["job_id"]][step["name"]] = key
-                self.changed_at[step["job_id"]] = step["inserted_at"]
         for event in tables.get("events", {}).values():
             if event is not None and (job_id := event["job_id"]) in self._last_events:
                 self._last_events[job_id] = max(self._last_events[job_id], event["seq"])

@@ -13,9 +13,10 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, cast
 
+from django_belay.contract.actions import Action
 from django_belay.contract.job import JSON
 from django_belay.exceptions import JournalError, StorageError
-from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE
+from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE, RESTORED_SCOPE
 from django_belay.storage.base import Storage
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.base.writes import Enqueue, Write
@@ -23,7 +24,7 @@ from django_belay.utils.log import get_logger
 
 from . import responses
 from .operations import Operations, atomic, locked
-from .restored import freeze_newer_jobs
+from .restored import freeze_newer_jobs, release_keys
 from .timestamps import floor_ms
 from .transaction import Transaction
 from .transitions import signal_key, write_signal
@@ -60,16 +61,18 @@ class OutboxRow:
 
 class OutboxOperations(Operations):
     @write(repeatable=True)
-    @atomic("write")
-    def apply_entry(self, txn: Transaction, entry: Entry, *, now: datetime) -> JSON:
+    def apply_entry(self, entry: Entry, *, now: datetime) -> JSON:
         """Apply a write unless it has been applied, and return its packed result."""
-        result = self._run(txn, entry)
-        self.capacity.check_inserts(txn)
-        if entry.write.joins and not (txn.keys or txn.is_empty):  # It passes data to some existing job.
-            self.memory.changed_at[0] = txn.now_ms
-        if not (txn.is_empty or isinstance(entry.write, Enqueue)):  # Jobs are recognized by their IDs.
-            _store_result(txn, entry, result)
-        return responses.pack(result)
+
+        def apply(txn: Transaction) -> JSON:
+            result = self._run(txn, entry)
+            self.capacity.check_inserts(txn)
+            if not (txn.is_empty or isinstance(entry.write, Enqueue)):  # Jobs are recognized by their IDs.
+                _store_result(txn, entry, result)
+            return responses.pack(result)
+
+        self._release_keys(entry.write, now)
+        return self._write("write", now, apply)
 
     @read()
     def read_cursors(self) -> Mapping[str, int]:
@@ -90,6 +93,7 @@ class OutboxOperations(Operations):
             joins = change and change.joins and not (isinstance(change, Enqueue) and change.is_debounced)
             deliver = partial(self._deliver, chain, start, row)
             self._transact("freeze", now, partial(self._check_chain, chain, start, row))
+            self._release_keys(change, now)
             try:
                 self._transact("write", row.at if joins else now, partial(deliver, None))
             except Exception as error:
@@ -107,6 +111,24 @@ class OutboxOperations(Operations):
         if rejected := txn.table_row("signals", signal_key(REJECTED_SCOPE, f"{sender}/{request}")):
             return None, rejected["payload"]["error"]
         return None, ["StorageError", "The journal no longer has the result of this write.", {}]
+
+    @write(repeatable=True)
+    @atomic("adopt")
+    def resolve_frozen(self, txn: Transaction, action: Action, *, limit: int, now: datetime) -> int | None:
+        """Apply an action to some of the jobs that a restore has frozen. Return how many, or ``None`` when done."""
+        keys = self.memory.state.signals.list_keys(RESTORED_SCOPE)[:limit]
+        job_ids = [int(key.partition("\0")[2]) for key in keys]
+        frozen = [job_id for job_id in job_ids if txn.get_state(job_id) in ("paused", "held")]
+        cast(Storage, self._join(txn)).control(action, frozen, now=now)
+        for key in keys:
+            txn.drop("signals", key)
+        return len(frozen) if keys else None
+
+    def _release_keys(self, change: Write | None, now: datetime) -> None:
+        if isinstance(change, Enqueue) and (
+            keys := [job.unique_key for job in change.jobs if job.unique_key]
+        ):
+            self._transact("freeze", now, partial(release_keys, keys))
 
     def _check_chain(self, chain: str, start: int, row: OutboxRow, txn: Transaction) -> None:
         cursor = self.read_cursors().get(chain, start)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from django_belay.contract.names import is_reserved, job_scope, workflow_scope
 from django_belay.contract.outcome import Changes
 from django_belay.records.debounce import current_key, is_debounced, is_next
 from django_belay.records.messages import Inbox
-from django_belay.records.reserved import INBOX_SCOPE, RESTORED_SCOPE
+from django_belay.records.reserved import ENQUEUED, INBOX_SCOPE, RESTORED_SCOPE
 from django_belay.utils.log import get_logger
 
 from .memory import Memory
@@ -24,7 +26,8 @@ def freeze_newer_jobs(txn: Transaction, since_ms: int) -> None:
     keys = (current_key(key) for row in rows if is_next(key := row["unique_key"]))
     for row in rows + [txn.get(job_id) for key in keys if (job_id := txn.find_key_holder(key))]:
         if (state := row["state"]) != "paused":  # A job that an operator has frozen must stay frozen.
-            write_signal(txn, RESTORED_SCOPE, str(row["id"]), None)
+            keeps_key = row["inserted_at"] <= since_ms and not is_debounced(row["unique_key"])
+            write_signal(txn, RESTORED_SCOPE, str(row["id"]), {"keeps_key": keeps_key})
         if state not in ("held", "paused"):
             undo = -1 if state == "running" else 0
             changes = Changes(
@@ -37,6 +40,19 @@ def freeze_newer_jobs(txn: Transaction, since_ms: int) -> None:
             "(%d affected). To cancel them, run 'manage.py belay_journal adopt --discard-jobs'. To run them "
             "against this database, run 'manage.py belay_journal adopt --keep-jobs'.", len(rows),
         )  # fmt: skip
+
+
+def release_keys(keys: Iterable[str], txn: Transaction) -> None:
+    """Take unique keys from the frozen jobs that have them, so that new calls are not discarded with those jobs.
+
+    A job that the restored database knows keeps its key, unless a new call would replace its arguments.
+    """
+    for key in (current_key(key) if is_next(key) else key for key in keys if not key.startswith(ENQUEUED)):
+        job_id = txn.indexes.open_keys.get(key) or txn.indexes.find_retained_key(key)
+        if job_id and txn.get_state(job_id) == "paused":
+            mark = txn.table_row("signals", signal_key(RESTORED_SCOPE, str(job_id)))
+            if mark and not mark["payload"]["keeps_key"]:
+                txn.edit(txn.get(job_id)).update({"unique_key": None, "unique_mode": None})
 
 
 def count_frozen(memory: Memory) -> int:

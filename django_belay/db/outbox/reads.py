@@ -1,0 +1,132 @@
+"""Let requests read jobs while the journal has no owner.
+
+The journal cannot change then, so its jobs are those in the inspection index, and new ones are in the outbox.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import fields
+from datetime import datetime
+from functools import partial
+from typing import Any, Self, TypeVar
+
+import orjson
+
+from django_belay.contract.job import Event, Job, NewJob, RunStatus, Signal, Step
+from django_belay.contract.state import is_terminal
+from django_belay.db.outbox import table
+from django_belay.db.outbox.client import Outbox
+from django_belay.exceptions import JobNotFound, Unavailable
+from django_belay.records.messages import Inbox
+from django_belay.storage.base import MemberState
+from django_belay.storage.base.writes import Enqueue
+from django_belay.storage.journal.index.reader import NotIndexed, read_records
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.store.indexes import WINDOWED
+from django_belay.storage.journal.store.store import JournalOperations
+from django_belay.storage.journal.store.timestamps import floor_ms, to_datetime
+
+T = TypeVar("T")
+
+
+class RequestStore:
+    """A web process's storage. An operation waits for an absent owner only if ``_Reads`` cannot answer it."""
+
+    def __init__(self, store: JournalOperations, outbox: Outbox) -> None:
+        self._store, self._outbox = store, outbox
+
+    def pinned_to(self, jobs: Iterable[Job]) -> Self:
+        return self
+
+    def __getattr__(self, name: str) -> Any:
+        return partial(self._read, name) if hasattr(_Reads, name) else getattr(self._store, name)
+
+    def _read(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        outbox = self._outbox
+        try:
+            with suppress(JobNotFound):  # The job may be in a row that the shared store will deliver.
+                return getattr(outbox.running_owner, name)(*args, **kwargs)
+        except Unavailable:
+            if outbox.journal.has_owner():
+                raise
+            if chain := outbox.find_chain():
+                outbox.fetch_later()
+                with suppress(NotIndexed):
+                    return getattr(_Reads(outbox.journal, chain), name)(*args, **kwargs)
+        return getattr(self._store, name)(*args, **kwargs)
+
+
+class _Reads:
+    """The operations of ``Storage`` that read a job or a workflow."""
+
+    def __init__(self, journal: JournalDirectory, chain: table.Chain) -> None:
+        self._journal, self._chain = journal, chain
+
+    def get_job(self, job_id: int) -> Job:
+        return self._find_jobs("id", job_id)[0]
+
+    def get_run_status(self, job_id: int) -> RunStatus:
+        job = self.get_job(job_id)
+        return RunStatus(**{field.name: getattr(job, field.name) for field in fields(RunStatus)})
+
+    def find_by_unique_key(self, key: str) -> Job:
+        for job in self._find_jobs("unique_key", key):
+            if job.unique_mode in WINDOWED or not is_terminal(job.state):
+                return job
+        raise NotIndexed
+
+    def find_last_job(self, inbox: Inbox) -> Job:
+        for job in self._find_jobs("unique_key", inbox.address):
+            if job.unique_mode == "incomplete" and inbox.first_id in (None, Inbox.of(job).first_id):
+                return job
+        raise NotIndexed
+
+    def workflow_jobs(self, workflow_id: str) -> list[Job]:
+        return self._find_jobs("workflow_id", workflow_id)
+
+    def workflow_states(self, workflow_id: str) -> list[MemberState]:
+        jobs = self.workflow_jobs(workflow_id)
+        return [MemberState(job_id=job.id, name=job.wf_name, state=job.state) for job in jobs]
+
+    def get_steps(self, job_id: int) -> list[Step]:
+        return self._select(Step, "read_steps", job_id)
+
+    def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
+        return self._select(Event, "read_events", job_id, after, limit)
+
+    def list_signals(self, scope: str) -> list[Signal]:
+        return self._select(Signal, "read_signals", scope)
+
+    def find_signal(
+        self, scopes: Sequence[str], name: str, *, newer_than: datetime | None = None
+    ) -> Signal | None:
+        signals = (signal for scope in scopes for signal in self._select(Signal, "read_signal", scope, name))
+        return next(
+            (one for one in signals if not newer_than or (one.inserted_at or newer_than) > newer_than), None
+        )
+
+    def _select(self, record: type[T], statement: str, *params: Any) -> list[T]:
+        return read_records(self._journal.index, self._chain.store, record, statement, *params)
+
+    def _find_jobs(self, column: str, value: int | str) -> list[Job]:
+        """Return the jobs with a value in a column. Only the owner can tell that there are none."""
+        jobs = self._select(Job, f"jobs_by_{column}", value)
+        if not jobs and table.exists(self._chain.alias):
+            for entry, at in self._chain.list_entries(0, containing=orjson.dumps(value)):
+                if isinstance(write := entry.write, Enqueue):
+                    new_jobs = map(partial(_build_job, to_datetime(floor_ms(at))), write.ids, write.jobs)
+                    jobs += [job for job in new_jobs if getattr(job, column) == value]
+        if not jobs:
+            raise NotIndexed
+        return jobs
+
+
+def _build_job(at: datetime, job_id: int, new: NewJob) -> Job:
+    """Return the row that a job in the outbox will have."""
+    columns: dict[str, Any] = {field.name: getattr(new, field.name, None) for field in fields(Job)}
+    columns.update(id=job_id, inserted_at=at, ready_at=new.ready_at or at, errors=[], cancel_requested=False)
+    columns.update(attempt=0, spent_usd_micros=0, spent_tokens=0)
+    columns.update(wf_deps=list(new.wf_deps), wf_ignore=list(new.wf_ignore))
+    return Job(**columns)

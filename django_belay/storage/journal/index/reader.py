@@ -1,0 +1,46 @@
+"""Read the contract's records from the inspection index, without the journal owner."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+from dataclasses import fields
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from django_belay.contract.json_value import loads
+
+from .statements import FORMAT, statement
+
+T = TypeVar("T")
+
+_JSON: Final = frozenset({"input", "meta", "wf_deps", "wf_ignore", "errors", "payload"})
+_TIMES: Final = frozenset(
+    {"ready_at", "lease_until", "cron_slot", "inserted_at", "started_at", "finished_at"}
+)
+
+
+class NotIndexed(Exception):
+    """The index is missing or unreadable, belongs to another store, or lacks the job."""
+
+
+def read_records(path: Path, store: str, record: type[T], name: str, *params: Any) -> list[T]:
+    """Run a packaged query on the index of the store with this ID, or raise ``NotIndexed``."""
+    columns = [field.name for field in fields(record)]  # type: ignore[arg-type]
+    with suppress(sqlite3.Error), closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as index:
+        if any(mark[:2] == (FORMAT, store) for mark in index.execute(statement("read_mark"))):
+            index.row_factory = sqlite3.Row
+            rows = index.execute(statement(name), params)
+            return [record(**{column: _convert(column, row[column]) for column in columns}) for row in rows]
+    raise NotIndexed
+
+
+def _convert(column: str, value: Any) -> Any:
+    if value is None:
+        return None
+    if column in _TIMES:
+        return datetime.fromisoformat(value).replace(tzinfo=UTC)
+    return (
+        loads(value.encode()) if column in _JSON else bool(value) if column == "cancel_requested" else value
+    )

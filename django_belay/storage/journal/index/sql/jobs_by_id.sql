@@ -1,0 +1,1 @@
+SELECT * FROM belay_jobs WHERE id = ?

@@ -1,0 +1,1 @@
+SELECT * FROM belay_signals WHERE scope = ? ORDER BY name

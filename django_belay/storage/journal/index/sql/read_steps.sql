@@ -1,0 +1,1 @@
+SELECT * FROM belay_steps WHERE job_id = ? ORDER BY seq
