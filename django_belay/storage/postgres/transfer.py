@@ -14,6 +14,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import parse_workflow_scope, workflow_scope
 from django_belay.contract.state import INCOMPLETE
 from django_belay.exceptions import StorageError
+from django_belay.records.reserved import INBOX_SCOPE
 from django_belay.storage.base import ForeignCronRow
 from django_belay.storage.postgres.rows import to_params
 from django_belay.storage.postgres.session import Rows, Session
@@ -121,7 +122,7 @@ class PostgresRows:
                     load(row, now)
             return [f"{label} {name!r} exists and is skipped." for name in sorted(taken)]
         if table == "signals":
-            rows = [{**row, "scope": self._rename_scope(row["scope"])} for row in rows]
+            rows = [self._rename_signal(row) for row in rows]
         skipped = self._insert(table, rows)
         return [f"Signal {name!r} in scope {scope!r} exists and is skipped." for scope, name in skipped]
 
@@ -151,9 +152,12 @@ class PostgresRows:
             raise StorageError(f"Job {min(used)} already exists. Nothing was changed. Use a new database.")
         return conflicts
 
-    def _rename_scope(self, scope: str) -> str:
-        name = self._workflow_ids.get(parse_workflow_scope(scope))
-        return scope if name is None else workflow_scope(name)
+    def _rename_signal(self, row: Row) -> Row:
+        if row["scope"] == INBOX_SCOPE:
+            # Sent messages are numbered from 1. The "z" sorts after the ID of a message that was given back.
+            return {**row, "name": row["name"].replace(":", f":{0:019}:z", 1)}
+        name = self._workflow_ids.get(parse_workflow_scope(row["scope"]))
+        return row if name is None else {**row, "scope": workflow_scope(name)}
 
     def _load_queue(self, row: Row, now: datetime) -> None:
         updated_at = parse_timestamp(row["updated_at"]) or now

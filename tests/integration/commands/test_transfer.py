@@ -19,8 +19,10 @@ from django.test import override_settings
 from django.utils import timezone
 
 from django_belay import Workflow, client, queues, schedules
+from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Succeeded
 from django_belay.db import storage_for_client
+from django_belay.records.messages import Inbox, digest
 from django_belay.storage import transfer_file
 from django_belay.storage.base import NewStep
 from django_belay.storage.transfer import TABLES, TIMESTAMP_COLUMNS
@@ -254,6 +256,39 @@ def test_import_keeps_existing_rows_and_reports_conflicts(
     for pk in old[:5]:
         call_command("belay_jobs", "retry", str(pk), stdout=StringIO())
     assert [client.get_row(pk).state for pk in old[:5]] == [*["ready"] * 4, "held"]
+
+
+def test_imported_messages_are_read_before_existing_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("django_belay.management.transfer.BATCH_SIZE", 2)
+    storage, now, inbox = storage_for_client().storage, timezone.now(), Inbox("chat")
+
+    def send(*payloads: str) -> None:
+        for payload in payloads:
+            storage.put_message(inbox, digest(payload), payload, now=now)
+
+    send("old 1", "old 2", "old 3")
+    transfer("export", file := str(tmp_path / "file"))
+    empty_tables()
+    send("new 1", "new 2")
+    transfer("import", file)
+    send("new 3")
+    jobs.echo.enqueue(1)
+    [reader] = claim()
+    lease = Lease.from_job(reader)
+
+    def take(step: str) -> Any:
+        message = storage.find_message(inbox)
+        assert storage.take_message(lease, message.name, NewStep(name=step, value=b"null"), now=now)
+        return message.payload
+
+    record = take("cancelled")  # A message that is given back stays at the front.
+    name = f"{inbox.prefix}{0:019}:{record['id']}"
+    storage.return_message(lease, name, record, NewStep(name="returned", value=b"null"), now=now)
+    received = [take(f"receive {number}")["payload"] for number in range(6)]
+    assert received == ["old 1", "old 2", "old 3", "new 1", "new 2", "new 3"]
+    assert storage.find_message(inbox) is None
 
 
 def test_second_import_is_rejected_after_the_jobs_were_pruned(tmp_path: Path) -> None:
