@@ -106,34 +106,18 @@ def _inflate(data: bytes, limits: Limits) -> bytes:
     return inflated
 
 
-class _Container:
-    """A partially decoded Erlang container. ``tag`` is the tag of the element currently being read."""
+class _Tuple:
+    """An Erlang tuple, decoded as a JSON array. ``tag`` is the tag of the element currently being read."""
 
-    __slots__ = ("remaining", "tag")
+    __slots__ = ("_items", "remaining", "tag")
 
     def __init__(self, remaining: int) -> None:
         self.remaining = remaining
         self.tag = 0
-
-    def add(self, value: Any, reader: ScalarReader) -> bool:
-        """Add the next element and return whether the container is complete."""
-        raise NotImplementedError
-
-    def value(self) -> Any:
-        """Return the completed container as a JSON value."""
-        raise NotImplementedError
-
-
-class _Tuple(_Container):
-    """An Erlang tuple, decoded as a JSON array."""
-
-    __slots__ = ("_items",)
-
-    def __init__(self, remaining: int) -> None:
-        super().__init__(remaining)
         self._items: list[Any] = []
 
     def add(self, value: Any, reader: ScalarReader) -> bool:
+        """Add the next element and return whether the container is complete."""
         self._items.append(value)
         self.remaining -= 1
         return not self.remaining
@@ -171,13 +155,14 @@ class _ProperList(_Tuple):
         return False
 
 
-class _Map(_Container):
+class _Map:
     """An Erlang map, decoded as a JSON object from alternating keys and values."""
 
-    __slots__ = ("_key", "_kinds", "_members", "_struct")
+    __slots__ = ("_key", "_kinds", "_members", "_struct", "remaining", "tag")
 
     def __init__(self, remaining: int) -> None:
-        super().__init__(remaining)
+        self.remaining = remaining
+        self.tag = 0
         self._key: Any = None  # The key whose value is read next.
         self._kinds: dict[str, str] = {}
         self._members: dict[str, Any] = {}
@@ -227,7 +212,7 @@ def _key_text(kind: str, value: Any, reader: ScalarReader) -> str | None:
 
 def _read_term(reader: ScalarReader, max_depth: int) -> Any:
     """Decode one Erlang term, keeping incomplete containers on an explicit stack."""
-    stack: list[_Container] = []
+    stack: list[_Tuple | _Map] = []
     while True:
         tag = reader.read_tag()
         if stack:
@@ -251,7 +236,7 @@ def _read_term(reader: ScalarReader, max_depth: int) -> Any:
             return value
 
 
-_OPENERS: Final[dict[int, Callable[[ScalarReader], _Container]]] = {
+_OPENERS: Final[dict[int, Callable[[ScalarReader], _Tuple | _Map]]] = {
     Tag.LIST: lambda reader: _ProperList(reader.read_count(terms_each=1)),
     Tag.MAP: lambda reader: _Map(reader.read_count(terms_each=2)),
     Tag.SMALL_TUPLE: lambda reader: _Tuple(reader.read_arity()),

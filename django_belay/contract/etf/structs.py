@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from contextlib import suppress
 from decimal import Context, Decimal
-from typing import Any, Final
+from typing import Any
 
 _ISO_CALENDAR = "Elixir.Calendar.ISO"
 _UTC = "Etc/UTC"
@@ -20,13 +20,20 @@ def format_struct(members: dict[str, Any]) -> str | None:
 
     Return ``None`` for other structs and for malformed ones, which the caller keeps as JSON objects.
     """
-    formatter = _FORMATTERS.get(members["__struct__"])
-    if formatter is None:
-        return None
-    try:
-        return formatter(members)
-    except _MalformedStruct:
-        return None
+    with suppress(_MalformedStruct):
+        # The number of fields must match, because an extra one would be lost in the formatted string.
+        match members["__struct__"], len(members), members.get("calendar") == _ISO_CALENDAR:
+            case "Elixir.Date", 5, True:
+                return _date_part(members)
+            case "Elixir.Time", 6, True:
+                return _time_part(members)
+            case "Elixir.NaiveDateTime", 9, True:
+                return f"{_date_part(members)}T{_time_part(members)}"
+            case "Elixir.DateTime", 13, True:
+                return f"{_date_part(members)}T{_time_part(members)}{_offset_part(members)}"
+            case "Elixir.Decimal", 4, _:
+                return _decimal(members)
+    return None
 
 
 def _integer(members: dict[str, Any], name: str, low: int, high: int) -> int:
@@ -34,12 +41,6 @@ def _integer(members: dict[str, Any], name: str, low: int, high: int) -> int:
     if type(value) is not int or not low <= value <= high:
         raise _MalformedStruct
     return value
-
-
-def _require_fields(members: dict[str, Any], count: int) -> None:
-    # An extra field would be lost in the formatted string.
-    if len(members) != count or members.get("calendar") != _ISO_CALENDAR:
-        raise _MalformedStruct
 
 
 def _date_part(members: dict[str, Any]) -> str:
@@ -76,28 +77,8 @@ def _offset_part(members: dict[str, Any]) -> str:
     return f"{'-' if offset < 0 else '+'}{hours:02d}:{seconds // 60:02d}"
 
 
-def _date(members: dict[str, Any]) -> str:
-    _require_fields(members, 5)
-    return _date_part(members)
-
-
-def _time(members: dict[str, Any]) -> str:
-    _require_fields(members, 6)
-    return _time_part(members)
-
-
-def _naive_datetime(members: dict[str, Any]) -> str:
-    _require_fields(members, 9)
-    return f"{_date_part(members)}T{_time_part(members)}"
-
-
-def _datetime(members: dict[str, Any]) -> str:
-    _require_fields(members, 13)
-    return f"{_date_part(members)}T{_time_part(members)}{_offset_part(members)}"
-
-
 def _decimal(members: dict[str, Any]) -> str:
-    if len(members) != 4 or members.get("sign") not in (1, -1):
+    if members.get("sign") not in (1, -1):
         raise _MalformedStruct
     sign = "-" if members["sign"] == -1 else ""
     coefficient = members.get("coef")
@@ -108,12 +89,3 @@ def _decimal(members: dict[str, Any]) -> str:
     # Stay below 640 digits, the lowest limit that Python can be configured to put on str(int).
     digits, exponent = _integer(members, "coef", 0, 10**600), _integer(members, "exp", -(10**9), 10**9)
     return Context(capitals=1).to_sci_string(Decimal(f"{sign}{digits}E{exponent}"))
-
-
-_FORMATTERS: Final[dict[str, Callable[[dict[str, Any]], str]]] = {
-    "Elixir.DateTime": _datetime,
-    "Elixir.NaiveDateTime": _naive_datetime,
-    "Elixir.Date": _date,
-    "Elixir.Time": _time,
-    "Elixir.Decimal": _decimal,
-}
