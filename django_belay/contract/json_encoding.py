@@ -71,13 +71,9 @@ def parse_duration(text: str) -> timedelta:
         int(match[name] or 0) for name in ("days", "hours", "minutes", "seconds")
     )
     micros = int((match["fraction"] or "").ljust(6, "0"))
-    sign = -1 if match["sign"] else 1
     try:
-        return timedelta(
-            days=sign * days,
-            seconds=sign * (hours * 3_600 + minutes * 60 + seconds),
-            microseconds=sign * micros,
-        )
+        duration = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, microseconds=micros)
+        return -duration if match["sign"] else duration
     except OverflowError:
         raise ValueError("A duration cannot exceed 999,999,999 days.") from None
 

@@ -71,14 +71,16 @@ def parse(opts: object) -> tuple[QueueOpts, list[OptionProblem]]:
     Invalid options are treated as unset, except that a rate limit too low to admit any job still applies.
     """
     reader = _Reader([])
-    values = reader.mapping((), opts)
-    reader.check_keys((), values, KEYS)
+    if not isinstance(opts, Mapping):
+        reader.report((), f"must be a dictionary, got {_short_repr(opts)}", 'For example: {"limit": 10}.')
+        return QueueOpts(), reader.findings
+    reader.check_keys((), opts, KEYS)
     parsed = QueueOpts(
-        limit=reader.limit(values.get("limit")),
+        limit=reader.limit(opts.get("limit")),
         limits=Limits(
-            global_limit=reader.integer(("global_limit",), values.get("global_limit"), maximum=MAX_COUNT),
-            rate=reader.rate(values.get("rate")),
-            partition=reader.partition(values.get("partition")),
+            global_limit=reader.integer(("global_limit",), opts.get("global_limit"), maximum=MAX_COUNT),
+            rate=reader.rate(opts.get("rate")),
+            partition=reader.partition(opts.get("partition")),
         ),
     )
     return parsed, reader.findings
@@ -165,12 +167,6 @@ class _Reader:
     def report(self, path: tuple[str, ...], message: str, hint: str) -> None:
         self.findings.append(OptionProblem(path=path, message=message, hint=hint))
 
-    def mapping(self, path: tuple[str, ...], value: object) -> Mapping[str, Any]:
-        if isinstance(value, Mapping):
-            return value
-        self.report(path, f"must be a dictionary, got {_short_repr(value)}", 'For example: {"limit": 10}.')
-        return {}
-
     def check_keys(self, path: tuple[str, ...], values: Mapping[str, Any], known: Collection[str]) -> None:
         for key in values:
             if key not in known:
@@ -217,10 +213,8 @@ class _Reader:
         problem_count = len(self.findings)
         values: Mapping[str, Any] = value
         self.check_keys(("rate",), values, RATE_KEYS)
-        allowed = self._required_integer(values, "allowed", minimum=0, maximum=MAX_COUNT)
-        period = self._required_integer(
-            {**values, "period": _coerce_seconds(values.get("period"))}, "period", maximum=MAX_PERIOD_S
-        )
+        allowed = self._required_integer("allowed", values.get("allowed"), minimum=0, maximum=MAX_COUNT)
+        period = self._required_integer("period", _coerce_seconds(values.get("period")), maximum=MAX_PERIOD_S)
         estimate = self.integer(("rate", "estimate"), values.get("estimate", 1), minimum=0, maximum=MAX_COUNT)
         resource = self._resource(values.get("resource"))
         per_key = values.get("per_key", False)
@@ -241,15 +235,12 @@ class _Reader:
             )
         return Rate(allowed=allowed, period_s=period, estimate=estimate, resource=resource, **flags)
 
-    def _required_integer(
-        self, values: Mapping[str, Any], key: str, *, minimum: int = 1, maximum: int
-    ) -> int | None:
-        if values.get(key) is None:
+    def _required_integer(self, key: str, value: object, *, minimum: int = 1, maximum: int) -> int | None:
+        if value is None:
             self.report(
                 ("rate", key), "is missing", "A rate limit requires 'allowed' (units) and 'period' (seconds)."
             )
-            return None
-        return self.integer(("rate", key), values[key], minimum=minimum, maximum=maximum)
+        return self.integer(("rate", key), value, minimum=minimum, maximum=maximum)
 
     def _resource(self, value: object) -> str | None:
         if value is None or (isinstance(value, str) and _is_storable(value)):

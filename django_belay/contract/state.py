@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
 State = Literal["ready", "running", "awaiting", "held", "paused", "succeeded", "failed", "cancelled"]
 
-STATES: Final[tuple[State, ...]] = (
-    "ready", "running", "awaiting", "held", "paused", "succeeded", "failed", "cancelled",
-)  # fmt: skip
+STATES: Final[tuple[State, ...]] = get_args(State)
 TERMINAL: Final[frozenset[State]] = frozenset({"succeeded", "failed", "cancelled"})
 INCOMPLETE: Final[frozenset[State]] = frozenset(STATES) - TERMINAL
 

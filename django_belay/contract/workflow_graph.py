@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter
 from typing import Final
@@ -101,17 +102,10 @@ def retriable(members: Iterable[Member], wanted: Collection[int]) -> list[int]:
 
 def dependencies_first(members: Collection[Member]) -> list[int]:
     """Return the members' job IDs, ordered so that each job follows its dependencies."""
-    rank = _ranks(members)
-    return [
-        member.job_id
-        for member in sorted(members, key=lambda member: (rank.get(member.name, 0), member.job_id))
-    ]
-
-
-def _ranks(members: Collection[Member]) -> dict[str | None, int]:
     deps = {member.name: member.deps for member in members if member.name is not None}
-    try:
+    rank: dict[str | None, int] = {}
+    with suppress(InvalidWorkflow):  # A workflow from another SDK may contain a cycle. Fall back to ID order.
         order = topological_order({name: [dep for dep in deps[name] if dep in deps] for name in deps})
-    except InvalidWorkflow:  # A workflow from another SDK may contain a cycle. Fall back to ID order.
-        return {}
-    return {name: position for position, name in enumerate(order)}
+        rank = {name: position for position, name in enumerate(order)}
+    ordered = sorted(members, key=lambda member: (rank.get(member.name, 0), member.job_id))
+    return [member.job_id for member in ordered]
