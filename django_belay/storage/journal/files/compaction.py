@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -65,7 +66,6 @@ class _StartPoint:
     sequence: int
     next_order: int
     sealed_below: int
-    current_bytes: bytes
 
 
 @dataclass(slots=True)
@@ -126,9 +126,15 @@ def compact(
             generation is current.
     """
     throttle = throttle or (lambda count: None)
-    checkpoint = _with_abort_checks(
-        throttle, lambda: journal.closed or is_cancelled(), deadline_s, journal.path
-    )
+    deadline = None if deadline_s is None else time.monotonic() + deadline_s
+
+    def checkpoint(count: int) -> None:
+        if journal.closed or is_cancelled():
+            raise journal_error("argument", "compaction_cancelled", count, path=journal.path)
+        if deadline is not None and time.monotonic() > deadline:
+            raise journal_error("resource_limit", "compaction_deadline", deadline_s, path=journal.path)
+        throttle(count)
+
     if not journal.compaction_lock.acquire(blocking=False):
         raise journal_error("argument", "compaction_not_admitted", path=journal.path)
     try:
@@ -142,21 +148,25 @@ def compact(
                 path=journal.path,
             )
         with disk.wrap_os_errors(journal.path), ExitStack() as stack:
+            name = layout.candidate_name()
             start_point = _begin(journal)
             try:
                 orders = renumber_orders(journal.state) if offline else None
                 selection = Selection(journal.state, start_point.log, now_ms, retention, orders, pruner)
-                build = _build(
-                    journal, start_point, selection, limit=candidate_limit, throttle=checkpoint, stack=stack
-                )
+                build = _build(journal, start_point, selection, name, candidate_limit, checkpoint, stack)
                 delta_writer = DeltaWriter(
                     build.manifest, build.tail, build.selection, start_point.next_order
                 )
-                _drain(journal, build, delta_writer, checkpoint)
-            except BaseException:
+                _drain(journal, delta_writer, checkpoint)
+            except BaseException as error:
                 _abort(journal)
+                remove_candidate(journal.recovered.generation.epochs, name)
+                if isinstance(error, JournalFull):
+                    raise journal_error(
+                        "resource_limit", "insufficient_headroom", path=journal.path
+                    ) from error
                 raise
-            _switch(journal, start_point, build, delta_writer)
+            _switch(journal, build, delta_writer)
             reclaimed = _clean_up(journal, build, delta_writer, is_cancelled=is_cancelled, throttle=throttle)
             return CompactionReport(
                 kept_records=build.manifest.tail_first_sequence - 1,
@@ -170,22 +180,6 @@ def compact(
         journal.compaction_lock.release()
 
 
-def _with_abort_checks(
-    throttle: Callable[[int], None], is_cancelled: Callable[[], bool], deadline_s: float | None, path: str
-) -> Callable[[int], None]:
-    """Wrap the throttle callback so that it also checks for cancellation and the deadline."""
-    deadline = None if deadline_s is None else time.monotonic() + deadline_s
-
-    def checkpoint(count: int) -> None:
-        if is_cancelled():
-            raise journal_error("argument", "compaction_cancelled", count, path=path)
-        if deadline is not None and time.monotonic() > deadline:
-            raise journal_error("resource_limit", "compaction_deadline", deadline_s, path=path)
-        throttle(count)
-
-    return checkpoint
-
-
 def _begin(journal: Journal) -> _StartPoint:
     with journal.lock_when_idle():
         if journal.state.open_frame is not None:
@@ -197,7 +191,6 @@ def _begin(journal: Journal) -> _StartPoint:
             sequence=journal.tail.planned.next_sequence - 1,
             next_order=journal.state.next_order,
             sealed_below=journal.tail.planned.segment_id,
-            current_bytes=journal.recovered.generation.current_bytes,
         )
 
 
@@ -208,30 +201,6 @@ def _abort(journal: Journal) -> None:
         journal.state.stop_snapshot()
         journal.delta = None
         journal.resume_writes()  # The interruption may have come just after writes were paused.
-
-
-def _build(
-    journal: Journal,
-    start_point: _StartPoint,
-    selection: Selection,
-    *,
-    limit: int | None,
-    throttle: Callable[[int], None],
-    stack: ExitStack,
-) -> _Build:
-    generation = journal.recovered.generation
-    remove_abandoned_candidates(generation.epochs)
-    sources = _digest_sources(generation.segments, start_point.sealed_below, throttle)
-    name = layout.candidate_name()
-    try:
-        return _write_candidate(
-            journal, start_point, selection, sources, name, limit=limit, throttle=throttle, stack=stack
-        )
-    except BaseException as error:
-        remove_candidate(generation.epochs, name)
-        if isinstance(error, JournalFull):
-            raise journal_error("resource_limit", "insufficient_headroom", path=journal.path) from error
-        raise
 
 
 def _digest_sources(
@@ -249,18 +218,18 @@ def _digest_sources(
     return tuple(result)
 
 
-def _write_candidate(
+def _build(
     journal: Journal,
     start_point: _StartPoint,
     selection: Selection,
-    sources: tuple[SourceSegment, ...],
     name: str,
-    *,
     limit: int | None,
     throttle: Callable[[int], None],
     stack: ExitStack,
 ) -> _Build:
     generation = journal.recovered.generation
+    remove_abandoned_candidates(generation.epochs)
+    sources = _digest_sources(generation.segments, start_point.sealed_below, throttle)
     candidate = disk.mkdir(generation.epochs, name, "compact.mkdir")
     stack.callback(candidate.close)
     disk.fsync_dir(generation.epochs, "compact.mkdir.fsync_dir")
@@ -355,35 +324,27 @@ def _check_untouched(build: _Build, reason: str) -> None:
                 raise journal_error("physical_corruption", reason, path=file.path)
 
 
-def _drain(
-    journal: Journal, build: _Build, delta_writer: DeltaWriter, throttle: Callable[[int], None]
-) -> None:
+def _drain(journal: Journal, delta_writer: DeltaWriter, throttle: Callable[[int], None]) -> None:
     """Copy new records to the candidate until the backlog is small or stops shrinking, then pause writes."""
-    previous_size: int | None = None
-    try:
-        while True:
-            with journal.lock:
-                delta = journal.delta or []
-                backlog = delta[delta_writer.records_written :]
-                if len(backlog) <= LAST_ROUND_RECORDS or (
-                    previous_size is not None and len(backlog) >= previous_size
-                ):
-                    delta_writer.check(backlog)
-                    journal.pause_writes()
-                    return
-            previous_size = len(backlog)
-            for start in range(0, previous_size, STEP_RECORDS):
-                chunk = backlog[start : start + STEP_RECORDS]
-                delta_writer.check(chunk)
-                delta_writer.write(chunk)
-                throttle(delta_writer.records_written)
-            delta_writer.check_bytes()
-    except BaseException:
-        remove_candidate(journal.recovered.generation.epochs, build.name)
-        raise
+    previous_size = sys.maxsize
+    while True:
+        with journal.lock:
+            delta = journal.delta or []
+            backlog = delta[delta_writer.records_written :]
+            if len(backlog) <= LAST_ROUND_RECORDS or len(backlog) >= previous_size:
+                delta_writer.check(backlog)
+                journal.pause_writes()
+                return
+        previous_size = len(backlog)
+        for start in range(0, previous_size, STEP_RECORDS):
+            chunk = backlog[start : start + STEP_RECORDS]
+            delta_writer.check(chunk)
+            delta_writer.write(chunk)
+            throttle(delta_writer.records_written)
+        delta_writer.check_bytes()
 
 
-def _switch(journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: DeltaWriter) -> None:
+def _switch(journal: Journal, build: _Build, delta_writer: DeltaWriter) -> None:
     """Publish the new generation and switch to it."""
     try:
         journal.pause_and_sync()
@@ -392,7 +353,7 @@ def _switch(journal: Journal, start_point: _StartPoint, build: _Build, delta_wri
         disk.fsync(build.tail, "compact.delta.fsync")
         disk.fsync_dir(build.segments, "compact.delta.fsync_segments")
         disk.fsync_dir(build.directory, "compact.delta.fsync_dir")
-        _publish(journal, start_point, build)
+        _publish(journal, build)
         _check_untouched(build, "published_candidate_mismatch")
         delta_writer.check_bytes()
         _resume_in_new_generation(journal, build, delta_writer)
@@ -455,14 +416,14 @@ def _run_time_slice(steps: Iterator[None]) -> bool:
     return all(time.perf_counter() < deadline for _ in steps)
 
 
-def _publish(journal: Journal, start_point: _StartPoint, build: _Build) -> None:
+def _publish(journal: Journal, build: _Build) -> None:
     root, generation = journal.ownership.root, journal.recovered.generation
     disk.rename_new(
         generation.epochs, build.name, layout.epoch_name(build.manifest.epoch_id), "compact.generation.rename"
     )
     disk.fsync_dir(generation.epochs, "compact.generation.fsync_dir")
     _check_untouched(build, "renamed_candidate_mismatch")
-    if read_metadata(root, layout.CURRENT) != start_point.current_bytes:
+    if read_metadata(root, layout.CURRENT) != generation.current_bytes:
         raise journal_error("changed_view", "source_current_changed", path=root.path)
     current = Current(
         store_id=build.manifest.store_id,
