@@ -16,7 +16,6 @@ from django_belay.storage.journal.format.record import OVERHEAD_BYTES, pack_reco
 from django_belay.storage.journal.format.segment import (
     FOOTER_BYTES,
     HEADER_BYTES,
-    SegmentFooter,
     SegmentHeader,
     encode_footer,
     encode_header,
@@ -54,24 +53,22 @@ class BaseWriter:
         self._target = target
         self._space = space
         self._file: File | None = None
-        self._parts: list[bytes] = []
-        self._pending = 0
+        self._buffer = bytearray()
         self._flushed = 0
-        self._first = 1
-        self._crc = 0
-        self._sha = hashlib.sha256()
 
     def add(self, record_type: int, schema: int, payload: bytes) -> None:
         """Write a record, starting a new segment if this one is full."""
         size = OVERHEAD_BYTES + len(payload)
         if HEADER_BYTES + size + FOOTER_BYTES > MAX_SEALED_BYTES:
             raise journal_error("invalid_payload", "snapshot_exceeds_segment", size)
-        if self._size > HEADER_BYTES and self._size + size + FOOTER_BYTES > self._target:
+        if self._file is not None and self._flushed + len(self._buffer) + size + FOOTER_BYTES > self._target:
             self._seal()
         if self._file is None:
             self._start_segment()
-        self._buffer(pack_record(record_type, schema, self.next_sequence, payload))
+        self._buffer += pack_record(record_type, schema, self.next_sequence, payload)
         self.next_sequence += 1
+        if len(self._buffer) >= _FLUSH_BYTES:
+            self._flush()
 
     def finish(self) -> tuple[BaseSegment, ...]:
         """Seal the last segment and return the manifest entries for all segments."""
@@ -85,29 +82,18 @@ class BaseWriter:
         if file is not None:
             file.close()
 
-    @property
-    def _size(self) -> int:
-        return self._flushed + self._pending
-
     def _start_segment(self) -> None:
-        segment_id = len(self.sealed) + 1
+        segment_id, first = len(self.sealed) + 1, self.next_sequence
         self._file = disk.create(self._segments, segment_name(segment_id), "compact.base.create")
-        self._first = self.next_sequence
+        self._header = SegmentHeader(segment_id=segment_id, first_sequence=first, store_id=self._store_id)
         self._flushed = self._crc = 0
         self._sha = hashlib.sha256()
-        header = SegmentHeader(segment_id=segment_id, first_sequence=self._first, store_id=self._store_id)
-        self._buffer(encode_header(header))
-
-    def _buffer(self, data: bytes) -> None:
-        self._parts.append(data)
-        self._pending += len(data)
-        if self._pending >= _FLUSH_BYTES:
-            self._flush()
+        self._buffer += encode_header(self._header)
 
     def _flush(self) -> None:
         assert self._file is not None
-        data = b"".join(self._parts)
-        self._parts, self._pending = [], 0
+        data = bytes(self._buffer)
+        self._buffer.clear()
         self._space.take(len(data))
         disk.write(self._file, self._flushed, data, "compact.base.write")
         self._flushed += len(data)
@@ -117,28 +103,18 @@ class BaseWriter:
     def _seal(self) -> None:
         assert self._file is not None
         self._flush()
-        segment_id, last = len(self.sealed) + 1, self.next_sequence - 1
-        footer = encode_footer(
-            SegmentFooter(
-                segment_id=segment_id,
-                first_sequence=self._first,
-                last_sequence=last,
-                record_count=last - self._first + 1,
-                store_id=self._store_id,
-                segment_crc=self._crc,
-            )
-        )
-        disk.write(self._file, self._flushed, footer, "compact.base.footer.write")
-        self._sha.update(footer)
+        footer = self._header.make_footer(self.next_sequence - self._header.first_sequence, self._crc)
+        data = encode_footer(footer)
+        disk.write(self._file, self._flushed, data, "compact.base.footer.write")
+        self._sha.update(data)
         disk.fsync(self._file, "compact.base.fsync")
         self.close()
         self.sealed.append(
             BaseSegment(
                 size=self._flushed + FOOTER_BYTES,
                 sha256=self._sha.digest(),
-                first_sequence=self._first,
-                segment_id=segment_id,
-                last_sequence=last,
+                first_sequence=footer.first_sequence,
+                segment_id=footer.segment_id,
+                last_sequence=footer.last_sequence,
             )
         )
-        self._flushed = 0

@@ -102,25 +102,16 @@ class DeltaWriter:
 
     def write(self, records: Delta) -> None:
         """Append validated records with new sequence numbers, reading back each write."""
-        parts: list[bytes] = []
-        start, pending = self._size, 0
-        for kind, schema, payload in records:
-            data = pack_record(kind, schema, self._sequence, payload)
-            parts.append(data)
+        buffer = bytearray()
+        for number, (kind, schema, payload) in enumerate(records, start=1):
+            buffer += pack_record(kind, schema, self._sequence, payload)
             self._sequence += 1
-            self._size += len(data)
-            pending += len(data)
-            if pending >= _FLUSH_BYTES:
-                self._append(start, parts)
-                parts, start, pending = [], self._size, 0
-        if parts:
-            self._append(start, parts)
+            if len(buffer) >= _FLUSH_BYTES or number == len(records):
+                data, buffer = bytes(buffer), bytearray()
+                disk.write(self._tail, self._size, data, "compact.delta.write")
+                self._size += len(data)
+                self.crc = crc32c(data, self.crc)
         self.records_written += len(records)
-
-    def _append(self, offset: int, parts: list[bytes]) -> None:
-        data = b"".join(parts)
-        disk.write(self._tail, offset, data, "compact.delta.write")
-        self.crc = crc32c(data, self.crc)
 
     def check_bytes(self, *, full: bool = False) -> None:
         """Verify the checksum of the bytes written since the last check, or of all bytes if ``full``."""

@@ -52,11 +52,6 @@ def candidate_name() -> str:
     return stage_name("candidate")
 
 
-def segment_stage_name(segment_id: int) -> str:
-    """Return a random temporary file name for creating a segment."""
-    return stage_name(f"new-{segment_id:020d}")
-
-
 def is_within(inner: str, outer: str) -> bool:
     """Return whether the absolute path ``inner`` is ``outer`` or lies below it."""
     return inner == outer or inner.startswith(outer.rstrip("/") + "/")

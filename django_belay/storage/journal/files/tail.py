@@ -20,7 +20,6 @@ from django_belay.storage.journal.format.record import OVERHEAD_BYTES, pack_reco
 from django_belay.storage.journal.format.segment import (
     FOOTER_BYTES,
     HEADER_BYTES,
-    SegmentFooter,
     SegmentHeader,
     encode_footer,
     encode_header,
@@ -214,16 +213,10 @@ class Tail:
     def _rotate(self) -> None:
         pos = self.written
         self._check_active(pos)
-        footer = encode_footer(
-            SegmentFooter(
-                segment_id=pos.segment_id,
-                first_sequence=pos.first_sequence,
-                last_sequence=pos.next_sequence - 1,
-                record_count=pos.records,
-                store_id=self._store_id,
-                segment_crc=self._crc,
-            )
+        header = SegmentHeader(
+            segment_id=pos.segment_id, first_sequence=pos.first_sequence, store_id=self._store_id
         )
+        footer = encode_footer(header.make_footer(pos.records, self._crc))
         self._writer.append(self.file, pos.size, footer, [len(footer)], sync=False, point="rotate.footer")
         self._writer.fsync(self.file, "rotate.footer.fsync")
         self._writer.release(self.file)
@@ -256,7 +249,7 @@ def create_segment(
     header = encode_header(
         SegmentHeader(segment_id=segment_id, first_sequence=first_sequence, store_id=store_id)
     )
-    stage = layout.segment_stage_name(segment_id)
+    stage = layout.stage_name(f"new-{segment_id:020d}")
     writer.create(segments, stage, header, "rotate.stage")
     try:
         writer.rename_new(segments, stage, segment_name(segment_id), "rotate")

@@ -18,7 +18,6 @@ from .segment import (
     FOOTER_BYTES,
     FOOTER_MAGIC,
     HEADER_BYTES,
-    SegmentFooter,
     SegmentHeader,
     decode_footer,
     decode_header,
@@ -177,17 +176,14 @@ class SegmentScan:
         remaining = self._size - self.position
         self._fill(self.position, min(remaining, FOOTER_BYTES))
         assert self.header is not None
-        observed = SegmentFooter(
-            segment_id=self.header.segment_id, first_sequence=self.header.first_sequence,
-            last_sequence=self.header.first_sequence + self.count - 1, record_count=self.count,
-            store_id=self.header.store_id, segment_crc=self._crc,
-        )  # fmt: skip
         if remaining < FOOTER_BYTES:
             raise self._incomplete("incomplete_footer", remaining, FOOTER_BYTES)
         if remaining > FOOTER_BYTES:
             raise self._error("physical_corruption", "corrupt_footer", "trailing_footer_bytes")
         try:
-            decode_footer(self._buffer[:FOOTER_BYTES], observed=observed)
+            decode_footer(
+                self._buffer[:FOOTER_BYTES], observed=self.header.make_footer(self.count, self._crc)
+            )
         except JournalError as error:
             raise self._block_error(error, "corrupt_footer", segment_crc="segment_crc") from None
         self._finish("sealed")

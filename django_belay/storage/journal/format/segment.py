@@ -63,6 +63,17 @@ class SegmentHeader:
     first_sequence: int
     store_id: bytes
 
+    def make_footer(self, count: int, crc: int) -> SegmentFooter:
+        """Return the footer that seals this segment after ``count`` records."""
+        return SegmentFooter(
+            segment_id=self.segment_id,
+            first_sequence=self.first_sequence,
+            last_sequence=self.first_sequence + count - 1,
+            record_count=count,
+            store_id=self.store_id,
+            segment_crc=crc,
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SegmentFooter:
