@@ -210,7 +210,10 @@ class GroupCommit:
             # After a failure, wake all waiters so that each raises its own error.
             done = [item for item in waiting if failure is not None or item.sequence <= last_sequence]
             self._waiters = [item for item in waiting if failure is None and item.sequence > last_sequence]
-            _link(done)
+            # Each waiter wakes the next. Waking all at once causes GIL contention that adds about 50% to the
+            # cost of appending a record.
+            for waiter, next_waiter in pairwise(done):
+                waiter.next_waiter = next_waiter
             next_leader = self._choose_leader()
             callbacks = self._callbacks
         _wake(next_leader)
@@ -256,15 +259,6 @@ class _Waiter:
         self.next_waiter: _Waiter | None = None
         self.gate = threading.Lock()
         self.gate.acquire()
-
-
-def _link(waiters: list[_Waiter]) -> None:
-    """Chain the waiters so that each wakes the next.
-
-    Waking all at once causes GIL contention that adds about 50% to the cost of appending a record.
-    """
-    for waiter, next_waiter in pairwise(waiters):
-        waiter.next_waiter = next_waiter
 
 
 def _wake(waiter: _Waiter | None) -> None:

@@ -11,9 +11,9 @@ from functools import partial
 from typing import Final
 
 from django_belay.storage.journal.format.errors import journal_error
-from django_belay.storage.journal.format.manifest import Retention, encode_manifest, make_initial_manifest
+from django_belay.storage.journal.format.manifest import Manifest, Retention, encode_manifest
 from django_belay.storage.journal.format.metadata import Current, encode_current, encode_marker
-from django_belay.storage.journal.format.segment import SegmentHeader, encode_header, segment_name
+from django_belay.storage.journal.format.segment import segment_name
 
 from . import disk, layout
 from .disk import Directory
@@ -50,9 +50,12 @@ def create_store(
     path = os.path.abspath(path)
     store_id = store_id or layout.generate_id()
     epoch_id = epoch_id or layout.generate_id()
-    manifest = encode_manifest(
-        make_initial_manifest(store_id=store_id, epoch_id=epoch_id, captured_at=now_ms, retention=retention)
-    )
+    manifest = Manifest(
+        base_segments=(), captured_at=now_ms, epoch_id=epoch_id, source_epoch_id=None,
+        source_frontier=0, source_segments=(), store_id=store_id, tail_first_sequence=1,
+        tail_segment_id=1, terminal_retention=retention.rounded,
+    )  # fmt: skip
+    write = partial(_write_empty_generation, encode_manifest(manifest), manifest.encode_tail_header())
     check_store_path(path, durability, validated=validated_filesystem)
     with (
         disk.wrap_os_errors(path),
@@ -65,7 +68,6 @@ def create_store(
         ownership.check_noreplace()
         write_marker(root, store_id, "init.marker")
         disk.fsync_dir(root, "init.marker.fsync_dir")
-        write = partial(_write_empty_generation, manifest, store_id)
         current = add_first_generation(root, store_id, epoch_id, write, "init.generation")
         publish_current(root, current, point="init.current", replacing=False)
         recover(ownership).close()
@@ -97,7 +99,7 @@ def add_first_generation(
     return Current(store_id=store_id, epoch_id=epoch_id, manifest_sha256=digest)
 
 
-def _write_empty_generation(manifest: bytes, store_id: bytes, epochs: Directory, name: str) -> bytes:
+def _write_empty_generation(manifest: bytes, header: bytes, epochs: Directory, name: str) -> bytes:
     point = "init.generation"
     with closing(disk.mkdir(epochs, name, f"{point}.mkdir")) as candidate:
         disk.fsync_dir(epochs, f"{point}.epochs.fsync_dir")
@@ -105,7 +107,6 @@ def _write_empty_generation(manifest: bytes, store_id: bytes, epochs: Directory,
             disk.fsync_dir(candidate, f"{point}.fsync_dir")
             disk.write_new(candidate, layout.MANIFEST, manifest, f"{point}.manifest")
             disk.fsync_dir(candidate, f"{point}.manifest.fsync_dir")
-            header = encode_header(SegmentHeader(segment_id=1, first_sequence=1, store_id=store_id))
             disk.write_new(segments, segment_name(1), header, f"{point}.segment")
             disk.fsync_dir(segments, f"{point}.segment.fsync_dir")
             layout.check_epoch(candidate)

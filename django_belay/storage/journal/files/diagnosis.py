@@ -92,21 +92,14 @@ def _diagnose_path(path: str) -> _Diagnosis | None:
 
 def _diagnose_permissions(path: str) -> _Diagnosis | None:
     """Describe the first component of ``path`` that the current user cannot access, if any."""
-    current = "/"
-    for name in filter(None, path.split("/")):
-        parent, current = current, os.path.join(current, name)
-        try:
-            os.lstat(current)
-        except PermissionError:
-            return _describe_denied(parent)
-        except OSError:
-            return None
+    reached = "/"
     try:
-        os.close(os.open(current, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC))
-    except PermissionError:
-        return _describe_denied(current)
-    except OSError:
-        return None
+        for name in filter(None, path.split("/")):
+            os.lstat(os.path.join(reached, name))
+            reached = os.path.join(reached, name)
+        os.close(os.open(reached, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC))
+    except OSError as error:
+        return _describe_denied(reached) if isinstance(error, PermissionError) else None
     return None
 
 

@@ -41,7 +41,6 @@ class Generation:
     current: Current
     current_bytes: bytes
     manifest: Manifest
-    manifest_bytes: bytes
     epochs: Directory
     epoch: Directory
     segments: Directory
@@ -68,7 +67,7 @@ def open_generation(root: Directory) -> Generation:
 
         epochs = open_directory(layout.EPOCHS, root)
         epoch = open_directory(layout.epoch_name(current.epoch_id), epochs)
-        manifest, manifest_bytes = _read_manifest(epoch, current)
+        manifest = _read_manifest(epoch, current)
         segments = open_directory(layout.SEGMENTS, epoch)
         on_error.pop_all()
     return Generation(
@@ -76,7 +75,6 @@ def open_generation(root: Directory) -> Generation:
         current=current,
         current_bytes=current_bytes,
         manifest=manifest,
-        manifest_bytes=manifest_bytes,
         epochs=epochs,
         epoch=epoch,
         segments=segments,
@@ -119,7 +117,7 @@ def read_metadata(directory: Directory, name: str) -> bytes:
         return data
 
 
-def _read_manifest(epoch: Directory, current: Current) -> tuple[Manifest, bytes]:
+def _read_manifest(epoch: Directory, current: Current) -> Manifest:
     with disk.wrap_os_errors(epoch.child(layout.MANIFEST)):
         try:
             layout.check_epoch(epoch)
@@ -134,7 +132,7 @@ def _read_manifest(epoch: Directory, current: Current) -> tuple[Manifest, bytes]
         _check_id("epoch_mismatch", current.epoch_id, manifest.epoch_id)
         if hashlib.sha256(data).digest() != current.manifest_sha256:
             raise journal_error("physical_corruption", "manifest_digest")
-    return manifest, data
+    return manifest
 
 
 def _check_id(code: str, expected: bytes, actual: bytes) -> None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Self
 
 from django_belay.exceptions import JournalError, JournalLocked
-from django_belay.storage.journal.format.errors import journal_error, with_location
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.extension import Frame
 from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.payloads import Payload, encode_payload
@@ -385,7 +385,11 @@ def activate(ownership: Ownership, recovered: RecoveredStore, options: JournalOp
         writer.close()
         cause = disk.io_error(error, ownership.root.path) if isinstance(error, OSError) else error
         if isinstance(cause, JournalError):
-            raise _activation_error(cause) from error
+            # Writing has begun, which means that the process must restart.
+            raise journal_error(
+                "uncertain_activation", cause.refusal, *cause.details,
+                path=cause.path, offset=cause.offset, last_good_sequence=cause.last_good_sequence,
+            ) from error  # fmt: skip
         raise
     return journal
 
@@ -398,14 +402,6 @@ def _check_can_activate(recovered: RecoveredStore, options: JournalOptions) -> N
         raise journal_error("ownership_unavailable", "caller_lost", path=path)
     if time.monotonic() - recovered.recovered_at > options.activation_window_s:
         raise journal_error("resource_limit", "activation_window_expired", path=path)
-
-
-def _activation_error(error: JournalError) -> JournalError:
-    """Mark an error as raised after writing began, which means that the process must restart."""
-    wrapped = journal_error("uncertain_activation", error.refusal, *error.details)
-    return with_location(
-        wrapped, path=error.path, offset=error.offset, last_good_sequence=error.last_good_sequence
-    )
 
 
 def _prepare_files(ownership: Ownership, recovered: RecoveredStore) -> None:

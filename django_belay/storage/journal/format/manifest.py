@@ -106,17 +106,6 @@ class Manifest:
 _REQUIRED: Final = frozenset(Manifest.__annotations__) - {_FRONTIER}
 
 
-def make_initial_manifest(
-    *, store_id: bytes, epoch_id: bytes, captured_at: int, retention: Retention
-) -> Manifest:
-    """Return the manifest for a new, empty store."""
-    return Manifest(
-        base_segments=(), captured_at=captured_at, epoch_id=epoch_id, source_epoch_id=None,
-        source_frontier=0, source_segments=(), store_id=store_id, tail_first_sequence=1,
-        tail_segment_id=1, terminal_retention=retention.rounded,
-    )  # fmt: skip
-
-
 def encode_manifest(manifest: Manifest) -> bytes:
     retention = manifest.terminal_retention
     value: dict[str, Value] = {
