@@ -217,8 +217,8 @@ def decode_event_v2(
     if type(value) is not dict or value.keys() != _KEYS[event_class]:
         raise journal_error("invalid_payload", "invalid_event", event_type)
     arguments: dict[str, Any] = dict(value)
-    if "definition" in arguments:
-        arguments["definition"] = parse_schedule_definition(value["definition"])
+    if type(definition := arguments.get("definition")) is dict and definition.keys() == _DEFINITION_KEYS:
+        arguments["definition"] = ScheduleDefinition(**definition)  # check_event_v2() validates it.
     if "active_job_ids" in arguments:
         members = value["active_job_ids"]
         arguments["active_job_ids"] = tuple(members) if type(members) is list else None
@@ -251,21 +251,8 @@ def encode_event_v2(event: EventV2, limits: ValueLimits = READ_LIMITS) -> bytes:
             return payload
     value: dict[str, Value] = {key: getattr(event, key) for key in _KEYS[type(event)]}
     if "definition" in value:
-        value["definition"] = serialize_schedule_definition(event.definition)  # type: ignore[union-attr]
+        value["definition"] = {key: getattr(value["definition"], key) for key in _DEFINITION_KEYS}
     return encode_value(value, limits)
-
-
-def serialize_schedule_definition(definition: ScheduleDefinition) -> Value:
-    """Convert a schedule definition to its stored form."""
-    return {key: getattr(definition, key) for key in _DEFINITION_KEYS}
-
-
-def parse_schedule_definition(value: Value) -> ScheduleDefinition | None:
-    """Convert a decoded value to a schedule definition, or return None if it is invalid."""
-    if type(value) is not dict or value.keys() != _DEFINITION_KEYS:
-        return None
-    definition = ScheduleDefinition(**value)  # type: ignore[arg-type]  # checked on the next line
-    return definition if is_schedule_definition(definition) else None
 
 
 def is_schedule_definition(definition: object) -> bool:

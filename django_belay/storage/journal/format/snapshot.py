@@ -99,9 +99,12 @@ def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> Job:
         if execution == 0:
             raise journal_error("invalid_payload", "execution_token", 0)
     if size <= limits.nodes and size <= limits.binary_bytes and limits.depth >= 64:
-        job = _match(payload, start, job_id, revision, cycle, execution)
-        if job is not None:
+        if execution is None and (job := _match_completed(payload, start, job_id, revision, cycle)):
             return job
+        try:
+            return _match_fields(payload, start, job_id, revision, cycle, execution)
+        except _NoMatch:
+            pass
     value = decode_value(payload[start:], limits)
     if type(value) is not dict or value.keys() != KEYS:
         raise journal_error("invalid_payload", "snapshot_keys")
@@ -270,30 +273,6 @@ class _NoMatch(Exception):
     """Raised when a payload does not match the fast path and needs the full decoder."""
 
 
-def _match(
-    payload: bytes, start: int, job_id: bytes, revision: int, cycle: int, execution: int | None
-) -> Job | None:
-    """Decode and validate a job on the fast path, or return None if the full decoder is needed."""
-    if execution is None and (job := _match_completed(payload, start, job_id, revision, cycle)):
-        return job
-    try:
-        fields, definition, diagnostic, state = _match_fields(payload, start)
-    except _NoMatch:
-        return None
-    attempt, attempted, order, completed, eligible, inserted, next_attempt, terminal = fields
-    if attempt is None or inserted is None:
-        return None
-    job = Job(
-        job_id, revision, cycle, execution, state, attempt, next_attempt, definition, diagnostic, eligible,
-        inserted, attempted, completed, terminal, order,
-    )  # fmt: skip
-    check_job(job)
-    return job
-
-
-_Fields: TypeAlias = tuple[tuple[int | None, ...], JobDefinition, int | None, JobState]
-
-
 def _match_completed(payload: bytes, start: int, job_id: bytes, revision: int, cycle: int) -> Job | None:
     """Decode the most common snapshot, a job that succeeded on its first attempt, or return None."""
     head = _COMPLETED_HEAD.match(payload, start)
@@ -314,7 +293,10 @@ def _match_completed(payload: bytes, start: int, job_id: bytes, revision: int, c
     )  # fmt: skip
 
 
-def _match_fields(payload: bytes, start: int) -> _Fields:
+def _match_fields(
+    payload: bytes, start: int, job_id: bytes, revision: int, cycle: int, execution: int | None
+) -> Job:
+    """Decode and validate a job on the fast path. Raise ``_NoMatch`` if the full decoder is needed."""
     attempt, offset = _match_number(payload, start, _K_ATTEMPT[:-1])
     attempted, offset = _match_number(payload, offset, _K_ATTEMPTED)
     order, offset = _match_number(payload, offset, _K_ORDER)
@@ -333,10 +315,14 @@ def _match_fields(payload: bytes, start: int) -> _Fields:
     next_attempt, offset = _match_number(payload, offset, _K_NEXT)
     state, offset = _match_state(payload, offset)
     terminal, offset = _match_number(payload, offset, _K_TERMINAL)
-    if offset != len(payload):
+    if offset != len(payload) or attempt is None or inserted is None:
         raise _NoMatch
-    numbers = (attempt, attempted, order, completed, eligible, inserted, next_attempt, terminal)
-    return numbers, definition, diagnostic, state
+    job = Job(
+        job_id, revision, cycle, execution, state, attempt, next_attempt, definition, diagnostic, eligible,
+        inserted, attempted, completed, terminal, order,
+    )  # fmt: skip
+    check_job(job)
+    return job
 
 
 def _match_number(payload: bytes, pos: int, key: bytes) -> tuple[int | None, int]:
@@ -356,8 +342,6 @@ def _match_number(payload: bytes, pos: int, key: bytes) -> tuple[int | None, int
 
 def _match_diagnostic(payload: bytes, pos: int) -> tuple[int | None, int]:
     offset = pos + len(_K_DIAGNOSTIC)
-    if not payload.startswith(_K_DIAGNOSTIC, pos):
-        raise _NoMatch
     size = 1 if payload[offset : offset + 1] == b"\x00" else 44
     body = payload[offset : offset + size]
     if body not in _DIAGNOSTICS:
