@@ -13,7 +13,6 @@ from importlib.resources import files
 from typing import Any, Final, TypeAlias
 
 import psycopg
-from psycopg.pq import TransactionStatus
 
 from django_belay.contract.admission import Partition
 from django_belay.exceptions import ContractTooNew, SchemaError, SchemaMissing, SchemaTooOld, Unavailable
@@ -21,7 +20,12 @@ from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.partition import index_name, index_script
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.session import Session
-from django_belay.storage.postgres.timeouts import execute_through_pooler, find_timeouts, without_timeouts
+from django_belay.storage.postgres.timeouts import (
+    execute_through_pooler,
+    find_timeouts,
+    is_in_transaction,
+    without_timeouts,
+)
 
 CONTRACT_MAJOR: Final = 1
 MINIMUM_VERSION: Final = 3
@@ -187,26 +191,20 @@ LOCAL_TABLES: Final = (
 
 
 def _pending_index(connection: Connection, name: str, text: str, note: str = "") -> list[Step]:
-    if not _exists(connection, name):
-        return [Step(title=f"own index {name}{note}", script=text, index=name)]
-    (is_valid,) = _fetch_one(
-        connection,
-        "SELECT i.indisvalid FROM pg_catalog.pg_index AS i WHERE i.indexrelid = to_regclass(%(name)s::text)",
-        name=name,
+    query = (
+        "SELECT (SELECT indisvalid FROM pg_catalog.pg_index WHERE indexrelid = to_regclass(%(name)s::text))"
     )
+    (is_valid,) = _fetch_one(connection, query, name=name)
+    if is_valid is None:
+        return [Step(title=f"own index {name}{note}", script=text, index=name)]
     if is_valid:
         return []
     return [Step(title=f"own index {name}{note} (invalid: again)", script=text, index=name, is_invalid=True)]
 
 
 def _has_options(connection: Connection, table: str, text: str) -> bool:
-    if not _exists(connection, table):
-        return False
-    (options,) = _fetch_one(
-        connection,
-        "SELECT c.reloptions FROM pg_catalog.pg_class AS c WHERE c.oid = to_regclass(%(name)s::text)",
-        name=table,
-    )
+    query = "SELECT (SELECT reloptions FROM pg_catalog.pg_class WHERE oid = to_regclass(%(name)s::text))"
+    (options,) = _fetch_one(connection, query, name=table)
     inside = text[text.index("(", text.index("SET")) + 1 : text.rindex(")")]
     wanted = {"".join(option.split()) for option in inside.split(",")}
     return wanted <= set(options or ())
@@ -217,7 +215,7 @@ def _apply(connection: Connection, step: Step, source: ConnectionSource) -> None
         _build_concurrently(connection, step, source)
         return
     with (
-        nullcontext() if _in_transaction(connection) else connection.transaction(),
+        nullcontext() if is_in_transaction(connection) else connection.transaction(),
         without_timeouts(connection),
     ):
         if step.is_invalid:
@@ -229,7 +227,7 @@ def _needs_concurrent_build(connection: Connection, step: Step) -> bool:
     """Return whether a plain build would block writers, because it reads rows or first drops an index."""
     table = _INDEX_TABLE.search(step.script)[1]  # type: ignore[index]
     (has_rows,) = _fetch_one(connection, f"SELECT EXISTS (SELECT FROM {table})")  # noqa: S608 - a packaged name
-    if not _in_transaction(connection):
+    if not is_in_transaction(connection):
         return bool(has_rows) or step.is_invalid
     if has_rows:
         raise SchemaError(
@@ -270,7 +268,7 @@ def _migration_lock(connection: Connection, source: ConnectionSource) -> Iterato
     Poll for the lock instead of blocking. A blocked statement holds a snapshot and a concurrent index build
     waits for all snapshots, so the two would deadlock.
     """
-    if _in_transaction(connection):
+    if is_in_transaction(connection):
         with without_timeouts(connection):
             _fetch_one(
                 connection,
@@ -318,10 +316,6 @@ def _wait_for_lock(connection: Connection, function: str) -> None:
             )
         connection.rollback()  # Behind a pooler, the running migration may need this server connection.
         time.sleep(LOCK_POLL_S)
-
-
-def _in_transaction(connection: Connection) -> bool:
-    return not connection.autocommit or connection.info.transaction_status != TransactionStatus.IDLE
 
 
 def _exists(connection: Connection, relation: str) -> bool:

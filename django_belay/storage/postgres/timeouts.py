@@ -14,10 +14,14 @@ from django_belay.storage.postgres.connect import ConnectionSource, connect
 Connection: TypeAlias = psycopg.Connection[Any]
 
 
+def is_in_transaction(connection: Connection) -> bool:
+    return not connection.autocommit or connection.info.transaction_status != TransactionStatus.IDLE
+
+
 @contextmanager
 def without_timeouts(connection: Connection) -> Iterator[None]:
     """Turn the timeouts off in a block. Behind a pooler, the block must be inside a transaction."""
-    is_local = connection.info.transaction_status != TransactionStatus.IDLE or not connection.autocommit
+    is_local = is_in_transaction(connection)
     timeouts = find_timeouts(connection)
     _set(connection, dict.fromkeys(timeouts, "0"), is_local=is_local)
     try:
