@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
@@ -90,7 +91,7 @@ def _delete(
     while pending and failures < MAX_DELETE_FAILURES:
         batch = pending.pop()
         try:
-            deleted += _delete_batch(session, batch, state, before=before)
+            deleted += atomically(session, partial(_delete_batch, ids=batch, state=state, before=before))
         except Unavailable:
             raise
         except StorageError as error:
@@ -102,16 +103,12 @@ def _delete(
     return deleted, [job_id for batch in reversed(pending) for job_id in batch]
 
 
-def _delete_batch(session: Session, ids: Sequence[int], state: State, *, before: datetime) -> int:
+def _delete_batch(transaction: Transaction, ids: Sequence[int], state: State, before: datetime) -> int:
     """Lock and delete the jobs that are still prunable, and return the number deleted."""
-
-    def lock_and_delete(transaction: Transaction) -> int:
-        locked = transaction.run("lock_prunable", {"ids": ids, "state": state, "before": before})
-        if locked:
-            transaction.run("delete_jobs", {"ids": [job_id for (job_id,) in locked]})
-        return len(locked)
-
-    return atomically(session, lock_and_delete)
+    locked = transaction.run("lock_prunable", {"ids": ids, "state": state, "before": before})
+    if locked:
+        transaction.run("delete_jobs", {"ids": [job_id for (job_id,) in locked]})
+    return len(locked)
 
 
 def _is_window_closed(window_key: str | None, inserted_at: datetime, now: datetime) -> bool:

@@ -25,15 +25,16 @@ class RuntimeMixin(DebounceMixin):
 
         Row counts are estimates. ``vacuumed_s`` is the time since the last vacuum, or ``None`` if none ran.
         """
-        [(rows, dead_rows, vacuumed_s, transaction_s, pid, application)] = self.session.run("server_stats")
-        return {
-            "rows": rows,
-            "dead_rows": dead_rows,
-            "vacuumed_s": vacuumed_s,
-            "transaction_s": transaction_s,
-            "transaction_pid": pid,
-            "transaction_application": application,
-        }
+        [row] = self.session.run("server_stats")
+        names = (
+            "rows",
+            "dead_rows",
+            "vacuumed_s",
+            "transaction_s",
+            "transaction_pid",
+            "transaction_application",
+        )
+        return dict(zip(names, row, strict=True))
 
     def put_queue(self, name: str, opts: JSON, *, now: datetime) -> None:
         self.session.run("put_queue", {"name": name, "opts": json_text(opts), "now": now})

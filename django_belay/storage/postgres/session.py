@@ -121,13 +121,8 @@ def run_with_retries(session: Session, operation: Callable[[], T], *, retry_lock
             timed_out = not retry_lock_timeout and isinstance(error.__cause__, pg.LockNotAvailable)
             if session.is_joined() or timed_out or attempt == MAX_TRIES:
                 raise
-            session.pause(_contention_delay(attempt))
+            session.pause(random.uniform(0, 0.01 * 2**attempt))  # noqa: S311 - exponential backoff with jitter
     raise AssertionError("unreachable")
-
-
-def _contention_delay(attempt: int) -> float:
-    """Return the retry delay in seconds, using exponential backoff with jitter."""
-    return random.uniform(0, 0.01 * 2**attempt)  # noqa: S311 - jitter, not a secret
 
 
 _UNAVAILABLE = (

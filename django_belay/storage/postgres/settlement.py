@@ -64,11 +64,11 @@ def plan_settlement(
     """
     written = _get_new_states(rows, changes)
     reheld = [job_id for job_id, state in written.items() if state == "held"]
-    read_in_full = {_get_workflow_id(rows[job_id]) for job_id in reheld} | set(workflows)
+    read_in_full = {str(rows[job_id].workflow_id) for job_id in reheld} | set(workflows)
     finished = {pk: state for pk, state in written.items() if rows[pk].workflow_id not in read_in_full}
     loaded = _read_affected(transaction, finished, written, read_ahead)
     if loaded is None:
-        read_in_full |= {_get_workflow_id(rows[job_id]) for job_id in finished}
+        read_in_full |= {str(rows[job_id].workflow_id) for job_id in finished}
         loaded = _MemberSet()
     if read_in_full:
         loaded.add(_read_members(transaction.run, sorted(read_in_full), reheld))
@@ -112,11 +112,6 @@ def _get_new_states(rows: Mapping[int, JobRow], changes: Mapping[int, Changes]) 
         for job_id, change in changes.items()
         if rows[job_id].workflow_id is not None and (is_terminal(change.state) or change.state == "held")
     }
-
-
-def _get_workflow_id(row: JobRow) -> str:
-    assert row.workflow_id is not None
-    return row.workflow_id
 
 
 # If more members than this finish at once, as when a workflow is cancelled, read the whole workflow.
