@@ -164,25 +164,15 @@ def get_names(
     return list(dict.fromkeys(names))
 
 
-def _get_filter(label: str, texts: str | Sequence[str] | None, field: str) -> list[str]:
+def get_filter(field: str, texts: str | Sequence[str] | None) -> list[str]:
     """Return the names in a filter. A blank value is kept, because dropping it would select every job."""
     names: list[str] = []
     for text in [texts] if isinstance(texts, str) else texts or ():
         if parsing.clean(text.replace(",", "")):
-            names += get_names(label, text, lambda name: _has_jobs(**{field: name}))
+            names += get_names(f"--{field}", text, lambda name: _has_jobs(**{field: name}))
         else:
             names.append(text)
     return list(dict.fromkeys(names))
-
-
-def get_queues(texts: str | Sequence[str] | None) -> list[str]:
-    """Return the queues in a ``--queue`` filter."""
-    return _get_filter("--queue", texts, "queue")
-
-
-def get_kinds(texts: str | Sequence[str] | None) -> list[str]:
-    """Return the job kinds in a ``--kind`` filter."""
-    return _get_filter("--kind", texts, "kind")
 
 
 def get_target_queue(err: OutputWrapper, label: str, text: str | None) -> str | None:

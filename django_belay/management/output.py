@@ -7,12 +7,12 @@ import dataclasses
 import json
 import os
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
@@ -26,10 +26,19 @@ from django_belay.exceptions import BelayError
 from django_belay.management.arguments import ParsingCommand
 from django_belay.utils.printable import printable as one_line
 
-ResultT = TypeVar("ResultT")
+ResultT = TypeVar("ResultT", bound="Result")
 
 #: The exit status that a shell reports for a process killed by SIGPIPE.
 EXIT_BROKEN_PIPE: Final = 141
+
+
+class Result(Protocol):
+    """The result of an action on one item."""
+
+    @property
+    def status(self) -> str: ...
+    def as_json(self) -> dict[str, Any]: ...
+    def as_text(self, action: str) -> str: ...
 
 
 class PrintingCommand(ParsingCommand):
@@ -80,6 +89,34 @@ class PrintingCommand(ParsingCommand):
                 self.stdout.write(dump(as_json(item)))
         else:
             write_table(self.stdout, columns, [row(item) for item in items])
+
+    def write_results(self, name: str, results: Iterator[ResultT], action: str) -> list[ResultT]:
+        """Write the result of an action for each item as it arrives, followed by the totals.
+
+        Results obtained before an interruption are still written.
+        """
+        written: list[ResultT] = []
+        try:
+            for result in results:
+                written.append(result)
+                if self.format == "jsonl":
+                    self.stdout.write(dump(result.as_json()))
+                elif self.format == "text":
+                    self.stdout.write(result.as_text(action))
+        except BrokenPipeError:
+            if written[-1].status != "would be done":
+                deque(results, maxlen=0)  # Finish the changes even though the output is closed.
+            raise
+        finally:
+            statuses = Counter(result.status for result in written)
+            done, skipped = len(written) - statuses["skipped"], statuses["skipped"]
+            if self.format == "json":
+                entries = [result.as_json() for result in written]
+                self.stdout.write(dump({name: entries, "done": done, "skipped": skipped}))
+            elif self.format == "text":
+                status = "would be done" if statuses["would be done"] else "done"
+                self.stdout.write(f"{done} {status}, {skipped} skipped")
+        return written
 
 
 @contextmanager
@@ -152,42 +189,6 @@ def printable(value: Any) -> str:
     else:
         text = value if isinstance(value, str) else dump(value)
     return one_line(text)
-
-
-def write_results(
-    out: OutputWrapper,
-    output_format: str,
-    name: str,
-    results: Iterator[ResultT],
-    *,
-    as_json: Callable[[ResultT], dict[str, Any]],
-    as_text: Callable[[ResultT], str],
-) -> list[ResultT]:
-    """Write the result of an action for each item as it arrives, followed by the totals.
-
-    Results obtained before an interruption are still written. The JSON key ``what`` holds a result's status.
-    """
-    written: list[ResultT] = []
-    try:
-        for result in results:
-            written.append(result)
-            if output_format == "jsonl":
-                out.write(dump(as_json(result)))
-            elif output_format == "text":
-                out.write(as_text(result))
-    except BrokenPipeError:
-        if as_json(written[-1])["what"] != "would be done":
-            deque(results, maxlen=0)  # Finish the changes even though the output is closed.
-        raise
-    finally:
-        entries = [as_json(result) for result in written]
-        skipped = sum(entry["what"] == "skipped" for entry in entries)
-        if output_format == "json":
-            out.write(dump({name: entries, "done": len(entries) - skipped, "skipped": skipped}))
-        elif output_format == "text":
-            status = "would be done" if any(entry["what"] == "would be done" for entry in entries) else "done"
-            out.write(f"{len(entries) - skipped} {status}, {skipped} skipped")
-    return written
 
 
 def write_table(out: OutputWrapper, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:

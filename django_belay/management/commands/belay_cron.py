@@ -98,14 +98,8 @@ class Command(output.PrintingCommand):
 
     def _change(self, options: dict[str, Any], change: Change, *, skip: Skip) -> None:
         names = arguments.get_names("NAME", options["names"], _exists)
-        results = output.write_results(
-            self.stdout,
-            options["format"],
-            "schedules",
-            (_apply_change(name, change, skip, dry_run=options["dry_run"]) for name in names),
-            as_json=_Result.as_json,
-            as_text=lambda result: result.as_text(options["action"]),
-        )
+        changes = (_apply_change(name, change, skip, dry_run=options["dry_run"]) for name in names)
+        results = self.write_results("schedules", changes, options["action"])
         failed = [result for result in results if result.has_failed]
         if failed:
             raise CommandError(

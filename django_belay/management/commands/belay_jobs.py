@@ -149,14 +149,10 @@ class Command(PrintingCommand):
         if not options["ids"] and not any(filters):
             raise CommandError("Specify job IDs, or filters such as --state failed --kind shop.send_receipt.")
         action = _build_action(self.stderr, options)
-        written = output.write_results(
-            self.stdout,
-            self.format,
-            "jobs",
-            _change_by_id(action, options) if options["ids"] else _change_by_filter(action, options, filters),
-            as_json=_Result.as_json,
-            as_text=lambda result: result.as_text(options["action"]),
+        results = (
+            _change_by_id(action, options) if options["ids"] else _change_by_filter(action, options, filters)
         )
+        written = self.write_results("jobs", results, options["action"])
         if isinstance(action, Retry):
             self._warn_about_dependents([result.id for result in written if result.status == "done"])
         missing = [result.id for result in written if result.state is None]
@@ -321,7 +317,8 @@ def _add_filters(parser: CommandParser) -> None:
 
 def _get_filters(err: OutputWrapper, options: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the arguments of ``client.list_jobs()`` and search terms for each of some disjoint groups of jobs."""
-    queues, kinds = arguments.get_queues(options["queue"]), arguments.get_kinds(options["kind"])
+    queues = arguments.get_filter("queue", options["queue"])
+    kinds = arguments.get_filter("kind", options["kind"])
     arguments.warn_unknown_queues(err, queues)
     for kind in kinds:
         if kind not in registry and not client.list_jobs(kind=kind, limit=1):

@@ -7,7 +7,6 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import client, conf
-from django_belay.contract.job import Signal
 from django_belay.deferred import Deferred
 from django_belay.management import arguments, output
 from django_belay.parsing import parse_id, parse_name
@@ -53,7 +52,7 @@ class Command(output.PrintingCommand):
         self.write_items(
             "signals",
             client.signals(target),
-            as_json=_as_json,
+            as_json=lambda signal: signal,
             columns=COLUMNS,
             row=lambda signal: (signal.name, signal.inserted_at, output.dump(signal.payload)),
         )
@@ -103,7 +102,3 @@ def _parse_target(text: str) -> int | str:
     if re.fullmatch(r"[0-9]+(\s*,\s*[0-9]+)+", target):
         arguments.warn_ambiguous(f"TARGET takes one job ID. Using {target!r} as the name of a scope.")
     return target
-
-
-def _as_json(signal: Signal) -> dict[str, Any]:
-    return {name: getattr(signal, name) for name in ("scope", "name", "payload", "inserted_at")}

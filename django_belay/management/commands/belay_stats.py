@@ -37,7 +37,7 @@ class Command(output.PrintingCommand):
         output.add_format(parser)
 
     def run(self, options: dict[str, Any]) -> None:
-        names = arguments.get_queues(options["queue"])
+        names = arguments.get_filter("queue", options["queue"])
         arguments.warn_unknown_queues(self.stderr, names)
         wait_for_index(0.5)
         metrics, found = examine()
