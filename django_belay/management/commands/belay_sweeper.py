@@ -12,14 +12,12 @@ from django_belay._api.run_signals import signal_hooks
 from django_belay.contrib.sentry import report_worker_errors
 from django_belay.engine.launcher import OrphanReaper
 from django_belay.engine.loop import Loop
-from django_belay.engine.rollups import StoringRecorder
-from django_belay.engine.services import Services
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import sweeper_log
 from django_belay.exceptions import SchemaError, Unavailable
 from django_belay.management import arguments, output
+from django_belay.management.processes.hooks import build_services
 from django_belay.problems.alerts import watch_problems
-from django_belay.registry import registry
 
 
 class Command(output.PrintingCommand):
@@ -50,16 +48,7 @@ class Command(output.PrintingCommand):
         storage = db.storage_for_worker(pool_size=1, application_name="belay-sweeper")
         report_worker_errors()
         hooks = replace(signal_hooks(), thread_ended=connections.close_all if flags["loop"] else None)
-        sweeper = Sweeper(
-            Services(
-                storage=storage,
-                clock=conf.clock(),
-                registry=registry,
-                options=options,
-                hooks=hooks,
-                rollups=StoringRecorder(db.rollup_store(storage), conf.clock()),
-            )
-        )
+        sweeper = Sweeper(build_services(storage, options, hooks))
         try:
             if flags["loop"]:
                 with watch_problems(storage):

@@ -17,12 +17,10 @@ from django_belay.contrib import sentry
 from django_belay.engine.launcher import set_up_service_process, spawn
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
-from django_belay.engine.rollups import StoringRecorder
-from django_belay.engine.services import Services
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.management import arguments
 from django_belay.management.output import command_errors
-from django_belay.management.processes.hooks import supervisor_hooks
+from django_belay.management.processes.hooks import build_services, supervisor_hooks
 from django_belay.management.processes.worker import Overrides
 from django_belay.management.reloader import MANAGE, Reloader, Service
 from django_belay.management.worker_logging import configure_logging
@@ -182,14 +180,8 @@ def supervise(overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[s
     sentry.report_worker_errors()
     options = overrides.apply(conf.worker_options())
     with db.storage_for_supervisor() as storage, watch_problems(storage):
-        services = Services(
-            storage=storage,
-            clock=conf.clock(),
-            registry=registry,
-            options=options,
-            hooks=supervisor_hooks(),
-            rollups=StoringRecorder(db.rollup_store(storage), conf.clock()),
-            queues=QueueTable(options, reports=True),
+        services = build_services(
+            storage, options, supervisor_hooks(), queues=QueueTable(options, reports=True)
         )
         arguments = ("-m", "django_belay.management.processes.worker", overrides.dumps())
         scheduler = schedules.make_scheduler(storage, clock=services.clock, fires_hosted=False)

@@ -14,12 +14,18 @@ from typing import Any
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import connections
 
+from django_belay import conf, db
 from django_belay._api.run_signals import signal_hooks
 from django_belay._compat.cpython import watch_thread_state
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
 from django_belay.engine.durable.concurrency.blocking import call_for_future
+from django_belay.engine.options import WorkerOptions
+from django_belay.engine.rollups import StoringRecorder
+from django_belay.engine.services import Services
 from django_belay.engine.telemetry import Hooks, worker_log
+from django_belay.registry import registry
+from django_belay.storage.base import Storage
 
 MAX_IDLE_THREADS = 100
 # Starting a thread costs about as much as a query.
@@ -39,6 +45,21 @@ def worker_hooks(job_connections: JobConnections) -> Hooks:
         after_job=job_connections.after_job,
         around_async=partial(OwnSyncThread, job_connections),
         around_process=job_connections.reserve_for_process,
+    )
+
+
+def build_services(storage: Storage, options: WorkerOptions, hooks: Hooks, **extra: Any) -> Services:
+    """Return the services of a process that records roll-ups."""
+    clock = conf.clock()
+    rollups = StoringRecorder(db.rollup_store(storage), clock)
+    return Services(
+        storage=storage,
+        clock=clock,
+        registry=registry,
+        options=options,
+        hooks=hooks,
+        rollups=rollups,
+        **extra,
     )
 
 

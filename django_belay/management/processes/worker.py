@@ -108,27 +108,16 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay import conf, db
     from django_belay.db.job_connections import JobConnections
     from django_belay.engine.launcher import reset_signals_in_forks, spawn
-    from django_belay.engine.rollups import StoringRecorder
-    from django_belay.engine.services import Services
     from django_belay.engine.worker.process import WorkerProcess, new_incarnation
-    from django_belay.management.processes.hooks import worker_hooks
+    from django_belay.management.processes.hooks import build_services, worker_hooks
 
     options = overrides.apply(conf.worker_options())
-    clock = conf.clock()
     job_connections = JobConnections(processes=options.processes, logs_budget=True)
     threading.Thread(target=job_connections.measure_budget, name="belay-budget", daemon=True).start()
     storage = db.storage_for_worker(
         pool_size=min(options.concurrency, MAX_POOL - 3) + 3, application_name="belay-child"
     )
-    services = Services(
-        storage=storage,
-        clock=clock,
-        registry=registry,
-        options=options,
-        hooks=worker_hooks(job_connections),
-        reuses_status=True,
-        rollups=StoringRecorder(db.rollup_store(storage), clock),
-    )
+    services = build_services(storage, options, worker_hooks(job_connections), reuses_status=True)
     isolated = ("-m", "django_belay.management.processes.isolated", overrides.dumps())
     process = WorkerProcess(
         services,
