@@ -2,46 +2,37 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from django_belay.contract.json_value import JsonError, loads
 
 
-def json_contains(document: str | None, path: str, other: str | None) -> bool | None:
+def json_contains(
+    document: str | None, path: str, other: str | None, *, reverse: bool = False
+) -> bool | None:
     """Return whether the value at ``path`` contains ``other``, or ``None`` if the path does not exist.
 
     ``path`` is a JSON array of keys. A numeric string is used as an index into an array.
     """
-    return _compare(document, path, other, reverse=False)
-
-
-def json_contained(document: str | None, path: str, other: str | None) -> bool | None:
-    """Return whether ``other`` contains the value at ``path``."""
-    return _compare(document, path, other, reverse=True)
-
-
-def _compare(document: str | None, path: str, other: str | None, *, reverse: bool) -> bool | None:
     if document is None or other is None:
         return None
     try:
-        exists, value = _find(loads(document.encode()), loads(path.encode()))
-        operand = loads(other.encode())
+        value, keys, operand = (loads(text.encode()) for text in (document, path, other))
     except JsonError:
         return None
-    if not exists:
-        return None
-    return _top_contains(operand, value) if reverse else _top_contains(value, operand)
-
-
-def _find(value: Any, path: list[str]) -> tuple[bool, Any]:
-    for key in path:
+    for key in keys:
         if isinstance(value, dict) and key in value:
             value = value[key]
         elif isinstance(value, list) and _is_array_index(key) and -len(value) <= int(key) < len(value):
             value = value[int(key)]
         else:
-            return False, None
-    return True, value
+            return None
+    return _top_contains(operand, value) if reverse else _top_contains(value, operand)
+
+
+#: Returns whether ``other`` contains the value at ``path``.
+json_contained = partial(json_contains, reverse=True)
 
 
 def _is_array_index(key: str) -> bool:
