@@ -14,7 +14,7 @@ from itertools import accumulate, groupby, islice, pairwise
 from typing import Any, Final, Literal
 
 from django.core import signing
-from django.db.models import F, Q, QuerySet
+from django.db.models import F, Q
 
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.settlement import Member
@@ -200,7 +200,8 @@ def advance(run: ActionRun, action: Action, jobs: JobListQuerySet, log: Log) -> 
         if all(job.pk <= run.cursor or job.pk in run.ahead for job in page):
             if last is None:
                 return False
-            _advance_cursor(run, last)
+            run.cursor = max(run.cursor, last)
+            run.ahead = [pk for pk in run.ahead if pk > run.cursor]
         if time.monotonic() >= deadline:
             return True
     return False
@@ -213,13 +214,9 @@ def _next_page(run: ActionRun, jobs: JobListQuerySet) -> tuple[list[Job], int | 
     """
     result = jobs.scan(IdRange(after=run.cursor, before=run.max_id + 1, ascending=True), PAGE_SIZE)
     ahead = set(run.ahead)
-    rows = _load_jobs(run, Job.objects.filter(pk__in=result.ids)) if result.ids else []
-    return [job for job in rows if job.pk not in ahead], result.ids[-1] if result.has_more else result.end
-
-
-def _load_jobs(run: ActionRun, jobs: QuerySet[Any]) -> list[Job]:
-    """Load the jobs in ID order, excluding those that matched only after the action was requested."""
-    return [job for job in jobs.only(*_FIELDS).order_by("pk") if run.includes(job)]
+    rows = Job.objects.filter(pk__in=result.ids).only(*_FIELDS).order_by("pk")
+    page = [job for job in rows if job.pk not in ahead and run.includes(job)]
+    return page, result.ids[-1] if result.has_more else result.end
 
 
 def _mark_processed(run: ActionRun, page: Sequence[Job], batch: Sequence[Job]) -> None:
@@ -231,11 +228,6 @@ def _mark_processed(run: ActionRun, page: Sequence[Job], batch: Sequence[Job]) -
             break
         run.cursor = job.pk
     run.ahead = sorted(pk for pk in processed if pk > run.cursor)
-
-
-def _advance_cursor(run: ActionRun, job_id: int) -> None:
-    run.cursor = max(run.cursor, job_id)
-    run.ahead = [pk for pk in run.ahead if pk > run.cursor]
 
 
 def _in_order(run: ActionRun, action: Action, jobs: JobListQuerySet, page: Sequence[Job]) -> list[Job]:
@@ -262,23 +254,21 @@ def _in_order(run: ActionRun, action: Action, jobs: JobListQuerySet, page: Seque
 def _read_members(
     run: ActionRun, jobs: JobListQuerySet, workflow_ids: Sequence[str | None], *, limit: int | None
 ) -> list[Job]:
-    if not workflow_ids:
-        return []
     members = jobs.filter_selective(Q(workflow_id__in=workflow_ids)).filter(
         pk__gt=run.cursor, pk__lte=run.max_id
     )
     return list(members.only(*_FIELDS, "wf_name", "wf_deps").order_by("workflow_id", "pk")[:limit])
 
 
-def _order(action: Action, jobs: Iterable[Job]) -> Iterator[int]:
+def _order(action: Action, jobs: Iterable[Any]) -> Iterator[int]:
     for _, members in groupby(jobs, key=lambda job: job.workflow_id):
-        ids = dependencies_first([_member(job) for job in members])
+        ids = dependencies_first(
+            [
+                Member(job_id=job.pk, name=job.wf_name, state=job.state, deps=tuple(job.wf_deps))
+                for job in members
+            ]
+        )
         yield from ids if action.order == "dependencies first" else reversed(ids)
-
-
-def _member(job: Job) -> Member:
-    state: Any = job.state
-    return Member(job_id=job.pk, name=job.wf_name, state=state, deps=tuple(job.wf_deps))
 
 
 def _process_descendants(run: ActionRun, action: Action, log: Log, deadline: float) -> bool:

@@ -384,13 +384,10 @@ def _describe_skipped(skipped: SkippedJobs) -> str:
 
 
 def _log(request: HttpRequest, action: Action, run: ActionRun, at: datetime, done: list[Job]) -> None:
-    log_changes(request, _load_kinds(done), lambda: action.log_message(run.params or {}), at=at)
-
-
-def _load_kinds(jobs: list[Job]) -> list[Job]:
-    """Fill in any missing ``kind``, which the admin log needs for ``str(job)``."""
-    unnamed = [job.pk for job in jobs if not job.kind]
-    kinds = dict(Job.objects.filter(pk__in=unnamed).values_list("pk", "kind")) if unnamed else {}
-    for job in jobs:
+    # The admin log needs each job's kind for str(job).
+    kinds = dict(
+        Job.objects.filter(pk__in=[job.pk for job in done if not job.kind]).values_list("pk", "kind")
+    )
+    for job in done:
         job.kind = job.kind or kinds.get(job.pk, "")
-    return jobs
+    log_changes(request, done, lambda: action.log_message(run.params or {}), at=at)
