@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from graphlib import TopologicalSorter
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Final, Generic, TypeVar
 
 Key = TypeVar("Key", bound=Hashable)
@@ -89,15 +89,22 @@ def arrange(keys: Sequence[Key], edges: Iterable[tuple[Key, Key]]) -> Layout[Key
     )
 
 
-def _back_edges(count: int, edges: Sequence[tuple[int, int]]) -> set[tuple[int, int]]:
-    """Return the edges that close a cycle, using a depth-first search."""
+def _find_neighbors(count: int, edges: Iterable[tuple[int, int]]) -> tuple[list[list[int]], list[list[int]]]:
+    """Return the predecessors and the successors of each node."""
+    predecessors: list[list[int]] = [[] for _ in range(count)]
     successors: list[list[int]] = [[] for _ in range(count)]
-    targets = {b for _, b in edges}
     for a, b in edges:
         successors[a].append(b)
+        predecessors[b].append(a)
+    return predecessors, successors
+
+
+def _back_edges(count: int, edges: Sequence[tuple[int, int]]) -> set[tuple[int, int]]:
+    """Return the edges that close a cycle, using a depth-first search."""
+    predecessors, successors = _find_neighbors(count, edges)
     back_edges = set()
     state = [0] * count  # 0: unvisited, 1: on the current path, 2: finished
-    for start in sorted(range(count), key=lambda node: node in targets):
+    for start in sorted(range(count), key=lambda node: bool(predecessors[node])):
         if state[start]:
             continue
         state[start] = 1
@@ -118,13 +125,9 @@ def _back_edges(count: int, edges: Sequence[tuple[int, int]]) -> set[tuple[int, 
 
 def _columns(count: int, edges: Sequence[tuple[int, int]]) -> list[int]:
     """Assign each node the leftmost possible column, then move root nodes next to their dependents."""
-    successors: list[list[int]] = [[] for _ in range(count)]
-    predecessors: dict[int, list[int]] = {node: [] for node in range(count)}
-    for a, b in edges:
-        successors[a].append(b)
-        predecessors[b].append(a)
+    predecessors, successors = _find_neighbors(count, edges)
     column = [0] * count
-    for node in TopologicalSorter(predecessors).static_order():
+    for node in TopologicalSorter(dict(enumerate(predecessors))).static_order():
         column[node] = max((column[other] + 1 for other in predecessors[node]), default=0)
     for node in range(count):
         if successors[node] and not predecessors[node]:
@@ -144,11 +147,7 @@ class _Grid:
         self.routes: dict[tuple[int, int], list[int]] = {}
         self._nodes = len(columns)
         segments = self._split(edges)
-        self._predecessors: list[list[int]] = [[] for _ in self.column]
-        self._successors: list[list[int]] = [[] for _ in self.column]
-        for a, b in segments:
-            self._successors[a].append(b)
-            self._predecessors[b].append(a)
+        self._predecessors, self._successors = _find_neighbors(len(self.column), segments)
         self._layers: list[list[int]] = [[] for _ in range(max(self.column, default=-1) + 1)]
         for item, layer in enumerate(self.column):
             self._layers[layer].append(item)
@@ -240,11 +239,8 @@ class _Grid:
 
         Overlapping items are merged into a block, which is placed at the mean of their wanted positions.
         """
-        offsets, offset = [], 0.0
-        for before, item in pairwise([None, *layer]):
-            assert item is not None
-            offset += 0.0 if before is None else (self._height(before) + self._height(item)) / 2
-            offsets.append(offset)
+        gaps = ((self._height(above) + self._height(below)) / 2 for above, below in pairwise(layer))
+        offsets = list(accumulate(gaps, initial=0.0)) if layer else []
         blocks: list[tuple[float, int]] = []  # (sum of the wanted top positions, number of items)
         for place, offset in zip(wanted, offsets, strict=True):
             total, size = place - offset, 1
