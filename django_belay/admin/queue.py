@@ -145,11 +145,7 @@ def _to_initial(stored: object) -> dict[str, Any]:
     if opts.limit is not None:
         minimum, maximum = opts.limit
         initial |= {"limit_max": maximum, "limit_min": None if minimum == maximum else minimum}
-    if limits.rate is not None:
-        rate = limits.rate
-        initial |= {"rate_allowed": rate.allowed, "rate_period": rate.period_s}
-        initial |= {"rate_estimate": rate.estimate, "rate_resource": rate.resource}
-        initial |= {"rate_strict": rate.strict, "rate_per_key": rate.per_key}
+    initial |= {f"rate_{key}": value for key, value in queue_opts.to_json(opts).get("rate", {}).items()}
     if limits.partition is not None:
         initial |= {"partition_column": limits.partition.column, "partition_key": limits.partition.key}
     return initial
