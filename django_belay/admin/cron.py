@@ -32,7 +32,7 @@ from django_belay.schedules import Schedule
 from .actions.forms import DatalistInput, JSONTextField
 from .base import has_perm
 from .formatting import format_relative, format_timestamp, schedule_badge, schedule_expression, with_problem
-from .object_actions import NamedObjectAdmin, ObjectAction
+from .object_actions import NamedObjectAdmin, ObjectAction, call_with_name
 from .payload import sanitize
 from .typed_fields import TypedIntegerField
 from .urls import UNROUTABLE_NAMES, jobs_url, link, page_url
@@ -237,21 +237,6 @@ def _hidden_values(request: HttpRequest, schedule: Schedule) -> Iterator[tuple[s
         yield "meta", schedule.options["meta"]
 
 
-def _pause(name: str, data: dict[str, Any]) -> str:
-    schedules.pause(name)
-    return gettext("Schedule paused.")
-
-
-def _resume(name: str, data: dict[str, Any]) -> str:
-    schedules.resume(name)
-    return gettext("Schedule resumed.")
-
-
-def _delete(name: str, data: dict[str, Any]) -> str:
-    schedules.delete(name)
-    return gettext("Schedule deleted.")
-
-
 def _run_now(name: str, data: dict[str, Any]) -> str:
     job = schedules.run_now(name)
     job_link = link(job.id, page_url("job_change", job.id))
@@ -283,7 +268,7 @@ class CronAdmin(NamedObjectAdmin):
             description=_(
                 "The schedule will not run until it is resumed. Runs missed while it is paused are skipped."
             ),
-            perform=_pause,
+            perform=call_with_name(schedules.pause, _("Schedule paused.")),
             log_message=_("Paused."),
         ),
         ObjectAction(
@@ -292,7 +277,7 @@ class CronAdmin(NamedObjectAdmin):
             permission="change_cron",
             title=_("Resume %(name)s"),
             description=_("The schedule will resume at its next scheduled time."),
-            perform=_resume,
+            perform=call_with_name(schedules.resume, _("Schedule resumed.")),
             log_message=_("Resumed."),
         ),
         ObjectAction(
@@ -304,7 +289,7 @@ class CronAdmin(NamedObjectAdmin):
                 "The runtime definition will be deleted. If a schedule with the same name is defined in "
                 "settings, it will apply again."
             ),
-            perform=_delete,
+            perform=call_with_name(schedules.delete, _("Schedule deleted.")),
             log_message=_("Deleted."),
             redirect_to_list=True,
         ),

@@ -56,6 +56,16 @@ class ObjectAction:
     redirect_to_list: bool = False
 
 
+def call_with_name(change: Callable[[str], object], message: Text) -> Callable[[str, dict[str, Any]], str]:
+    """Return the ``perform`` function of an action that has no form and always the same success message."""
+
+    def perform(name: str, data: dict[str, Any]) -> str:
+        change(name)
+        return str(message)
+
+    return perform
+
+
 class NamedObjectAdmin(BelayModelAdmin):
     """Base admin for objects that are identified by name and defined in settings or at runtime."""
 

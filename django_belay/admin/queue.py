@@ -24,7 +24,7 @@ from django_belay.parsing import is_rate, parse_integer, parse_period, parse_rat
 from django_belay.queues import QueueInfo
 
 from .formatting import format_relative, with_problem
-from .object_actions import NamedObjectAdmin, ObjectAction
+from .object_actions import NamedObjectAdmin, ObjectAction, call_with_name
 from .payload import sanitize
 from .typed_fields import TypedIntegerField
 from .urls import jobs_url
@@ -197,11 +197,6 @@ def _resume(name: str, data: dict[str, Any]) -> str:
     return gettext("Queue resumed.")
 
 
-def _reset(name: str, data: dict[str, Any]) -> str:
-    queues.delete(name)
-    return gettext("Queue reset to its settings.")
-
-
 class QueueAdmin(NamedObjectAdmin):
     """Admin for queues, whether defined in settings or at runtime."""
 
@@ -240,7 +235,7 @@ class QueueAdmin(NamedObjectAdmin):
             permission="change_queue",
             title=_("Reset queue %(name)s to its settings"),
             description=_("All limits and pauses set at runtime will be removed."),
-            perform=_reset,
+            perform=call_with_name(queues.delete, _("Queue reset to its settings.")),
             log_message=_("Reset to settings."),
         ),
     )
