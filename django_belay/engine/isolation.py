@@ -38,8 +38,8 @@ class IsolatedRun(Run):
         """Connect the run to its process and forward any pending interrupt."""
         with self._lock:
             self._connection, self._kill = connection, kill
-        if self._pending is not None:
-            self.interrupt(self._pending)
+        if self.pending is not None:
+            self.interrupt(self.pending)
 
     def detach(self) -> None:
         """Disconnect the run from a process that has reported its outcome or exited."""
@@ -50,17 +50,17 @@ class IsolatedRun(Run):
         if self._kill is None:
             return super().interrupt(reason)
         with self._lock:
-            if self._ended:
+            if self.has_ended:
                 return False
-            if self._pending is None:
-                self._pending = reason
+            if self.pending is None:
+                self.pending = reason
             self._interrupt_count += 1
             connection, kill = self._connection, self._kill
             if connection is None or kill is None:
                 return True
-            if self._interrupt_count > 1 or self._pending is LeaseLost:
+            if self._interrupt_count > 1 or self.pending is LeaseLost:
                 kill()
             else:
                 with contextlib.suppress(OSError):
-                    connection.send(self._pending.__name__)
+                    connection.send(self.pending.__name__)
         return True

@@ -66,6 +66,7 @@ class Run:
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the claim loop has already read it.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
+        pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
         keeps_process: Whether an isolated job's process may run another job afterwards.
         on_paused: Called when the timeout is paused or resumed, for a watchdog in another process.
@@ -74,10 +75,8 @@ class Run:
     """
 
     __slots__ = (
-        "_ended",
         "_in_user_code",
         "_lock",
-        "_pending",
         "_process_id",
         "_sent",
         "_thread_id",
@@ -85,6 +84,7 @@ class Run:
         "charged_at",
         "claimed_at",
         "definition",
+        "has_ended",
         "is_abandoned",
         "is_first",
         "job",
@@ -92,6 +92,7 @@ class Run:
         "lease",
         "on_paused",
         "on_stuck",
+        "pending",
         "prefetched_steps",
         "resources",
         "timed_steps",
@@ -116,9 +117,9 @@ class Run:
         self._process_id = os.getpid()
         self._thread_id = 0
         self._in_user_code = False
-        self._pending: Interruption | None = None
+        self.pending: Interruption | None = None
         self._sent = False
-        self._ended = False
+        self.has_ended = False
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
         self.keeps_process = False
@@ -129,22 +130,13 @@ class Run:
         self._waited: tuple[float, float | None] = (0.0, None)
 
     @property
-    def has_ended(self) -> bool:
-        return self._ended
-
-    @property
     def is_interrupted(self) -> bool:
-        return self._pending is not None
+        return self.pending is not None
 
     @property
     def leases(self) -> Sequence[Lease]:
         """The job's lease, or one lease per job for a chunk."""
         return (self.lease,)
-
-    @property
-    def pending(self) -> Interruption | None:
-        """The reason why the run was interrupted."""
-        return self._pending
 
     @property
     def waited_s(self) -> float:
@@ -160,19 +152,19 @@ class Run:
     def enter_user_code(self) -> None:
         """Allow interrupts to be delivered immediately, or raise the pending interrupt."""
         self._allow_interrupts()
-        if self._pending is not None:
+        if self.pending is not None:
             self.leave_user_code()
 
     def leave_user_code(self) -> None:
         """Defer further interrupts, and raise the pending interrupt if there is one."""
         self._defer_interrupts()
-        if self._pending is not None:
-            raise self._pending
+        if self.pending is not None:
+            raise self.pending
 
     def end(self) -> None:
         """Mark the job's code as finished and stop delivering interrupts. This may be called repeatedly."""
         with self._lock:
-            self._ended = True
+            self.has_ended = True
         self._defer_interrupts()
 
     def exit_if_forked(self) -> None:
@@ -182,8 +174,8 @@ class Run:
 
     def check(self) -> None:
         """Raise the interrupt that is pending, if any."""
-        if self._pending is not None:
-            raise self._pending
+        if self.pending is not None:
+            raise self.pending
 
     def list_timed_steps(self) -> list[Run]:
         """Return the runs of the steps with a timeout that the calling thread is in, outermost first."""
@@ -231,16 +223,16 @@ class Run:
         The exception is raised immediately in job code and deferred in engine code. Later calls resend the
         first reason, in case the job caught it.
         """
-        if self._ended:
+        if self.has_ended:
             return False
         resources = self._prepare_to_stop()
         with self._lock:
-            if self._ended:
+            if self.has_ended:
                 return False
-            if self._pending is None:
-                self._pending = reason
+            if self.pending is None:
+                self.pending = reason
             if self._in_user_code:
-                self._deliver(self._pending)
+                self._deliver(self.pending)
         for resource in resources:
             with suppress(RuntimeError):  # No thread is available; stop_resources() runs later.
                 threading.Thread(
@@ -251,7 +243,7 @@ class Run:
     def abandon(self) -> bool:
         """Take over finishing the attempt from code that does not stop. Return false if it has stopped."""
         with self._lock:
-            if self._ended or self.is_abandoned:
+            if self.has_ended or self.is_abandoned:
                 return False
             self.is_abandoned = True
             return True
