@@ -6,13 +6,13 @@ A replay stops at the first operation with no recorded result, such as a new ste
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeAlias, cast
 
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.job import JSON, Job, Lease, Step
+from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
 from django_belay.engine.durable.attempt import Attempt
@@ -150,8 +150,7 @@ def replay(job: Job, services: Services, runner_class: type[Runner]) -> Replay:
     if job.kind.startswith(CLEANUP):
         raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a cleanup job.")
     stopper = _Stopper()
-    storage = _ReadOnlyStorage(services.storage, stopper)
-    read_only = replace(services, storage=cast(Storage, storage))
+    read_only = replace(services, storage=cast(Storage, _ReadOnlyStorage(services.storage, stopper)))
     claimed = replace(job, state="running", leased_by=_HOLDER, cancel_requested=False)
     if job.state == "awaiting":  # On a claimed job, the await columns would mean that the wait timed out.
         claimed = replace(claimed, await_scope=None, await_name=None)
@@ -161,7 +160,7 @@ def replay(job: Job, services: Services, runner_class: type[Runner]) -> Replay:
     result = Replay(
         job_id=job.id, kind=job.kind, state=job.state, ending="done", is_ordered=not definition.is_async
     )
-    _perform(result, lambda: runner_class(read_only).perform(attempt), attempt, storage)
+    _perform(result, lambda: runner_class(read_only).perform(attempt), attempt, services.storage)
     if stopper.blocked is not None:
         _block(result, stopper.blocked)
         if attempt.calls.effects:
@@ -172,7 +171,7 @@ def replay(job: Job, services: Services, runner_class: type[Runner]) -> Replay:
     return result
 
 
-def _perform(result: Replay, code: Callable[[], Any], attempt: Attempt, storage: _ReadOnlyStorage) -> None:
+def _perform(result: Replay, code: Callable[[], Any], attempt: Attempt, storage: Storage) -> None:
     try:
         result.value = envelope.decode(envelope.encode(code()))
     except Park as park:
@@ -202,11 +201,12 @@ def _block(result: Replay, blocked: Blocked) -> None:
     result.value = result.error = result.trace = None
 
 
-def _describe_park(park: Park, storage: _ReadOnlyStorage) -> Blocked:
+def _describe_park(park: Park, storage: Storage) -> Blocked:
     if park.name != CHILDREN_SIGNAL:
         until = "" if park.deadline is None else f"until {park.deadline.isoformat()}"
         return Blocked(on="signal", name=park.name, detail=until)
-    child_ids = storage.unfinished_children(park.scope)
+    children = storage.children(int(park.scope.partition(":")[2]))
+    child_ids = [child.id for child in children if not is_terminal(child.state)]
     return Blocked(
         on="children", name=", ".join(map(str, child_ids[:20])), detail=f"{len(child_ids)} have not ended"
     )
@@ -336,20 +336,8 @@ class _ReadOnlyStorage:
         self._storage = storage
         self._stopper = stopper
 
-    @property
-    def capabilities(self) -> Any:
-        return self._storage.capabilities
-
     def pinned_to(self, jobs: Iterable[Job]) -> _ReadOnlyStorage:
         return _ReadOnlyStorage(self._storage.pinned_to(jobs), self._stopper)
-
-    def append_event(self, job_id: int, payload: JSON, *, now: object) -> int:
-        """Discard the event."""
-        return 0
-
-    def put_state(self, lease: Lease, payload: JSON, *, now: object) -> bool:
-        """Discard the published value."""
-        return True
 
     def put_step(self, job_id: int, step: NewStep, **_: object) -> None:
         """Discard the step in which a Django task records its worker. Stop the replay at any other step."""
@@ -364,16 +352,8 @@ class _ReadOnlyStorage:
 
     debit_counters = debit_rate
 
-    def clear_signal_in_run(self, lease: Lease, scope: str, name: str, **_: object) -> bool | None:
-        """Stop the replay, unless ``wait_children()`` is only clearing its own wake-up signal."""
-        if name != CHILDREN_SIGNAL:
-            self._stopper.stop(Blocked(on="clear", name=name, detail="it is not in the journal"))
-        return False
-
-    def unfinished_children(self, scope: str) -> Sequence[int]:
-        """Return the ids of the unfinished children of the job that owns ``scope``."""
-        parent_id = int(scope.partition(":")[2])
-        return [child.id for child in self._storage.children(parent_id) if not is_terminal(child.state)]
+    def clear_signal_in_run(self, *_: object, **__: object) -> None:
+        """Keep the wake-up signal of ``wait_children()``. ``ReplaySteps`` stops before any other is cleared."""
 
     def __getattr__(self, name: str) -> Any:
         if name in _READS:
