@@ -28,18 +28,6 @@ class WaitOutcome:
     payload: JSON = None
     inserted_at: datetime | None = None
 
-    @property
-    def is_timeout(self) -> bool:
-        return self.inserted_at is None
-
-
-@dataclass(slots=True, kw_only=True, frozen=True)
-class RecordedWait:
-    """The parameters that a wait recorded before it first parked."""
-
-    until: datetime | None
-    newer_than: datetime | None
-
 
 class SignalWait(Wait[JSON]):
     """One ``ctx.wait_signal()`` call."""
@@ -63,11 +51,10 @@ class SignalWait(Wait[JSON]):
         self._occurrence = attempt.calls.number(partial(await_step, name))
         self.name = await_step(name, self._occurrence)
         self._start = await_until_step(name, self._occurrence)
-        self._found, self._forced_timeout = WaitOutcome(), ForcedTimeout(attempt)
-        # The start that an earlier run recorded.
-        self._resumed = (step := self._steps.find(self._start)) and _read_record(step)
+        self._found = WaitOutcome()
+        self._resumed = self._steps.find(self._start)  # The start that an earlier run recorded.
         if self._resumed:
-            self.deadline, newer_than = self._resumed.until, self._resumed.newer_than
+            self.deadline, newer_than = _read_start(self._resumed)
         else:
             self.deadline = None if duration is None else attempt.services.clock.now() + duration
             newer_than = self._last_seen(name) if newer else None
@@ -93,7 +80,7 @@ class SignalWait(Wait[JSON]):
         if (self.deadline and self.deadline <= self._attempt.services.clock.now()) or self._is_forced():
             return True
         if not self._steps.find(self._start):
-            self.deadline = _read_record(self._steps.record_step(self._start, self._describe())).until
+            self.deadline, _ = _read_start(self._steps.record_step(self._start, self._describe()))
         return False
 
     def _describe(self) -> dict[str, JSON]:
@@ -122,7 +109,7 @@ class SignalWait(Wait[JSON]):
 
     def result(self) -> JSON:
         outcome = _read_outcome(self._steps.history.steps[self.name])
-        if outcome.is_timeout:
+        if outcome.inserted_at is None:
             raise SignalTimeout(
                 f"Job {self._attempt.run.job.id} timed out waiting for signal {self.signal.name!r} "
                 f"in {', '.join(self.signal.read_scopes)}."
@@ -133,42 +120,33 @@ class SignalWait(Wait[JSON]):
         """Return the timestamp of the last signal received under this name."""
         for occurrence in range(self._occurrence - 1, 0, -1):
             step = self._steps.history.steps.get(await_step(name, occurrence))
-            if step is not None and not (outcome := _read_outcome(step)).is_timeout:
-                return outcome.inserted_at
+            if step is not None and (sent_at := _read_outcome(step).inserted_at):
+                return sent_at
         return None
 
-    def _is_forced(self) -> bool:
-        if not (self._resumed and self._forced_timeout.applies()):
-            return False
-        self.is_exclusive = True  # It ends only one of several waits, so the others must be polled again.
-        return True
-
-
-class ForcedTimeout:
-    """The timeout that an operator forces by rescheduling an awaiting job."""
-
-    def __init__(self, attempt: Attempt) -> None:
-        self._attempt = attempt
-
     @cached_property
-    def _record(self) -> JSON:
+    def _forced_timeout(self) -> JSON:
+        """The timeout that an operator forces by rescheduling an awaiting job."""
         job = self._attempt.run.job
         if job.await_name is None:  # A signal woke the job, or it was retried.
             return None
         signal = _find(self._attempt, (names.job_scope(job.id),), FORCED_TIMEOUT, None)
         return signal and signal.payload
 
-    def applies(self) -> bool:
-        """Return whether its time has come, and no wait has started or ended since the job was rescheduled."""
-        if not (record := self._record):
+    def _is_forced(self) -> bool:
+        """Return whether a forced timeout is due, and no wait has started or ended since it was set."""
+        if not (self._resumed and (record := self._forced_timeout)):
             return False
         ready_at = parse_utc_timestamp(record["ready_at"])
         if ready_at is None or ready_at > self._attempt.services.clock.now():
             return False
-        steps = reversed(list(self._attempt.steps.history.steps.values()))
+        steps = reversed(list(self._steps.history.steps.values()))
         # The steps that this run has recorded have no number yet.
         later = takewhile(lambda step: not 0 < step.seq < record["next_seq"], steps)
-        return not any(step.name.startswith((AWAIT, WOKE)) for step in later)
+        if any(step.name.startswith((AWAIT, WOKE)) for step in later):
+            return False
+        self.is_exclusive = True  # It ends only one of several waits, so the others must be polled again.
+        return True
 
 
 def read_signal(attempt: Attempt, name: str) -> JSON:
@@ -250,14 +228,15 @@ def _read_outcome(step: Step) -> WaitOutcome:
     raise foreign_step_error(step)
 
 
-def _read_record(step: Step) -> RecordedWait:
+def _read_start(step: Step) -> tuple[datetime | None, datetime | None]:
+    """Return the deadline and the ``newer_than`` that a wait recorded before it first parked."""
     value = _decode(step)
     if not isinstance(value, dict) or "until" not in value:
         raise foreign_step_error(step)
     until, newer_than = (parse_utc_timestamp(value.get(key)) for key in ("until", "newer_than"))
     if until is None and value["until"] is not None:
         raise foreign_step_error(step)
-    return RecordedWait(until=until, newer_than=newer_than)
+    return until, newer_than
 
 
 def _decode(step: Step) -> Any:
