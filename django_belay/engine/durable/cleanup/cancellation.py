@@ -293,9 +293,6 @@ class CancelWait(Wait[NoReturn]):
         self._depth = len(owners)
         cleanup.tasks.update(owners)
 
-    def has_ended(self) -> bool:
-        return False
-
     def poll(self) -> bool:
         return self._cleanup.is_due or self._cleanup.is_at_cancellation()
 

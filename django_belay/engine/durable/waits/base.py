@@ -52,9 +52,9 @@ class Wait(ABC, Generic[T_co]):
     is_exclusive = False
     is_cancelled = False
 
-    @abstractmethod
     def has_ended(self) -> bool:
         """Return whether the history has the outcome."""
+        return False
 
     @abstractmethod
     def poll(self) -> bool:

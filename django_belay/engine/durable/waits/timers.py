@@ -24,9 +24,6 @@ class Timer(Wait[None]):
         self._clock = attempt.services.clock
         self.deadline = self._until = until
 
-    def has_ended(self) -> bool:
-        return False
-
     def poll(self) -> bool:
         return self._until <= self._clock.now()
 
