@@ -234,14 +234,8 @@ def _get_signal(attempt: Attempt) -> Awaiting:
 
 
 def _clear_wake_up(attempt: Attempt) -> None:
-    services, scope = attempt.services, names.job_scope(attempt.job.id)
-
-    def clear() -> None:
-        with services.gate:
-            now = services.clock.now()
-            services.storage.clear_signal_in_run(attempt.run.lease, scope, names.CHILDREN_SIGNAL, now=now)
-
-    attempt.steps.retry(clear)
+    storage, scope = attempt.services.storage, names.job_scope(attempt.job.id)
+    attempt.write(storage.clear_signal_in_run, attempt.run.lease, scope, names.CHILDREN_SIGNAL)
 
 
 def _has_unfinished(attempt: Attempt, spawns: Sequence[str]) -> bool:
