@@ -10,8 +10,8 @@ import re
 from typing import Final
 
 MASK: Final = "***"
-# jsonb cannot store NUL, and UTF-8 cannot encode lone surrogates.
-_UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
+#: jsonb cannot store NUL, and UTF-8 cannot encode lone surrogates.
+UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
 _REPLACEMENT: Final = "\ufffd"
 _ELLIPSIS: Final = "…"
 
@@ -85,7 +85,7 @@ def clean_text(text: str, *, max_bytes: int, keep_end: bool = False) -> str:
     # Each character takes at least one byte, so slice first to avoid encoding a huge string.
     too_long = len(text) > max_bytes
     text = text[-max_bytes:] if keep_end else text[:max_bytes]
-    data = _UNSTORABLE.sub(_REPLACEMENT, text).encode()
+    data = UNSTORABLE.sub(_REPLACEMENT, text).encode()
     if not too_long and len(data) <= max_bytes:
         return data.decode()
     available = max_bytes - len(_ELLIPSIS.encode())

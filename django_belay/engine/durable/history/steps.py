@@ -33,6 +33,7 @@ from django_belay.records.step_history import Header, unwrap
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.storage.base.steps import PendingStep
+from django_belay.utils.masking import UNSTORABLE
 
 __all__ = ["CostOption", "RecordedValue", "StepSpec", "Steps", "check_step_name", "foreign_step_error"]
 
@@ -293,19 +294,11 @@ def check_step_name(name: object) -> None:
         raise ValueError(f"A step name must be a non-empty string, got {name!r}.")
     if is_reserved(name):
         raise ValueError(f"Invalid step name {name!r}: names that start with '$' are reserved.")
-    if len(name) > MAX_NAME_LENGTH or "\x00" in name or not _is_encodable(name):
+    if len(name) > MAX_NAME_LENGTH or UNSTORABLE.search(name):
         raise ValueError(
             f"Invalid step name {name[:40]!r}: use at most {MAX_NAME_LENGTH} characters, "
             "without NUL characters or lone surrogates."
         )
-
-
-def _is_encodable(text: str) -> bool:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
 
 
 def foreign_step_error(step: Step) -> ForeignReservedStep:
