@@ -134,18 +134,11 @@ def rotate_queues(
     Busy queues rotate separately. Otherwise a queue listed after five empty, paused or full queues would get
     the only free slot six times as often as the others.
     """
-    busy = [entry for entry in capacities if entry[1] > 0 and entry[0] not in quiet]
-    return [
-        *_rotate(busy, offset),
-        *_rotate([entry for entry in capacities if entry[1] > 0 and entry[0] in quiet], offset),
-    ]
-
-
-def _rotate(capacities: Sequence[tuple[str, int]], offset: int) -> list[tuple[str, int]]:
-    if not capacities:
-        return []
-    start = offset % len(capacities)
-    return [*capacities[start:], *capacities[:start]]
+    busy = deque(entry for entry in capacities if entry[1] > 0 and entry[0] not in quiet)
+    empty = deque(entry for entry in capacities if entry[1] > 0 and entry[0] in quiet)
+    busy.rotate(-offset)
+    empty.rotate(-offset)
+    return [*busy, *empty]
 
 
 def get_capacities(
