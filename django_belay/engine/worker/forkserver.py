@@ -14,7 +14,7 @@ import contextlib
 import gc
 import io
 import os
-import selectors
+import select
 import signal
 import socket
 import struct
@@ -80,15 +80,12 @@ class ForkServer:
                 _kill_group(pid)
 
     def _loop(self) -> None:
-        with selectors.SelectSelector() as selector:
-            selector.register(self._control, selectors.EVENT_READ)
-            selector.register(self._wakeup_reader, selectors.EVENT_READ)
-            while self._job_socket is None:
-                ready = {key.fileobj for key, _ in selector.select()}
-                if self._wakeup_reader in ready:
-                    self._reap()
-                if self._control in ready and not self._handle():
-                    return
+        while self._job_socket is None:
+            ready, _, _ = select.select([self._control, self._wakeup_reader], [], [])
+            if self._wakeup_reader in ready:
+                self._reap()
+            if self._control in ready and not self._handle():
+                return
 
     def _handle(self) -> bool:
         """Handle one request. Return false if the worker process has closed the connection."""

@@ -330,16 +330,12 @@ class _ForkServerClient:
             return self._statuses.pop(token, None)
 
     def _read(self) -> None:
-        data = b""
-        with contextlib.suppress(OSError):
-            while chunk := self._control.recv(4096):
-                data += chunk
-                while len(data) >= RESPONSE.size:
-                    token, status = RESPONSE.unpack_from(data)
-                    data = data[RESPONSE.size :]
-                    with self._changed:
-                        self._statuses[token] = status
-                        self._changed.notify_all()
+        with contextlib.suppress(OSError), self._control.makefile("rb") as responses:
+            while len(data := responses.read(RESPONSE.size)) == RESPONSE.size:
+                token, status = RESPONSE.unpack(data)
+                with self._changed:
+                    self._statuses[token] = status
+                    self._changed.notify_all()
         with self._changed:
             self.is_gone = True
             self._changed.notify_all()
