@@ -63,24 +63,17 @@ class HeldLeases:
 
     def drop_owner(self, owner: int) -> int:
         """Stop renewing the leases of a process that has exited, and return their number."""
-        with self._lock:
-            keys = [pair for pair, held in self._by_lease.items() if held.owner == owner]
-            for pair in keys:
-                del self._by_lease[pair]
-        return len(keys)
+        return len(self._take(lambda held: held.owner == owner))
 
     def take_expired(self) -> list[Lease]:
         """Remove and return the leases whose renewal limit has passed."""
         now = time.monotonic()
+        return self._take(lambda held: held.renew_until is not None and held.renew_until < now)
+
+    def _take(self, is_selected: Callable[[_HeldLease], bool]) -> list[Lease]:
         with self._lock:
-            expired = {
-                pair: held.lease
-                for pair, held in self._by_lease.items()
-                if held.renew_until is not None and held.renew_until < now
-            }
-            for pair in expired:
-                del self._by_lease[pair]
-        return list(expired.values())
+            keys = [key for key, held in self._by_lease.items() if is_selected(held)]
+            return [self._by_lease.pop(key).lease for key in keys]
 
     def older_than(self, age_s: float) -> list[tuple[Lease, int]]:
         """Return the leases held for at least ``age_s``, each with the number of its worker process."""
