@@ -259,9 +259,8 @@ class Supervisor:
                     self._unregister(member)
 
     def _unregister(self, member: PoolMember) -> None:
-        for key in list(self._selector.get_map().values()):
-            if key.data is member:
-                self._selector.unregister(key.fileobj)
+        with contextlib.suppress(KeyError, ValueError):  # _receive_from() may have seen the channel close.
+            self._selector.unregister(member.channel)
         if member.process.returncode:
             kill_programs(member.process.marker)
         # Let the leases expire rather than release them, so a job that kills its process uses an attempt.

@@ -30,7 +30,7 @@ class PoolMember:
     number: int
     process: MarkedProcess
     channel: Channel
-    started_at: float
+    started_at: float = field(default_factory=time.monotonic)
     state: Literal["starting", "ready", "draining"] = "starting"
     incarnation: str = ""
     ready_at: datetime | None = None
@@ -140,13 +140,7 @@ class ProcessPool:
     def _start(self, replaces: PoolMember | None) -> PoolMember:
         process, channel = self._spawn()
         self._last_number += 1
-        member = PoolMember(
-            number=self._last_number,
-            process=process,
-            channel=channel,
-            started_at=time.monotonic(),
-            replaces=replaces,
-        )
+        member = PoolMember(self._last_number, process, channel, replaces=replaces)
         self.members.append(member)
         return member
 
