@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import MISSING, fields
 from typing import Any
 
 from django_belay import conf
@@ -46,7 +46,7 @@ def assert_enqueued(
     Raises:
         InvalidInput: The job has no parameter with one of the given names.
     """
-    matcher = _JobMatcher.create(job, {**(arguments or {}), **match}, queue)
+    matcher = _JobMatcher(job, {**(arguments or {}), **match}, queue)
     jobs = matcher.find()
     if count is None and not jobs:
         raise AssertionError(f"No enqueued job matches {matcher}. {_describe_enqueued()}")
@@ -70,25 +70,18 @@ def assert_not_enqueued(
 
     Without arguments, assert that no job was enqueued at all.
     """
-    matcher = _JobMatcher.create(job, {**(arguments or {}), **match}, queue)
+    matcher = _JobMatcher(job, {**(arguments or {}), **match}, queue)
     jobs = matcher.find()
     if jobs:
         criteria = f" matching {matcher}" if matcher.kinds else ""
         raise AssertionError(f"Expected no jobs{criteria}, found {len(jobs)}:{_format_jobs(jobs)}")
 
 
-@dataclass(frozen=True, slots=True)
 class _JobMatcher:
-    kinds: tuple[str, ...]
-    arguments: Mapping[str, Any]
-    queue: str | None
-
-    @classmethod
-    def create(cls, job: object, arguments: Mapping[str, Any], queue: str | None) -> _JobMatcher:
-        kinds = _kinds(job)
-        if kinds and arguments:
-            _check_names(kinds[0], arguments)
-        return cls(kinds, arguments, queue)
+    def __init__(self, job: object, arguments: Mapping[str, Any], queue: str | None) -> None:
+        self.kinds, self.arguments, self.queue = _kinds(job), arguments, queue
+        if self.kinds and arguments:
+            _check_names(self.kinds[0], arguments)
 
     def find(self) -> list[Job]:
         """Return the matching jobs, oldest first."""
