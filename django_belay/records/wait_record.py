@@ -10,6 +10,7 @@ sends, and the same transaction stores reserved signals that describe the wait:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -19,7 +20,9 @@ from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope, read_scopes
 from django_belay.contract.outcome import Awaiting, iso
 from django_belay.records.reserved import AWAIT, SUBSCRIPTIONS, WAIT_LIST
-from django_belay.records.step_history import await_until_step
+
+# The name of the step that a wait records before it first parks, with its signal and its number.
+_WAIT_START = re.compile(rf"{re.escape(AWAIT)}(.*):(0|[1-9][0-9]{{0,8}}):until", re.DOTALL)
 
 
 def recorded_wait(
@@ -93,21 +96,13 @@ def latest_newer_than(name: str, steps: Iterable[tuple[str, bytes | None]]) -> d
     ``steps`` yields the names and values of the job's recorded steps. Only the latest wait for ``name``
     counts. Return ``None`` if that wait has no such time or was recorded in another SDK's format.
     """
-    numbered = [(n, value) for step, value in steps if (n := _parse_wait_number(name, step)) is not None]
-    if not numbered:
-        return None
-    _, value = max(numbered, key=lambda pair: pair[0])
+    starts = ((_WAIT_START.fullmatch(step), value) for step, value in steps)
+    values = {int(match[2]): value for match, value in starts if match and match[1] == name}
+    value = values[max(values)] if values else None
     if value is None or value[:1] != b"{":
         return None
     record = envelope.decode_or_opaque(value)
     return parse_utc_timestamp(record.get("newer_than")) if isinstance(record, dict) else None
-
-
-def _parse_wait_number(name: str, step: str) -> int | None:
-    number = step.removeprefix(f"{AWAIT}{name}:").removesuffix(":until")
-    if not number.isascii() or not number.isdigit() or len(number) > 9:
-        return None
-    return int(number) if step == await_until_step(name, int(number)) else None
 
 
 def parse_utc_timestamp(text: JSON) -> datetime | None:
