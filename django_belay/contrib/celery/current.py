@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 from django_belay import conf
+from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
@@ -87,9 +87,7 @@ def call_with_usable_connection(function: Callable[[], T]) -> T:
 
     Celery allows calls from an event loop, which the ORM rejects, and from a transaction that has failed.
     """
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
+    if find_running_loop() is None:
         caller = get_callers_transaction()
         if not caller.has_failed() or caller.count_test_blocks():
             return function()
