@@ -207,16 +207,16 @@ class JournalDriver:
         return "Simulated power failure during a write (salvaged)"
 
     def _salvage(self, torn: bytes) -> None:
-        store, salvaged = self.directory / "store", self.directory / "salvaged"
+        store = self.directory / "store"
         verification = _journal_command("verify", str(store), "--format", "json")
         report = json.loads(verification.stdout)
         if verification.returncode != 1 or report["kind"] != "incomplete_tail":
             raise AssertionError(f"Verification missed an incomplete {len(torn)}-byte record: {report}")
-        salvage = _journal_command("salvage", str(store), str(salvaged), "--validated-filesystem")
+        salvage = _journal_command("salvage", "--replace")
         if salvage.returncode:
             raise AssertionError(f"Salvage failed: {salvage.stdout} {salvage.stderr}")
-        shutil.rmtree(store)
-        salvaged.rename(store)
+        for damaged in self.directory.glob("store.damaged-*"):
+            shutil.rmtree(damaged)
 
     def verify(self) -> str:
         """Kill the owner and return the JSON output of ``belay_journal verify``."""

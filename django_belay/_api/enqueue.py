@@ -29,7 +29,7 @@ from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.rows import Decode, RowBuilder, wrap_insert
 from django_belay.engine.shared_keys import warn_about_shared_keys
-from django_belay.exceptions import InvalidInput
+from django_belay.exceptions import InvalidInput, Unavailable
 from django_belay.inputs.signatures import omit_defaults, read_signature
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import ENQUEUED
@@ -232,7 +232,9 @@ def insert_rows(
 
     def after_insert(inserted: Sequence[Inserted]) -> None:
         if any(result.duplicate for result in inserted):
-            warn_about_shared_keys(client.storage, jobs, inserted)
+            warn = partial(warn_about_shared_keys, jobs=jobs, inserted=inserted)
+            with suppress(Unavailable):  # A warning is not worth waiting for the journal owner.
+                client.outbox.call_owner(warn) if client.outbox else warn(client.storage)
         if then is None:
             send_job_enqueued(jobs, inserted)
         else:

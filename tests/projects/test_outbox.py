@@ -25,9 +25,11 @@ JOBS = """
     from django_belay.problems import find_problems
 
     def raises(error, function, *args):
-        with suppress(error):
+        try:
             function(*args)
-            raise AssertionError(f"{function} did not raise {error}")
+        except error:
+            return
+        raise AssertionError(f"{function} did not raise {error}")
 
     def die_after_commit():
         commit = connection.commit
@@ -522,6 +524,32 @@ def test_request_reads_and_approves_jobs_without_an_owner(site):
     assert site.python(f"print(get_job({job_id}).job)") == queued
     site.work()
     assert site.notes()[-1] == "True"
+
+
+def test_request_does_not_take_a_retried_job_for_finished(site):
+    job_id = site.python("(handle := say.enqueue('')).cancel(); print(handle.id)")
+    with owner_away(site):
+        site.python(f"""
+            from django_belay.db import journal_connection
+            journal_connection.REQUEST_TIMEOUT_S = 0.1
+            request_started.send(None)
+            assert get_job({job_id}).state == "cancelled"
+            client.retry({job_id})
+            raises(Unavailable, get_job, {job_id})
+        """)
+
+
+def test_transaction_does_not_call_the_owner_for_a_plain_enqueue(site):
+    site.python("""
+        from unittest.mock import patch
+        from django_belay.storage.journal.rpc.connection import SessionPool
+        say.enqueue("finds the owner's release")
+        with transaction.atomic(), patch.object(SessionPool, "call", side_effect=AssertionError):
+            say.enqueue("plain").signal("go")
+            with patch("django_belay.db.outbox.client.RESERVE_BYTES", 2**62):
+                raises(AssertionError, say.enqueue, "the disk is full")
+    """)
+    assert states(site) == ["ready", "ready"]
 
 
 def test_request_does_not_wait_for_the_first_start_of_a_dedicated_owner(site):

@@ -60,6 +60,7 @@ SQL = {
     "admin/job_query.py:_execute": "a column name and sort direction defined in the module",
     "db/job_connections/pool.py:inspect": "a module constant",
     "db/job_connections/transactions.py:_execute": "an execute wrapper, which passes on the job's own SQL",
+    "db/outbox/client.py:_retry_postponed": "an execute wrapper, which passes on the project's own query",
     "db/outbox/table.py:_query": "constant strings",
     "db/outbox/table.py:mark": "an integer from SQLite, because a pragma takes no parameters",
     "db/postgres.py:_run": "packaged SQL files, with positional placeholders",

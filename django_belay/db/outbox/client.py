@@ -11,6 +11,7 @@ from __future__ import annotations
 import itertools
 import math
 import os
+import shutil
 import threading
 import time
 from collections import deque
@@ -31,11 +32,13 @@ from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
 from django_belay.exceptions import BelayError, JournalLocked, NoRecipient, Unavailable
 from django_belay.storage.base.writes import BaseWrite, Enqueue, Send, Write
+from django_belay.storage.journal.files.filesystem import RESERVE_BYTES
 from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.errors import decode_error
 from django_belay.storage.journal.rpc.handshake import ConnectionRejected
 from django_belay.storage.journal.rpc.owner import ensure_store
 from django_belay.storage.journal.store import responses
+from django_belay.storage.journal.store.capacity import JOB_BYTES
 from django_belay.storage.journal.store.outbox import Entry
 from django_belay.storage.journal.store.store import JournalOperations
 from django_belay.utils.log import get_logger
@@ -129,7 +132,9 @@ class Outbox:
         self._head: table.Head | None = None
         self._waiting: deque[OutboxResult[Any]] = deque(maxlen=_MAX_WAITING)
         self._is_fetching = threading.Lock()
-        self._is_closed = self._is_owner_old = False
+        self._is_closed = False
+        #: Whether the owner runs a release without the outbox, or ``None`` if that is not known.
+        self._is_owner_old: bool | None = None
 
     def close(self) -> None:
         self._is_closed = True
@@ -198,10 +203,7 @@ class Outbox:
             result = self.call_owner(lambda storage: storage.apply_entry(entry, now=now))
             self.free_senders.append(entry.sender)
             self._is_owner_old = False
-        except DatabaseError:
-            return None
-        except UnknownOperation:
-            self._is_owner_old = True
+        except (DatabaseError, UnknownOperation):
             return None
         except (Unavailable, JournalLocked) as error:
             if isinstance(error.__cause__, ConnectionRejected):
@@ -232,12 +234,18 @@ class Outbox:
                 case Send() if not storage.find_last_job(write.find_inbox(storage)[0]):
                     storage.check_room(1)
 
-        try:
-            with suppress(Unavailable):
+        # The transaction may have SQLite's write lock, so ask only if the owner might reject the write.
+        if self._is_owner_old is not False or self._may_reject(write):
+            with suppress(Unavailable, UnknownOperation):
                 self.call_owner(check)
-        except UnknownOperation:
-            self._is_owner_old = True
         return not self._is_owner_old
+
+    def _may_reject(self, write: Write) -> bool:
+        if not isinstance(write, Enqueue):
+            return isinstance(write, Send)
+        has_budget = self._options.max_state_bytes or self._options.max_history_bytes
+        needed = RESERVE_BYTES + len(write.jobs) * JOB_BYTES
+        return bool(write.workflow_id or has_budget) or shutil.disk_usage(self.journal.store).free < needed
 
     def _check_recipient(self, storage: JournalOperations, chain: table.Chain, write: Send) -> None:
         """Raise ``NoRecipient`` unless the journal has the job, or an undelivered write may start it."""
@@ -258,6 +266,13 @@ class Outbox:
         A web process and an open transaction never wait, and a job always does. Any other caller waits only if
         no other process is opening the store.
         """
+        try:
+            return self._call_owner(call)
+        except UnknownOperation:
+            self._is_owner_old = True
+            raise
+
+    def _call_owner(self, call: Callable[[JournalOperations], T]) -> T:
         if not self.session.is_joined() and active_run():
             return call(self._store)
         if not (self.session.is_joined() or db.serves_requests.is_set()):

@@ -14,6 +14,7 @@ from typing import Any, Self, TypeVar
 
 import orjson
 
+from django_belay.contract.actions import Retry
 from django_belay.contract.job import Event, Job, NewJob, RunStatus, Signal, Step
 from django_belay.contract.state import is_terminal
 from django_belay.db.outbox import table
@@ -49,8 +50,6 @@ class RequestStore:
             with suppress(JobNotFound):  # The job may be in a row that the shared store will deliver.
                 return getattr(outbox.running_owner, name)(*args, **kwargs)
         except Unavailable:
-            if outbox.journal.has_owner():
-                raise
             if chain := outbox.find_chain():
                 outbox.fetch_later()
                 with suppress(NotIndexed):
@@ -111,13 +110,20 @@ class _Reads:
         return read_records(self._journal.index, self._chain.store, record, statement, *params)
 
     def _find_jobs(self, column: str, value: int | str) -> list[Job]:
-        """Return the jobs with a value in a column. Only the owner can tell that there are none."""
+        """Return the jobs with a value in a column.
+
+        Only the owner can tell that there are none, or what a later retry or enqueue does to a finished job.
+        """
         jobs = self._select(Job, f"jobs_by_{column}", value)
-        if not jobs and table.exists(self._chain.alias):
+        open_to_change = (job for job in jobs if column == "unique_key" or job.state in Retry.states)
+        finished_at = min((job.finished_at for job in open_to_change if job.finished_at), default=None)
+        if (finished_at or not jobs) and table.exists(self._chain.alias):
             for entry, at in self._chain.list_entries(0, containing=orjson.dumps(value)):
-                if isinstance(write := entry.write, Enqueue):
+                if finished_at and finished_at < at and entry.write.may_start(value):
+                    raise NotIndexed
+                if not jobs and isinstance(write := entry.write, Enqueue):
                     new_jobs = map(partial(_build_job, to_datetime(floor_ms(at))), write.ids, write.jobs)
-                    jobs += [job for job in new_jobs if getattr(job, column) == value]
+                    jobs = [job for job in new_jobs if getattr(job, column) == value]
         if not jobs:
             raise NotIndexed
         return jobs
