@@ -189,9 +189,7 @@ class IndexFile:
 
     def write(self, changes: Changes) -> None:
         """Insert, update and delete the changed rows."""
-        upserts = [job_columns(row) for row in changes.jobs.values() if row is not None]
-        if upserts:
-            self._upsert("put_jobs", upserts)
+        self._upsert("put_jobs", [job_columns(row) for row in changes.jobs.values() if row is not None])
         deletions = [(job_id,) for job_id, row in changes.jobs.items() if row is None]
         for table, rows in changes.tables.items():
             self._write_table(table, rows)
@@ -200,20 +198,18 @@ class IndexFile:
                 self._connection.executemany(statement(name), deletions)
 
     def _write_table(self, table: str, rows: dict[str, TableRow | None]) -> None:
-        to_columns = TABLES[table]
         upserts, deletions = [], []
         for key, row in rows.items():
-            columns = None if row is None else to_columns(key, row)
-            if columns is None:
+            if row is None or (table == "queues" and row["opts"] is None):  # The queue has only a pause flag.
                 deletions.append(key_columns(table, key))
             else:
-                upserts.append(columns)
-        if upserts:
-            self._upsert(f"put_{table}", upserts)
-        if deletions:
-            self._connection.executemany(statement(f"drop_{table}"), deletions)
+                upserts.append(
+                    TABLES[table]({"name": key, **row})
+                )  # A queue's or schedule's key is its name.
+        self._upsert(f"put_{table}", upserts)
+        self._connection.executemany(statement(f"drop_{table}"), deletions)
 
-    def _upsert(self, name: str, rows: list[tuple[Any, ...]]) -> None:
+    def _upsert(self, name: str, rows: list[list[Any]]) -> None:
         try:
             self._connection.executemany(statement(name), rows)
         except OverflowError:

@@ -8,8 +8,9 @@ from typing import Any, Final
 
 from django_belay.contract.json_value import JsonError, json_text
 from django_belay.records.reserved import UNREADABLE_MARKER
-from django_belay.storage.journal.store.row import Row, unpack
+from django_belay.storage.journal.store.row import JOB_COLUMNS, make_reader, unpack
 from django_belay.storage.journal.store.timestamps import to_datetime
+from django_belay.storage.transfer import BYTES_COLUMNS, TIMESTAMP_COLUMNS
 
 #: The timestamp range of the models (``fields.EARLIEST`` to ``fields.LATEST``), in Unix milliseconds.
 EARLIEST_MS: Final = -62_135_424_000_000
@@ -32,97 +33,28 @@ def format_sqlite_timestamp(ms: int | None) -> str | None:
     return to_datetime(min(max(ms, EARLIEST_MS), LATEST_MS)).isoformat(" ").removesuffix("+00:00")
 
 
-def job_columns(row: Row) -> tuple[Any, ...]:
-    """Return a job's column values in the order that ``put_jobs.sql`` expects."""
-    return (
-        row["id"],
-        row["kind"],
-        row["queue"],
-        row["state"],
-        _to_json(row["input"]),
-        _to_json(row["meta"]),
-        row["priority"],
-        row["attempt"],
-        row["max_attempts"],
-        row["partition_key"],
-        format_sqlite_timestamp(row["ready_at"]),
-        format_sqlite_timestamp(row["lease_until"]),
-        row["leased_by"],
-        row["await_scope"],
-        row["await_name"],
-        row["workflow_id"],
-        row["wf_name"],
-        _to_json(row["wf_deps"]),
-        _to_json(row["wf_ignore"]),
-        row["cron_name"],
-        format_sqlite_timestamp(row["cron_slot"]),
-        row["unique_key"],
-        row["unique_mode"],
-        row["parent_id"],
-        row["budget_usd_micros"],
-        row["budget_tokens"],
-        row["spent_usd_micros"],
-        row["spent_tokens"],
-        unpack(row["result"]),
-        _to_json(row["errors"]),
-        row["cancel_requested"],
-        format_sqlite_timestamp(row["inserted_at"]),
-        format_sqlite_timestamp(row["started_at"]),
-        format_sqlite_timestamp(row["finished_at"]),
-    )
-
+_CONVERTERS: Final[dict[str, Callable[[Any], Any]]] = {
+    **dict.fromkeys(("input", "meta", "wf_deps", "wf_ignore", "errors", "payload", "opts"), _to_json),
+    **dict.fromkeys(BYTES_COLUMNS.values(), unpack),
+    **{name: format_sqlite_timestamp for names in TIMESTAMP_COLUMNS.values() for name in names},
+}
 
 TableRow = dict[str, Any]
 
-
-def _step(_: str, row: TableRow) -> tuple[Any, ...]:
-    return (
-        row["job_id"],
-        row["seq"],
-        row["name"],
-        unpack(row["value"]),
-        row["usd_micros"],
-        row["tokens"],
-        format_sqlite_timestamp(row["inserted_at"]),
-    )
-
-
-def _event(_: str, row: TableRow) -> tuple[Any, ...]:
-    return row["job_id"], row["seq"], _to_json(row["payload"]), format_sqlite_timestamp(row["inserted_at"])
-
-
-def _signal(_: str, row: TableRow) -> tuple[Any, ...]:
-    return row["scope"], row["name"], _to_json(row["payload"]), format_sqlite_timestamp(row["inserted_at"])
-
-
-def _rate(_: str, row: TableRow) -> tuple[Any, ...]:
-    return row["bucket"], row["window_start"], row["count"]
-
-
-def _queue(name: str, row: TableRow) -> tuple[Any, ...] | None:
-    """Return a queue's column values, or ``None`` if it has only a pause flag and no stored options."""
-    return (
-        None
-        if row["opts"] is None
-        else (name, _to_json(row["opts"]), format_sqlite_timestamp(row["updated_at"]))
-    )
-
-
-def _cron(name: str, row: TableRow) -> tuple[Any, ...]:
-    return (
-        name,
-        row["expression"],
-        row["kind"],
-        _to_json(row["input"]),
-        _to_json(row["opts"]),
-        row["paused"],
-        format_sqlite_timestamp(row["updated_at"]),
-    )
-
-
-TABLES: Final[dict[str, Callable[[str, TableRow], tuple[Any, ...] | None]]] = {
-    "steps": _step, "events": _event, "signals": _signal, "rate": _rate, "queues": _queue, "crons": _cron,
-}  # fmt: skip
+#: These functions return a row's column values in the order that ``put_<table>.sql`` expects.
+job_columns: Final = make_reader(JOB_COLUMNS, _CONVERTERS)
+TABLES: Final = {
+    "steps": make_reader(
+        ("job_id", "seq", "name", "value", "usd_micros", "tokens", "inserted_at"), _CONVERTERS
+    ),
+    "events": make_reader(("job_id", "seq", "payload", "inserted_at"), _CONVERTERS),
+    "signals": make_reader(("scope", "name", "payload", "inserted_at"), _CONVERTERS),
+    "rate": make_reader(("bucket", "window_start", "count"), _CONVERTERS),
+    "queues": make_reader(("name", "opts", "updated_at"), _CONVERTERS),
+    "crons": make_reader(
+        ("name", "expression", "kind", "input", "opts", "paused", "updated_at"), _CONVERTERS
+    ),
+}
 
 
 def key_columns(table: str, key: str) -> tuple[Any, ...]:

@@ -6,7 +6,9 @@ UTF-8. Stored rows are never modified in place, so copy a row before changing it
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields
+from operator import itemgetter
 from typing import Any, Final, TypeAlias, TypedDict
 
 import orjson
@@ -14,7 +16,7 @@ import orjson
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import State
 from django_belay.exceptions import StorageError
-from django_belay.storage.transfer import decode_bytes, encode_bytes
+from django_belay.storage.transfer import TIMESTAMP_COLUMNS, decode_bytes, encode_bytes
 
 from .timestamps import to_datetime
 
@@ -68,6 +70,8 @@ JobChanges: TypeAlias = Mapping[int, Row | None]
 TableChanges: TypeAlias = Mapping[str, Mapping[str, dict[str, Any] | None]]
 
 COLUMNS: Final[tuple[str, ...]] = tuple(Row.__annotations__)
+#: The columns of the wire contract, in the order of the fields of ``Job``.
+JOB_COLUMNS: Final = tuple(field.name for field in fields(Job))
 
 
 _MAX_VALUES: Final[Mapping[str, int]] = {
@@ -108,40 +112,26 @@ def check_payloads(*values: JSON) -> None:
         ) from None
 
 
+def make_reader(
+    columns: Sequence[str], converters: Mapping[str, Callable[[Any], Any]]
+) -> Callable[[Mapping[str, Any]], list[Any]]:
+    """Return a function that lists a row's values for several columns, converting those with a converter."""
+    get_values = itemgetter(*columns)
+    conversions = [(index, converters[name]) for index, name in enumerate(columns) if name in converters]
+
+    def read(row: Mapping[str, Any]) -> list[Any]:
+        values = list(get_values(row))
+        for index, convert in conversions:
+            values[index] = convert(values[index])
+        return values
+
+    return read
+
+
+_read_job: Final = make_reader(
+    JOB_COLUMNS, {**dict.fromkeys(TIMESTAMP_COLUMNS["jobs"], to_datetime), "result": unpack}
+)
+
+
 def row_to_job(row: Row) -> Job:
-    return Job(
-        row["id"],
-        row["kind"],
-        row["queue"],
-        row["state"],
-        row["input"],
-        row["meta"],
-        row["priority"],
-        row["attempt"],
-        row["max_attempts"],
-        row["partition_key"],
-        to_datetime(row["ready_at"]),
-        to_datetime(row["lease_until"]),
-        row["leased_by"],
-        row["await_scope"],
-        row["await_name"],
-        row["workflow_id"],
-        row["wf_name"],
-        row["wf_deps"],
-        row["wf_ignore"],
-        row["cron_name"],
-        to_datetime(row["cron_slot"]),
-        row["unique_key"],
-        row["unique_mode"],
-        row["parent_id"],
-        row["budget_usd_micros"],
-        row["budget_tokens"],
-        row["spent_usd_micros"],
-        row["spent_tokens"],
-        unpack(row["result"]),
-        row["errors"],
-        row["cancel_requested"],
-        to_datetime(row["inserted_at"]),
-        to_datetime(row["started_at"]),
-        to_datetime(row["finished_at"]),
-    )
+    return Job(*_read_job(row))

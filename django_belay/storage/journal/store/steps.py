@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 from datetime import datetime
-from typing import Any
+from operator import itemgetter
+from typing import Any, Final
 
 from django_belay.contract.job import JSON, Event, RunStatus, Step
 from django_belay.exceptions import JobNotFound
@@ -15,6 +16,8 @@ from .operations import Operations, atomic, locked
 from .row import Row, check_numbers, pack, unpack
 from .timestamps import to_datetime
 from .transaction import Transaction
+
+_get_status_columns: Final = itemgetter(*(field.name for field in fields(RunStatus)))
 
 
 class StepOperations(Operations):
@@ -119,15 +122,7 @@ class StepOperations(Operations):
 
 def to_run_status(row: Row) -> RunStatus:
     """Return the job fields that a worker checks before running each step (§8.2)."""
-    return RunStatus(
-        state=row["state"],
-        leased_by=row["leased_by"],
-        cancel_requested=row["cancel_requested"],
-        budget_usd_micros=row["budget_usd_micros"],
-        budget_tokens=row["budget_tokens"],
-        spent_usd_micros=row["spent_usd_micros"],
-        spent_tokens=row["spent_tokens"],
-    )
+    return RunStatus(*_get_status_columns(row))
 
 
 def add_steps(txn: Transaction, job_id: int, steps: Sequence[NewStep]) -> None:
