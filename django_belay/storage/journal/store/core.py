@@ -30,7 +30,7 @@ from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job as CoreJob
 from django_belay.storage.journal.format.value import Value, encode_value
 
-from .row import COLUMNS, Row, pack, unpack
+from .row import BLANK, COLUMNS, Row, pack, unpack
 
 #: A larger result promotes its job, because a record over the read limits would stop the store from opening.
 RESULT_LIMITS: Final = ValueLimits(depth=32, nodes=50_000, encoded_bytes=8_388_608)
@@ -73,38 +73,21 @@ def build_row(number: int, job: CoreJob, recorded: ResultRecorded | None = None)
     definition = job.definition
     scheduled_at = definition.scheduled_at if definition.scheduled_at is not None else job.inserted_at
     return {
+        **BLANK,
         "id": number,
         "kind": definition.worker_key,
         "queue": definition.queue_key,
         "state": _STATES[job.state],
         "input": definition.args,
         "meta": {},
-        "priority": 0,
         # Store-v2 reuses the number of an interrupted attempt when the job runs again.
         "attempt": job.attempt if job.state not in _WAITING else (job.next_attempt or 1) - 1,
         "max_attempts": definition.max_attempts,
-        "partition_key": None,
         "ready_at": scheduled_at if job.eligible_at is None else job.eligible_at,
-        "lease_until": None,
-        "leased_by": None,
-        "await_scope": None,
-        "await_name": None,
-        "workflow_id": None,
-        "wf_name": None,
         "wf_deps": [],
         "wf_ignore": [],
-        "cron_name": None,
-        "cron_slot": None,
-        "unique_key": None,
-        "unique_mode": None,
-        "parent_id": None,
-        "budget_usd_micros": None,
-        "budget_tokens": None,
-        "spent_usd_micros": 0,
-        "spent_tokens": 0,
         "result": None if recorded is None else pack(envelope.encode(recorded.result)),
         "errors": _build_errors(job),
-        "cancel_requested": False,
         "inserted_at": job.inserted_at,
         "started_at": job.attempted_at,
         "finished_at": job.terminal_at,

@@ -21,7 +21,7 @@ from .ids import check_job_id, find_marked
 from .indexes import WINDOWED
 from .operations import atomic
 from .read import ReadOperations
-from .row import Row, check_numbers, check_payloads
+from .row import BLANK, Row, check_numbers, check_payloads
 from .steps import add_steps
 from .timestamps import floor_ms
 from .transaction import Transaction
@@ -217,6 +217,7 @@ def _check_texts(job: NewJob) -> None:
 def _build_row(job: NewJob, job_id: int, txn: Transaction) -> Row:
     at = txn.now_ms
     return {
+        **BLANK,
         "id": job_id,
         "kind": job.kind,
         "queue": job.queue,
@@ -224,14 +225,9 @@ def _build_row(job: NewJob, job_id: int, txn: Transaction) -> Row:
         "input": job.input,
         "meta": job.meta,
         "priority": job.priority,
-        "attempt": 0,
         "max_attempts": job.max_attempts,
         "partition_key": job.partition_key,
         "ready_at": at if job.ready_at is None else txn.to_due_ms(job.ready_at),
-        "lease_until": None,
-        "leased_by": None,
-        "await_scope": None,
-        "await_name": None,
         "workflow_id": job.workflow_id,
         "wf_name": job.wf_name,
         "wf_deps": list(job.wf_deps),
@@ -243,13 +239,6 @@ def _build_row(job: NewJob, job_id: int, txn: Transaction) -> Row:
         "parent_id": job.parent_id,
         "budget_usd_micros": job.budget_usd_micros,
         "budget_tokens": job.budget_tokens,
-        "spent_usd_micros": 0,
-        "spent_tokens": 0,
-        "result": None,
         "errors": [],
-        "cancel_requested": False,
         "inserted_at": at,
-        "started_at": None,
-        "finished_at": None,
-        "order": None,
     }

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from operator import itemgetter
-from typing import Any, Final, TypeAlias, TypedDict
+from typing import Any, Final, TypeAlias, TypedDict, cast
 
 import orjson
 
@@ -72,6 +72,12 @@ TableChanges: TypeAlias = Mapping[str, Mapping[str, dict[str, Any] | None]]
 COLUMNS: Final[tuple[str, ...]] = tuple(Row.__annotations__)
 #: The columns of the wire contract, in the order of the fields of ``Job``.
 JOB_COLUMNS: Final = tuple(field.name for field in fields(Job))
+#: The values of the columns that a new job leaves unset. Lists and dictionaries must not be shared between rows.
+BLANK: Final = cast(
+    Row,
+    dict.fromkeys(COLUMNS)
+    | {"priority": 0, "attempt": 0, "spent_usd_micros": 0, "spent_tokens": 0, "cancel_requested": False},
+)
 
 
 _MAX_VALUES: Final[Mapping[str, int]] = {
