@@ -24,17 +24,13 @@ from django_belay.exceptions import JournalFull
 from django_belay.storage.base import (
     Ack,
     AckResult,
-    Backoff,
     Claimed,
     ClaimRound,
     Controlled,
     Demand,
-    FollowUps,
     Inserted,
     Listener,
-    Reclaimed,
     Renewal,
-    no_follow_ups,
 )
 from django_belay.storage.journal.legacy.client import OlderOwnerFallbacks
 from django_belay.storage.journal.store.insert import MAX_RESERVED_IDS
@@ -47,8 +43,6 @@ from .listener import RemoteListener
 from .operations import METHODS, prepare_call
 
 _MARK: Final = struct.Struct(">Q")
-#: Expired leases are fetched up to this multiple of the limit, because some may fail to be reclaimed.
-_EXPIRED_OVERFETCH: Final = 20
 
 
 class HeldLeases:
@@ -161,21 +155,6 @@ class RemoteStore(OlderOwnerFallbacks, _Forwarder):
         half = len(jobs) // 2
         first = self._insert(method, jobs[:half], ids[:half], now, done)
         return first + self._insert(method, jobs[half:], ids[half:], now, done + half)
-
-    def reclaim_expired(
-        self,
-        *,
-        now: datetime,
-        backoff: Backoff,
-        follow_ups: FollowUps = no_follow_ups,
-        limit: int = 200,
-    ) -> list[Reclaimed]:
-        expired = self.find_expired(now=now, limit=_EXPIRED_OVERFETCH * limit)
-        delays = {lease.job_id: backoff(lease.attempt) for lease in expired}
-        follow_up_jobs = {
-            lease.job_id: jobs for lease in expired if (jobs := follow_ups(lease.job_id, lease.kind))
-        }
-        return self.reclaim(delays, follow_up_jobs, now=now, limit=limit) if delays else []
 
     def ack(self, ack: Ack, *, now: datetime) -> AckResult:
         result = super().ack(_sanitize_ack(ack), now=now)

@@ -61,6 +61,8 @@ LAST_ATTEMPT = 2**31 - 1
 #: The most JSON values in the payloads of one claim, with 16 bytes counted as a value. An RPC response has
 #: room for 4 million values and 64 MiB.
 MAX_CLAIM_VALUES = 3_200_000
+#: Expired leases are fetched up to this multiple of the limit, because some may fail to be reclaimed.
+_EXPIRED_OVERFETCH = 20
 
 #: The IDs of the acked jobs, the rows of the claimed jobs, and the limited queues that have due jobs.
 #: Rows must not be nested more deeply in a response than ``check_payloads()`` allows for.
@@ -270,12 +272,17 @@ class ClaimOperations(Operations):
         follow_ups: FollowUps = no_follow_ups,
         limit: int = 200,
     ) -> list[Reclaimed]:
-        return self._reclaim(lambda row: backoff(row["attempt"]), follow_ups, now=now, limit=limit)
+        expired = self.find_expired(now=now, limit=_EXPIRED_OVERFETCH * limit)
+        delays = {lease.job_id: backoff(lease.attempt) for lease in expired}
+        follow_up_jobs = {
+            lease.job_id: jobs for lease in expired if (jobs := follow_ups(lease.job_id, lease.kind))
+        }
+        return self.reclaim(delays, follow_up_jobs, now=now, limit=limit) if delays else []
 
     @read()
     @locked
     def find_expired(self, txn: Transaction, *, now: datetime, limit: int) -> list[Expired]:
-        """Return jobs with expired leases, so that a remote client can pass them to :meth:`reclaim`."""
+        """Return jobs with expired leases, so that the caller can pass them to :meth:`reclaim`."""
         return [
             Expired(row["id"], row["kind"], row["attempt"])
             for row in islice(txn.indexes.expired(txn.now_ms), limit)
@@ -294,41 +301,24 @@ class ClaimOperations(Operations):
 
         This is the RPC form of :meth:`reclaim_expired`, with mappings by job ID in place of callbacks.
         """
-        return self._reclaim(
-            lambda row: delays.get(row["id"]),
-            lambda job_id, _kind: follow_ups.get(job_id, ()),
-            now=now,
-            limit=limit,
-        )
-
-    def _reclaim(
-        self,
-        get_delay: Callable[[Row], timedelta | None],
-        follow_ups: FollowUps,
-        *,
-        now: datetime,
-        limit: int,
-    ) -> list[Reclaimed]:
         reclaimed: list[Reclaimed] = []
         with self.journal.lock_for_write():
             for row in self.memory.indexes.expired(floor_ms(now)):
                 if len(reclaimed) == limit:
                     break
-                if (result := self._reclaim_job(row, get_delay, follow_ups, now)) is not None:
+                if row["id"] not in delays:
+                    continue
+                if result := self._reclaim_job(row, delays[row["id"]], follow_ups.get(row["id"], ()), now):
                     reclaimed.append(result)
         self._wait()
         return reclaimed
 
     def _reclaim_job(
-        self, row: Row, get_delay: Callable[[Row], timedelta | None], follow_ups: FollowUps, now: datetime
+        self, row: Row, delay: timedelta, follow_up_jobs: Sequence[NewJob], now: datetime
     ) -> Reclaimed | None:
-        follow_up_jobs = follow_ups(row["id"], row["kind"])
         # If the follow-up jobs can't be inserted, try without them so that the job isn't left running.
         for jobs in (follow_up_jobs, ()) if follow_up_jobs else ((),):
             try:
-                delay = get_delay(row)
-                if delay is None:
-                    return None
                 reclaim = partial(_reclaim_one, row=row, delay=delay, follow_ups=jobs)
                 return self._apply("reclaim", now, reclaim)
             except Exception as error:
