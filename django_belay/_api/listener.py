@@ -12,6 +12,7 @@ import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
+from typing import Self
 
 from asgiref.sync import sync_to_async
 
@@ -38,6 +39,13 @@ class _Waiter:
         self._listen_at = time.monotonic() + after_s
         self._register_at: float | None = None
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._register_at is not None:
+            _shared_listener.leave(self)
+
     @releasing_connections()
     def _register(self) -> None:
         now = conf.clock().now()
@@ -52,13 +60,6 @@ class ResultWaiter(_Waiter):
     def __init__(self, job_id: int, *, after_s: float) -> None:
         super().__init__(job_id, after_s=after_s)
         self.wakeup: threading.Event = threading.Event()
-
-    def __enter__(self) -> ResultWaiter:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._register_at is not None:
-            _shared_listener.leave(self)
 
     def wait(self, timeout_s: float) -> None:
         """Sleep until the next poll, for at most ``timeout_s`` seconds."""
@@ -83,18 +84,11 @@ class AsyncResultWaiter(_Waiter):
         super().__init__(job_id, after_s=after_s)
         self.wakeup: _LoopFlag = _LoopFlag()
 
-    async def __aenter__(self) -> AsyncResultWaiter:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        if self._register_at is not None:
-            _reader.leave(self)
-
     async def wait(self, timeout_s: float) -> None:
         """Sleep until the next poll, for at most ``timeout_s`` seconds."""
         now = time.monotonic()
         if self._register_at is None and now >= self._listen_at and await sync_to_async(_may_register)():
-            _reader.join(self)
+            _shared_listener.join(self)
             self._register_at = now
         if self._register_at is not None and now >= self._register_at:
             # Return without sleeping, because the job may have finished before the registration.
@@ -131,9 +125,11 @@ class _SharedListener:
     """The notification listener that all waiters in a process share."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # Guards _waiters and _listener.
+        self._lock = threading.Lock()  # Guards _waiters, _listener and _background.
         self._waiters: list[_Waiter] = []
         self._listener: Listener | None = None
+        #: The waiter of the thread that reads notifications for as long as there are async waiters.
+        self._background: ResultWaiter | None = None
         self._reading = threading.Lock()
 
     def join(self, waiter: _Waiter) -> None:
@@ -141,10 +137,19 @@ class _SharedListener:
             if self._listener is None:
                 self._listener = storage_for_client().storage.listener()
             self._waiters.append(waiter)
+            if isinstance(waiter, AsyncResultWaiter) and self._background is None:
+                self._background = ResultWaiter(0, after_s=0.0)
+                self._waiters.append(self._background)
+                threading.Thread(
+                    target=self._read_in_background, args=(self._background,), name="belay-hints", daemon=True
+                ).start()
 
     def leave(self, waiter: _Waiter) -> None:
         with self._lock:
             self._waiters.remove(waiter)
+            if self._background and not any(isinstance(other, AsyncResultWaiter) for other in self._waiters):
+                background, self._background = self._background, None
+                background.wakeup.set()
             is_last = not self._waiters
             listener = self._listener
             if is_last:
@@ -169,6 +174,14 @@ class _SharedListener:
         finally:
             self._reading.release()
             self._hand_over(waiter)
+
+    def _read_in_background(self, waiter: ResultWaiter) -> None:
+        try:
+            while self._background is waiter:
+                self.wait(waiter, READ_TIMEOUT_S)
+                waiter.wakeup.clear()
+        finally:
+            self.leave(waiter)
 
     def _read(self, waiter: ResultWaiter, until: float) -> None:
         while not waiter.wakeup.is_set() and (remaining := until - time.monotonic()) > 0:
@@ -197,45 +210,3 @@ class _SharedListener:
 
 
 _shared_listener = _SharedListener()
-
-
-class _BackgroundReader:
-    """Runs a thread that reads notifications for as long as there are async waiters."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._count = 0
-        self._thread_waiter: ResultWaiter | None = None
-
-    def join(self, waiter: AsyncResultWaiter) -> None:
-        """Add a waiter, and start the thread if it is the first."""
-        _shared_listener.join(waiter)
-        with self._lock:
-            self._count += 1
-            if self._thread_waiter is None:
-                self._thread_waiter = ResultWaiter(0, after_s=0.0)
-                _shared_listener.join(self._thread_waiter)
-                threading.Thread(
-                    target=self._read, args=(self._thread_waiter,), name="belay-hints", daemon=True
-                ).start()
-
-    def leave(self, waiter: AsyncResultWaiter) -> None:
-        """Remove a waiter, and stop the thread if it was the last."""
-        with self._lock:
-            self._count -= 1
-            thread_waiter = self._thread_waiter
-            if not self._count and thread_waiter is not None:
-                self._thread_waiter = None
-                thread_waiter.wakeup.set()
-        _shared_listener.leave(waiter)
-
-    def _read(self, thread_waiter: ResultWaiter) -> None:
-        try:
-            while self._thread_waiter is thread_waiter:
-                _shared_listener.wait(thread_waiter, READ_TIMEOUT_S)
-                thread_waiter.wakeup.clear()
-        finally:
-            _shared_listener.leave(thread_waiter)
-
-
-_reader = _BackgroundReader()

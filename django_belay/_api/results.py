@@ -115,7 +115,7 @@ def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, listen_after_
 async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, listen_after_s: float = inf) -> T:
     """Async variant of ``poll_until()``."""
     job = None
-    async with AsyncResultWaiter(0, after_s=listen_after_s) as waiter:
+    with AsyncResultWaiter(0, after_s=listen_after_s) as waiter:
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             found: T = await sync_to_async(poll)(job)
             if not isinstance(found, Job) or is_terminal(found.state):
