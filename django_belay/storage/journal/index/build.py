@@ -24,20 +24,20 @@ def get_position(store: JournalStore) -> Watermark:
 
 
 def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:
-    """Copy all rows from the journal into the empty index, within the caller's transaction.
+    """Replace the index's contents with the journal's rows, within the caller's transaction.
 
     Rows that change during the copy may be stale, so the caller must track changes from before the call and
     write them afterward. ``between_chunks`` is called after each chunk and may raise to abort the copy.
     """
+    file.recreate_tables()
     memory = store.memory
     with store.journal.lock:
         newest_first = memory.list_ids()
     # Insert in ascending ID order to fill SQLite's pages.
-    job_ids = array("Q", newest_first)
-    for start in range(len(job_ids) - 1, -1, -CHUNK):
+    job_ids = reversed(array("Q", newest_first))
+    while chunk_ids := list(islice(job_ids, CHUNK)):
         with store.journal.lock:
-            chunk_ids = job_ids[max(start - CHUNK + 1, 0) : start + 1]
-            jobs = {job_id: memory.find(job_id) for job_id in reversed(chunk_ids)}
+            jobs = {job_id: memory.find(job_id) for job_id in chunk_ids}
         file.write(Changes({job_id: row for job_id, row in jobs.items() if row is not None}, {}))
         between_chunks()
     for table in TABLES:
@@ -50,6 +50,7 @@ def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Call
                 }
             file.write(Changes({}, {table: rows}))
             between_chunks()
+    file.create_indexes()
 
 
 def _should_index(store: JournalStore, table: str, row: dict[str, Any] | None) -> bool:

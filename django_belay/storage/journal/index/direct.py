@@ -19,9 +19,7 @@ class DirectIndex:
         self._store = store
         self._file = IndexFile(path)
         with store.journal.lock, self._file.transaction():
-            self._file.recreate_tables()
             populate_index(self._file, store, between_chunks=lambda: None)
-            self._file.create_indexes()
             self._file.write_watermark(get_position(self._store))
             self._unsubscribe = store.watch(self._on_change)
         store.index_lag = lambda: 0.0

@@ -95,12 +95,11 @@ class Indexer:
             self._unsubscribe = self._store.watch(self._on_change)
             self._watermark = get_position(self._store)
             # Refresh running jobs, whose lease details may exist only in memory.
-            for running in self._store.memory.indexes.running.values():
-                self._pending.mark_stale(running)
+            running = self._store.memory.indexes.running
+            stale = {job_id: REREAD for job_ids in running.values() for job_id in job_ids}
             # Remove jobs that were already pruned, because pruning does not advance the sequence number.
-            hidden = self._store.memory.finished.list_pruned()
-            if hidden:
-                self._pending.add_changes(dict.fromkeys(hidden), {})
+            if changes := stale | dict.fromkeys(self._store.memory.finished.list_pruned()):
+                self._pending.add_changes(changes, {})
         self._wake.set()
         self._store.index_lag = self.lag_s
         self._thread.start()
@@ -225,9 +224,7 @@ class Indexer:
             self._pending = PendingChanges(max_values=self._options.max_values)
             mark = get_position(self._store)
         with file.transaction():
-            file.recreate_tables()
             populate_index(file, self._store, between_chunks=self._check_stop)
-            file.create_indexes()
             self._commit_watermark(file, mark)
         self._watermark = mark
         self._busy_since = None
@@ -284,16 +281,13 @@ class Indexer:
 
     def _commit_watermark(self, file: IndexFile, mark: Watermark) -> None:
         """Write the watermark once the journal is durable, so readers never see data a crash could undo."""
-        self._await_durable()
-        file.write_watermark(mark)
-
-    def _await_durable(self) -> None:
         journal = self._store.journal
         generation, sequence = self._store.durable_sequence()
         while journal.durable_sequence < sequence and self._store.durable_sequence()[0] == generation:
             if journal.closed or journal.tail.poisoned:
                 raise _Stopped
             time.sleep(_DURABLE_POLL_S)  # The threads waiting on the pending batch will write it.
+        file.write_watermark(mark)
 
     def _check_space(self) -> None:
         stats = os.statvfs(self._path.parent)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
 from typing import Any, Final
 
 from django_belay.storage.journal.store.row import JobChanges, Row, TableChanges
@@ -43,12 +42,6 @@ class PendingChanges:
                 self._value_count += len(changed)
         if self._value_count > self._max_values:
             self._drop_values()
-
-    def mark_stale(self, job_ids: Iterable[int]) -> None:
-        """Mark jobs to be read from the store at the next index update."""
-        self.jobs.update(dict.fromkeys(job_ids, REREAD))
-        if self.jobs and self.since is None:
-            self.since = time.monotonic()
 
     def _drop_values(self) -> None:
         """Replace the buffered rows with placeholders, to limit memory use when indexing falls behind."""
