@@ -39,16 +39,8 @@ class JournalRows:
         self._memory = store.memory
 
     def count(self) -> dict[str, int]:
-        return {table: sum(1 for _ in self._keys(table)) for table in TABLES}
-
-    def _keys(self, table: str) -> Iterator[Any]:
-        if table == "jobs":
-            return self._memory.list_ids()
-        if table in ("steps", "events"):
-            return self._job_rows(table)
-        if table == "queues":
-            return iter(self._store.list_queues())
-        return iter(self._memory.table(table))
+        rows = {table: self._memory.list_ids() if table == "jobs" else self._rows(table) for table in TABLES}
+        return {table: sum(1 for _ in rows[table]) for table in TABLES}
 
     def count_running(self) -> int:
         return sum(row["state"] == "running" for row in self._memory.indexes.open.values())
@@ -58,13 +50,7 @@ class JournalRows:
         return []
 
     def dump(self, table: str) -> Iterator[Row]:
-        if table == "jobs":
-            return self._jobs()
-        if table in ("steps", "events"):
-            return (_to_exported(table, row) for row in self._job_rows(table))
-        if table in _KEYED_BY_NAME:
-            return (_to_exported(table, {"name": key, **row}) for key, row in self._rows(table))
-        return (_to_exported(table, row) for _, row in self._rows(table))
+        return self._jobs() if table == "jobs" else (_to_exported(table, row) for row in self._rows(table))
 
     def _jobs(self) -> Iterator[Row]:
         for job_id in sorted(self._memory.list_ids()):
@@ -76,16 +62,17 @@ class JournalRows:
                 )
             yield job_to_row(row_to_job(row))
 
-    def _job_rows(self, table: str) -> Iterator[Mapping[str, Any]]:
-        """Yield steps or events in order, skipping those of pruned jobs, which remain until a compaction."""
-        stored = self._memory.state.steps if table == "steps" else self._memory.state.events
-        for job_id in sorted(self._memory.list_ids()):
-            yield from sorted((row for _, row in stored.find_rows(job_id)), key=itemgetter("seq"))
-
-    def _rows(self, table: str) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _rows(self, table: str) -> Iterator[Mapping[str, Any]]:
+        """Yield a table's rows in order, without those of pruned jobs, which remain until a compaction."""
+        if table in ("steps", "events"):
+            stored = self._memory.state.steps if table == "steps" else self._memory.state.events
+            for job_id in sorted(self._memory.list_ids()):
+                yield from sorted((row for _, row in stored.find_rows(job_id)), key=itemgetter("seq"))
+            return
         queue_names = {row.name for row in self._store.list_queues()}
-        rows = Transaction(self._memory, "read", to_datetime(0)).table(table)
-        return ((key, row) for key, row in rows if table != "queues" or key in queue_names)
+        for key, row in Transaction(self._memory, "read", to_datetime(0)).table(table):
+            if table != "queues" or key in queue_names:
+                yield {"name": key, **row} if table in _KEYED_BY_NAME else row
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> list[str]:
         import_row = self._import_job if table == "jobs" else partial(_import_row, table)
