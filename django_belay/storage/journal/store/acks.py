@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -42,8 +43,13 @@ class AckOperations(Operations):
     def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
         results: list[AckResult | None] = [None] * len(acks)
         failures: dict[int, Exception] = {}
-        for index, result in self._ack_successes(acks, now):
-            results[index] = result
+        if len(indexes := _find_successes(acks)) > 1:
+            with suppress(
+                Exception
+            ):  # If the shared transaction fails, each ack is applied separately below.
+                apply = partial(self._apply_acks, acks=[acks[index] for index in indexes])
+                for index, result in zip(indexes, self._transact("ack", now, apply), strict=True):
+                    results[index] = result
         for index, ack in enumerate(acks):
             if results[index] is not None:
                 continue
@@ -58,22 +64,6 @@ class AckOperations(Operations):
 
     def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
-
-    def _ack_successes(self, acks: Sequence[Ack], now: datetime) -> list[tuple[int, AckResult]]:
-        """Ack the successes in one transaction, and return ``(index, result)`` pairs.
-
-        Return an empty list if the transaction fails, so that the caller applies each ack separately.
-        """
-        indexes = _find_successes(acks)
-        if len(indexes) < 2:
-            return []
-        try:
-            results = self._transact(
-                "ack", now, lambda txn: self._apply_acks(txn, [acks[n] for n in indexes])
-            )
-        except Exception:
-            return []
-        return list(zip(indexes, results, strict=True))
 
     def _apply_ack(self, txn: Transaction, ack: Ack) -> AckResult:
         """Apply an ack and insert its follow-up jobs."""

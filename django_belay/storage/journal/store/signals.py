@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from itertools import islice
 from typing import Any
@@ -20,7 +20,7 @@ from . import transitions
 from .acks import is_lease_held
 from .inboxes import is_awaited
 from .operations import atomic, locked
-from .row import row_to_job
+from .row import Row, row_to_job
 from .steps import StepOperations, add_steps
 from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
@@ -101,32 +101,19 @@ class SignalOperations(StepOperations):
 
         This backend signals and wakes atomically, but a store from another writer may contain missed wake-ups.
         """
-        woken = 0
-        waiting = sorted({job_id for job_ids in txn.indexes.waiting.values() for job_id in job_ids})
-        for job_id in waiting:
-            row = txn.indexes.open[job_id]
-            if transitions.is_wait_over(txn, row):
-                transitions.change(txn, row, wake(txn.now))
-                woken += 1
-                if woken == limit:
-                    break
-        return woken
+        waiting = {job_id for job_ids in txn.indexes.waiting.values() for job_id in job_ids}
+        return _wake_if(txn, waiting, lambda row: transitions.is_wait_over(txn, row), limit)
 
     @atomic("resettle")
     def resettle_parents(self, txn: Transaction, *, now: datetime, limit: int = 500) -> int:
-        woken = 0
         indexes = txn.indexes
         names = (CHILDREN_SIGNAL, ANY_SIGNAL)
         waiting = {n for (_, name), ids in indexes.waiting.items() if name in names for n in ids}
-        for parent_id in sorted(waiting - indexes.open_children.keys()):
-            row = indexes.open[parent_id]
-            if not transitions.awaits_children(txn, row) or not indexes.list_children(parent_id):
-                continue
-            transitions.change(txn, row, wake(txn.now))
-            woken += 1
-            if woken == limit:
-                break
-        return woken
+
+        def has_finished_children(row: Row) -> bool:
+            return transitions.awaits_children(txn, row) and bool(indexes.list_children(row["id"]))
+
+        return _wake_if(txn, waiting - indexes.open_children.keys(), has_finished_children, limit)
 
     @atomic("prune_signals")
     def prune_signals(self, txn: Transaction, *, older_than: datetime, limit: int = 500) -> int:
@@ -139,6 +126,13 @@ class SignalOperations(StepOperations):
         for key in keys:
             txn.drop("signals", key)
         return len(keys)
+
+
+def _wake_if(txn: Transaction, job_ids: set[int], condition: Callable[[Row], bool], limit: int) -> int:
+    rows = list(islice(filter(condition, (txn.indexes.open[job_id] for job_id in sorted(job_ids))), limit))
+    for row in rows:
+        transitions.change(txn, row, wake(txn.now))
+    return len(rows)
 
 
 def _check_target(txn: Transaction, scope: str, *, to_job: bool) -> None:
