@@ -81,13 +81,11 @@ def reject_tables(tables: Mapping[str, Mapping[str, Any]]) -> None:
 
 def reject_insertion(row: Row) -> NoReturn:
     """Raise ``NotSupportedByProfile``, naming the feature that prevents a new job from being stored."""
-    reject(core.find_extended_feature(row, _FEATURES) or _describe_unsupported(row))
-
-
-def _describe_unsupported(row: Row) -> str:
+    if feature := core.find_extended_feature(row, _FEATURES):
+        reject(feature)
     if row["state"] != "ready":
-        return "held jobs"
-    return (
+        reject("held jobs")
+    reject(
         f"this job of kind {row['kind']!r:.80}. The input must be an object of at most 262,144 bytes, and "
         "the kind, queue, input, max attempts, timeout and scheduled time must be valid in Store-v2"
     )
@@ -104,8 +102,9 @@ def build_events(job: CoreJob, before: Row, after: Row, *, at: int, orders: Iter
             return [_build_failed(job, after, at, final=False)]
         case "running", "failed":
             return [_build_failed(job, after, at, final=True)]
-        case "running", "ready" if _is_released(after, at):
-            return [_build_interrupted(job, at)]
+        case "running", "ready" if after["ready_at"] is not None and after["ready_at"] <= at:
+            # A stopping worker released the job. This doesn't consume an attempt.
+            return [_build_finished(job, at, INTERRUPTED, _INTERRUPTED, job.attempt, at)]
         case "running", "ready":
             reject("snoozing a job")
         case "running", "awaiting":
@@ -146,16 +145,7 @@ def _build_failed(job: CoreJob, after: Row, at: int, *, final: bool) -> Finished
         reject("retrying a job after its last attempt")
     errors = after["errors"]
     outcome, code = _classify_error(errors[-1] if isinstance(errors, list) and errors else None)
-    if final:
-        return _build_finished(job, at, outcome, code, None, None)
-    return _build_finished(
-        job, at, outcome, code, job.attempt + 1, _clamp_retry_time(job, after["ready_at"], at)
-    )
-
-
-def _build_interrupted(job: CoreJob, at: int) -> Finished:
-    """Build the record for a job that a stopping worker released. This doesn't consume an attempt."""
-    return _build_finished(job, at, INTERRUPTED, _INTERRUPTED, job.attempt, _clamp_retry_time(job, at, at))
+    return _build_finished(job, at, outcome, code, None if final else job.attempt + 1, after["ready_at"])
 
 
 def _build_finished(
@@ -170,7 +160,7 @@ def _build_finished(
         disposition=DISCARDED if attempt is None else RETRYABLE,
         execution_token=job.execution,
         next_attempt=attempt,
-        next_due_at=due_at,
+        next_due_at=None if attempt is None else _clamp_retry_time(job, due_at, at),
         outcome=outcome,
     )
 
@@ -200,7 +190,3 @@ def _clamp_retry_time(job: CoreJob, requested: int | None, at: int) -> int:
     """Return the requested retry time, clamped to the range that the store's retry policy allows."""
     first, last = due_window(job.attempt, at)
     return min(max(first if requested is None else requested, first), last)
-
-
-def _is_released(after: Row, at: int) -> bool:
-    return after["ready_at"] is not None and after["ready_at"] <= at
