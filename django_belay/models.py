@@ -6,6 +6,7 @@ The models are unmanaged. ``migrate`` or ``belay_migrate`` creates the tables.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime
 from decimal import Decimal
 from typing import Any, ClassVar, Final, NoReturn
@@ -71,6 +72,8 @@ class ReadOnlyModel(models.Model):
 
     class Meta:
         abstract = True
+        managed = False
+        default_permissions: ClassVar[Sequence[str]] = ()
 
     def save(self, *_: Any, **__: Any) -> NoReturn:
         """Raise ``ReadOnly``, because these models cannot be changed through the ORM."""
@@ -242,8 +245,7 @@ class Job(ReadOnlyModel):
 
     objects: ClassVar[models.Manager[Job]] = models.Manager.from_queryset(JobQuerySet)()
 
-    class Meta:
-        managed = False
+    class Meta(ReadOnlyModel.Meta):
         db_table = "belay_jobs"
         ordering = ["-id"]
         verbose_name = _("job")
@@ -390,13 +392,11 @@ class Step(ReadOnlyModel):
     tokens = models.BigIntegerField(_("tokens"), default=0)
     inserted_at = InstantField(_("inserted at"), null=True)
 
-    class Meta:
-        managed = False
+    class Meta(ReadOnlyModel.Meta):
         db_table = "belay_steps"
         ordering = ["job_id", "seq"]
         verbose_name = _("step")
         verbose_name_plural = _("steps")
-        default_permissions = ()
 
     def __str__(self) -> str:
         return self.name
@@ -435,13 +435,11 @@ class Event(ReadOnlyModel):
     payload = StoredJSONField(_("payload"), null=True)
     inserted_at = InstantField(_("inserted at"), null=True)
 
-    class Meta:
-        managed = False
+    class Meta(ReadOnlyModel.Meta):
         db_table = "belay_events"
         ordering = ["job_id", "seq"]
         verbose_name = _("event")
         verbose_name_plural = _("events")
-        default_permissions = ()
 
     def __str__(self) -> str:
         return f"{self.job_id}/{self.seq}"
@@ -458,13 +456,11 @@ class Signal(ReadOnlyModel):
     payload = StoredJSONField(_("payload"), null=True)
     inserted_at = InstantField(_("inserted at"), null=True)
 
-    class Meta:
-        managed = False
+    class Meta(ReadOnlyModel.Meta):
         db_table = "belay_signals"
         ordering = ["scope", "name"]
         verbose_name = _("signal")
         verbose_name_plural = _("signals")
-        default_permissions = ()
 
     def __str__(self) -> str:
         return f"{self.scope} {self.name}"
@@ -480,13 +476,11 @@ class RateWindow(ReadOnlyModel):
     window_start = models.BigIntegerField(_("window start (Unix time)"))
     count = models.IntegerField(_("count"), default=0)
 
-    class Meta:
-        managed = False
+    class Meta(ReadOnlyModel.Meta):
         db_table = "belay_rate"
         ordering = ["bucket", "window_start"]
         verbose_name = _("rate window")
         verbose_name_plural = _("rate windows")
-        default_permissions = ()
 
     def __str__(self) -> str:
         return f"{self.bucket}@{self.window_start}"
@@ -501,8 +495,7 @@ class Queue(ReadOnlyModel):
     opts = StoredJSONField(_("options"), default=dict)
     updated_at = InstantField(_("updated at"), null=True)
 
-    class Meta:
-        managed = False
+    class Meta(ReadOnlyModel.Meta):
         db_table = "belay_queues"
         ordering = ["name"]
         verbose_name = _("queue")
@@ -526,8 +519,7 @@ class Cron(ReadOnlyModel):
     paused = models.BooleanField(_("paused"), default=False)
     updated_at = InstantField(_("updated at"), null=True)
 
-    class Meta:
-        managed = False
+    class Meta(ReadOnlyModel.Meta):
         db_table = "belay_crons"
         ordering = ["name"]
         verbose_name = _("schedule")
@@ -547,13 +539,11 @@ class SchemaVersion(ReadOnlyModel):
     version = models.IntegerField(_("version"), primary_key=True)
     contract_major = models.IntegerField(_("contract version"), default=1)
 
-    class Meta:
-        managed = False
+    class Meta(ReadOnlyModel.Meta):
         db_table = "belay_meta"
         ordering = ["version"]
         verbose_name = _("schema version")
         verbose_name_plural = _("schema versions")
-        default_permissions = ()
 
     def __str__(self) -> str:
         return str(self.version)
