@@ -100,9 +100,7 @@ class Batch(Group):
             raise InvalidWorkflow("The batch has no jobs. Call add() before enqueue().")
         return BatchHandle(self._insert(rows))
 
-    async def aenqueue(self) -> BatchHandle:
-        """Async variant of ``enqueue()``."""
-        return await sync_to_async(self.enqueue)()
+    aenqueue = make_async_method(enqueue)
 
     def _append(self, row: NewJob) -> None:
         self._rows.append(replace(row, workflow_id=self._id, wf_name=str(len(self._rows))))

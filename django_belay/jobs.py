@@ -198,9 +198,7 @@ class JobFunction(Generic[P, R_co]):
         """Async variant of ``enqueue()``."""
         return await sync_to_async(self.enqueue)(*args, **kwargs)
 
-    async def aenqueue_many(self, inputs: Iterable[Mapping[str, Any]]) -> EnqueueReport:
-        """Async variant of ``enqueue_many()``."""
-        return await sync_to_async(self.enqueue_many)(inputs)
+    aenqueue_many = make_async_method(enqueue_many)
 
     @overload
     async def aenqueue_on_commit(
