@@ -22,9 +22,10 @@ from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index import indexer as module
 from django_belay.storage.journal.index.direct import DirectIndex
-from django_belay.storage.journal.index.file import Changes, IndexFile
+from django_belay.storage.journal.index.file import IndexFile
 from django_belay.storage.journal.index.indexer import Indexer, IndexOptions, start_index
 from django_belay.storage.journal.index.pending import REREAD, PendingChanges
+from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.index_contents import (
@@ -380,10 +381,10 @@ def test_write_is_retried_after_an_unexpected_error(
     write = IndexFile.write
     faults = iter([ValueError("a fault")])
 
-    def fail_once(file: IndexFile, changes: Changes) -> None:
+    def fail_once(file: IndexFile, jobs: JobChanges, tables: TableChanges) -> None:
         for fault in faults:
             raise fault
-        write(file, changes)
+        write(file, jobs, tables)
 
     with indexed(journal_store, path):
         wait_until_indexed(journal_store, path)

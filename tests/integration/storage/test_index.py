@@ -22,7 +22,7 @@ from django_belay.inspection import waiting
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import NewStep
-from django_belay.storage.journal.index.file import Changes, IndexFile, Watermark, remove
+from django_belay.storage.journal.index.file import IndexFile, Watermark, remove
 from django_belay.storage.journal.index.statements import FORMAT
 from django_belay.storage.journal.store.row import COLUMNS
 from django_belay.testing import BelayTestMixin
@@ -239,7 +239,7 @@ def test_index_is_reopened_when_created_or_replaced(index_path: Path) -> None:
         file = IndexFile(fresh)
         with file.transaction():
             file.recreate_tables()
-            file.write(Changes({number: make_row(number, kind) for number, kind in enumerate(kinds)}, {}))
+            file.write({number: make_row(number, kind) for number, kind in enumerate(kinds)}, {})
         assert file.checkpoint()
         file.close()
         fresh.replace(index_path)
@@ -255,7 +255,7 @@ def test_out_of_range_values_do_not_block_indexing(tmp_path: Path) -> None:
     file = IndexFile(tmp_path / "index")
     with file.transaction():
         file.recreate_tables()
-        file.write(Changes({1: extreme, 2: make_row(2, "b")}, {}))
+        file.write({1: extreme, 2: make_row(2, "b")}, {})
     file.close()
     with closing(sqlite3.connect(tmp_path / "index")) as reader:
         rows = reader.execute("SELECT kind, spent_tokens, input FROM belay_jobs ORDER BY id").fetchall()

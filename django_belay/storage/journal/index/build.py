@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from django_belay.storage.journal.store.store import JournalStore
 
-from .file import Changes, IndexFile, Watermark
+from .file import IndexFile, Watermark
 from .rows import TABLES
 from .statements import FORMAT
 
@@ -38,7 +38,7 @@ def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Call
     while chunk_ids := list(islice(job_ids, CHUNK)):
         with store.journal.lock:
             jobs = {job_id: memory.find(job_id) for job_id in chunk_ids}
-        file.write(Changes({job_id: row for job_id, row in jobs.items() if row is not None}, {}))
+        file.write({job_id: row for job_id, row in jobs.items() if row is not None}, {})
         between_chunks()
     for table in TABLES:
         keys = memory.state.keys_at({}, table)
@@ -48,7 +48,7 @@ def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Call
                 rows: dict[str, Any] = {
                     key: row for key in chunk if _should_index(store, table, row := stored_rows.get(key))
                 }
-            file.write(Changes({}, {table: rows}))
+            file.write({}, {table: rows})
             between_chunks()
     file.create_indexes()
 

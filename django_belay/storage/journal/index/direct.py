@@ -8,8 +8,7 @@ from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
 
 from .build import get_position, populate_index
-from .file import Changes, IndexFile
-from .rows import TABLES
+from .file import IndexFile
 
 
 class DirectIndex:
@@ -30,7 +29,6 @@ class DirectIndex:
         self._file.close()
 
     def _on_change(self, sequence: int, rows: JobChanges, tables: TableChanges) -> None:
-        indexed_tables = {table: dict(changed) for table, changed in tables.items() if table in TABLES}
         with self._file.transaction():
-            self._file.write(Changes(dict(rows), indexed_tables))
+            self._file.write(rows, tables)
             self._file.write_watermark(get_position(self._store))

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from django_belay.storage.journal.store.row import Row
+from django_belay.storage.journal.store.row import JobChanges, TableChanges
 
 from .rows import TABLES, TableRow, job_columns, key_columns
 from .statements import script, statement
@@ -35,14 +34,6 @@ class Watermark(NamedTuple):
     store: str
     generation: str
     through: int
-
-
-@dataclass(frozen=True, slots=True)
-class Changes:
-    """Rows to write to the index, keyed by job ID or by table and key. ``None`` deletes a row."""
-
-    jobs: dict[int, Row | None]
-    tables: dict[str, dict[str, TableRow | None]]
 
 
 def is_transient(error: sqlite3.Error) -> bool:
@@ -187,17 +178,16 @@ class IndexFile:
         """Record the journal position that the index reaches when the current transaction commits."""
         self._connection.execute(statement("put_mark"), mark)
 
-    def write(self, changes: Changes) -> None:
-        """Insert, update and delete the changed rows."""
-        self._upsert("put_jobs", [job_columns(row) for row in changes.jobs.values() if row is not None])
-        deletions = [(job_id,) for job_id, row in changes.jobs.items() if row is None]
-        for table, rows in changes.tables.items():
-            self._write_table(table, rows)
-        if deletions:
+    def write(self, jobs: JobChanges, tables: TableChanges) -> None:
+        """Insert, update and delete the changed rows. Ignore the tables that the index doesn't have."""
+        self._upsert("put_jobs", [job_columns(row) for row in jobs.values() if row is not None])
+        for table in tables.keys() & TABLES:
+            self._write_table(table, tables[table])
+        if deletions := [(job_id,) for job_id, row in jobs.items() if row is None]:
             for name in ("drop_jobs", "drop_steps_of_jobs", "drop_events_of_jobs"):
                 self._connection.executemany(statement(name), deletions)
 
-    def _write_table(self, table: str, rows: dict[str, TableRow | None]) -> None:
+    def _write_table(self, table: str, rows: Mapping[str, TableRow | None]) -> None:
         upserts, deletions = [], []
         for key, row in rows.items():
             if row is None or (table == "queues" and row["opts"] is None):  # The queue has only a pause flag.

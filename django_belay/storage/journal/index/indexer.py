@@ -21,7 +21,7 @@ from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
 
 from .build import CHUNK, TABLE_CHUNK, get_position, populate_index
-from .file import CHECKPOINT_BYTES, Changes, IndexFile, Watermark, is_connection_usable, is_transient, remove
+from .file import CHECKPOINT_BYTES, IndexFile, Watermark, is_connection_usable, is_transient, remove
 from .pending import MAX_VALUES, REREAD, PendingChanges
 
 logger = get_logger("django_belay.journal")
@@ -246,8 +246,8 @@ class Indexer:
         try:
             self._check_space()
             with file.transaction():
-                for changes in self._iter_changes(batch):
-                    file.write(changes)
+                for jobs, tables in self._iter_changes(batch):
+                    file.write(jobs, tables)
                     if time.monotonic() > self._close_deadline:
                         raise _Stopped
                 self._commit_watermark(file, mark)
@@ -259,7 +259,7 @@ class Indexer:
         self._watermark = mark
         self._busy_since = None
 
-    def _iter_changes(self, batch: PendingChanges) -> Iterator[Changes]:
+    def _iter_changes(self, batch: PendingChanges) -> Iterator[tuple[JobChanges, TableChanges]]:
         """Yield pending changes in chunks, reading rows that were not buffered from the store."""
         jobs = iter(batch.jobs.items())
         while chunk := dict(islice(jobs, CHUNK * 4)):
@@ -270,14 +270,14 @@ class Indexer:
                         job_id: self._store.memory.find(job_id)
                         for job_id in reread_ids[start : start + CHUNK]
                     }
-            yield Changes(chunk, {})
+            yield chunk, {}
         for table, rows in batch.tables.items():
             keys = iter(sorted(rows))  # This order reads each job's history only once.
             while changed := {key: rows[key] for key in islice(keys, TABLE_CHUNK)}:
                 if reread := [key for key, row in changed.items() if row is REREAD]:
                     with self._store.journal.lock:
                         changed |= {key: self._store.memory.table(table).get(key) for key in reread}
-                yield Changes({}, {table: changed})
+                yield {}, {table: changed}
 
     def _commit_watermark(self, file: IndexFile, mark: Watermark) -> None:
         """Write the watermark once the journal is durable, so readers never see data a crash could undo."""
