@@ -19,16 +19,18 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from django_belay.exceptions import JournalLocked
-from django_belay.storage.journal.files.recovery import Progress
 from django_belay.storage.journal.rpc import maintenance
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.maintenance import Policy
-from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, _ProgressReporter
 
 
 def main() -> None:
@@ -46,9 +48,8 @@ def main() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (config["file_bytes"], config["file_bytes"]))
     journal_dir = JournalDirectory(Path(sys.argv[1]))
     try:
-        owner = Owner.open(
-            journal_dir, options, now=datetime.now(UTC), wait_s=2.0, progress=make_blocking_progress(config)
-        )
+        with after_progress(make_blocking_progress(config)):
+            owner = Owner.open(journal_dir, options, now=datetime.now(UTC), wait_s=2.0)
     except JournalLocked as error:
         logging.getLogger().info("Another owner is running: %s", error)
         return
@@ -59,14 +60,22 @@ def main() -> None:
         owner.join_until_idle(stop)
 
 
-def make_blocking_progress(config: dict[str, Any]) -> Progress | None:
-    """Return a progress callback that blocks while the ``hold`` file exists."""
-    if "hold" not in config:
-        return None
-    file = Path(config["hold"])
+def after_progress(callback: Callable[[], None]) -> AbstractContextManager[object]:
+    """Call a function each time that an owner reports its progress in loading the store."""
+    report = _ProgressReporter.__call__
 
-    def hold(records: int, done: int, total: int) -> None:
-        while file.exists():
+    def report_and_call(reporter: _ProgressReporter, *progress: int) -> None:
+        report(reporter, *progress)
+        callback()
+
+    return patch.object(_ProgressReporter, "__call__", report_and_call)
+
+
+def make_blocking_progress(config: dict[str, Any]) -> Callable[[], None]:
+    """Return a callback that blocks while the ``hold`` file exists."""
+
+    def hold() -> None:
+        while "hold" in config and Path(config["hold"]).exists():
             time.sleep(0.01)
 
     return hold

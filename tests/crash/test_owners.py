@@ -29,6 +29,7 @@ from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
+from tests.crash.serve_owner import after_progress
 
 from .owners import Owners, managed_owners
 from .waiting import wait_until
@@ -285,10 +286,10 @@ def test_time_to_renew_leases_starts_when_the_store_has_loaded(tmp_path: Path) -
         round_ = ClaimRound(leased_by="n:1:1", lease_until=NOW)
         [job] = owner.storage.claim(round_, demands=[Demand(queue="default", take=1)], now=NOW).jobs
 
-    def load_slowly(*progress: int) -> None:
+    def load_slowly() -> None:
         time.sleep(loading.total_seconds())
 
-    with Owner.open(journal_dir, OPTIONS, now=NOW, progress=load_slowly) as owner:
+    with after_progress(load_slowly), Owner.open(journal_dir, OPTIONS, now=NOW) as owner:
         assert owner.storage.get_job(job.id).lease_until >= NOW + loading + OPTIONS.lease_ttl
         owner.storage.renew_leases([Lease.from_job(job)], until=NOW)  # It was sent before the takeover.
         reclaim = partial(owner.storage.reclaim_expired, backoff=lambda attempt: timedelta())

@@ -17,7 +17,7 @@ from django_belay.contract.state import State
 from django_belay.exceptions import JournalError, JournalFull
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
-from django_belay.storage.journal.files.recovery import Progress, ReadBudgets
+from django_belay.storage.journal.files.recovery import ReadBudgets
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.store.capacity import JOB_BYTES
@@ -135,20 +135,13 @@ class Owner:
 
     @classmethod
     def open(
-        cls,
-        journal_dir: JournalDirectory,
-        options: OwnerOptions,
-        *,
-        now: datetime,
-        wait_s: float = 0.0,
-        progress: Progress | None = None,
+        cls, journal_dir: JournalDirectory, options: OwnerOptions, *, now: datetime, wait_s: float = 0.0
     ) -> Owner:
         """Lock and open the store, creating it if needed. Call :meth:`start` to serve clients.
 
         Args:
             wait_s: How long to wait for a previous owner or its writer process to release the lock. There is
                 no wait if an owner is accepting connections.
-            progress: Called while the store is loading, with the records read, bytes read and total bytes.
 
         Raises:
             JournalLocked: Another owner is running or didn't release the lock within ``wait_s``.
@@ -159,7 +152,7 @@ class Owner:
         ensure_store(journal_dir, options, now=now)
         journal_dir.prepare()
         journal_dir.check_import_finished()
-        reporter = _ProgressReporter(journal_dir, progress)
+        reporter = _ProgressReporter(journal_dir)
         journal_options = JournalOptions(
             durability=options.durability,
             validated_filesystem=options.validated_filesystem,
@@ -197,11 +190,6 @@ class Owner:
         )  # fmt: skip
         return cls(journal_dir, options, storage, reporter.status)
 
-    @property
-    def clients(self) -> int:
-        """The number of connected clients."""
-        return self._server.clients if self._server is not None else 0
-
     def start(self) -> None:
         """Start the indexer, server and maintenance threads."""
         if self.options.index is not None:
@@ -235,13 +223,15 @@ class Owner:
         Raises:
             JournalError: The owner shut down because it lost the store or couldn't write to it.
         """
-        limit_s = self.options.idle_exit_s
+        limit_s, server = self.options.idle_exit_s, self._server
         while not stop.wait(0.1):
-            if self.stopped.is_set() or (limit_s is not None and not self.clients and is_wanted()):
+            if self.stopped.is_set() or (
+                limit_s is not None and not (server and server.clients) and is_wanted()
+            ):
                 break
             if self._journal.compaction_lock.locked():
                 continue
-            if limit_s is not None and self._server is not None and self._server.idle_for_s >= limit_s:
+            if limit_s is not None and server is not None and server.idle_for_s >= limit_s:
                 logger.info(
                     "Closing the journal at %s after %g s without clients.",
                     self.journal_dir.directory,
@@ -388,11 +378,10 @@ class Owner:
 
 
 class _ProgressReporter:
-    """Reports the progress of opening a store to a callback, the log and the startup status file."""
+    """Reports the progress of opening a store to the log and the startup status file."""
 
-    def __init__(self, journal_dir: JournalDirectory, progress: Progress | None) -> None:
+    def __init__(self, journal_dir: JournalDirectory) -> None:
         self._journal_dir = journal_dir
-        self._progress = progress
         self._started_at = time.monotonic()
         self.status = StartupStatus(journal_dir)
         self._published_at = float("-inf")
@@ -415,8 +404,6 @@ class _ProgressReporter:
                 percent,
                 f"{records:,}",
             )
-        if self._progress is not None:
-            self._progress(records, done, total)
 
     def publish(self, activity: str, **details: int) -> None:
         self._published_at = time.monotonic()
