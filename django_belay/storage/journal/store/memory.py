@@ -7,7 +7,7 @@ requires the journal's lock.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import count, groupby
 from operator import itemgetter
@@ -37,6 +37,8 @@ from .transaction import Transaction
 #: must be fast, must not raise, and must not modify its arguments.
 Observer: TypeAlias = Callable[[int, JobChanges, TableChanges], None]
 Profile: TypeAlias = Literal["belay", "strict"]
+# A change in an operation record: the table (``None`` for a job), the key and the new content.
+_Effect: TypeAlias = tuple[str | None, str, Any]
 
 # An operation with a larger body is split across records. The format allows up to 8 MiB per record.
 BODY_BYTES: Final = 4 * 2**20
@@ -313,8 +315,12 @@ class _RecordBuilder:
                 extended.append(row)
         for row in extended:
             self._add_extended(row)
-        tables = {table: self._table_effects(table, rows) for table, rows in txn.tables.items()}
-        self._add_operations(self._jobs, {table: rows for table, rows in tables.items() if rows})
+        effects: list[_Effect] = [(None, key, change) for key, change in self._jobs.items()]
+        for table, rows in txn.tables.items():
+            stored = self._memory.table(table)
+            effects += [(table, key, row) for key, row in rows.items() if row != stored.get(key)]
+        if effects:
+            self._add_operations(effects)
         return self._records
 
     def _try_core_insert(self, key: bytes, row: Row) -> bool:
@@ -394,18 +400,10 @@ class _RecordBuilder:
                 revision = state.extended[key].revision
                 self._jobs.setdefault(key.hex(), {"revision": revision + 1, "set": {}})["set"][column] = None
 
-    def _table_effects(self, table: str, rows: Mapping[str, dict[str, Any] | None]) -> dict[str, Any]:
-        stored = self._memory.table(table)
-        return {key: row for key, row in rows.items() if row != stored.get(key)}
-
-    def _add_operations(self, jobs: dict[str, Any], tables: dict[str, Any]) -> None:
+    def _add_operations(self, effects: list[_Effect]) -> None:
         """Append the operation records, adding begin and commit markers where atomicity requires them."""
-        if not jobs and not tables:
-            return
         if self._txn.response is not None:
-            key, row = self._txn.response
-            tables = {**tables, responses.TABLE: {key: row}}
-        bodies = list(_split(jobs, tables))
+            effects = [*effects, (responses.TABLE, *self._txn.response)]
         operations: list[Payload] = [
             Operation(
                 at=self._txn.now_ms,
@@ -414,18 +412,15 @@ class _RecordBuilder:
                 op=self._txn.name,
                 request=self._txn.request,
             )
-            for body in bodies
+            for body in _split(effects)
         ]
-        if len(operations) == 1 and not (self._records and self._has_core_records()):
+        # Core records must be committed together with the operation.
+        if len(operations) == 1 and all(isinstance(record, RowRecord) for record in self._records):
             self._records += operations
             return
         name = self._txn.name
         begin, commit = Frame(mark="begin", operation=name), Frame(mark="commit", operation=name)
         self._records = [begin, *self._records, *operations, commit]
-
-    def _has_core_records(self) -> bool:
-        """Return whether the batch has core records, which must be committed together with the operation."""
-        return any(not isinstance(record, RowRecord) for record in self._records)
 
 
 def _check_row_size(row: Row) -> None:
@@ -438,31 +433,25 @@ def _check_row_size(row: Row) -> None:
         encode_body({**row, "revision": MAX_U64})
 
 
-def _split(jobs: dict[str, Any], tables: dict[str, Any]) -> Iterator[bytes]:
+def _split(effects: Sequence[_Effect]) -> Iterator[bytes]:
     """Yield the encoded changes, split into bodies that each fit in one record."""
-    effects: dict[str, Any] = {}
-    if jobs:
-        effects["jobs"] = jobs
-    if tables:
-        effects["tables"] = tables
-    items = [("jobs", key, value) for key, value in jobs.items()]
-    items += [(table, key, value) for table, rows in tables.items() for key, value in rows.items()]
+    content: dict[str, Any] = {}
+    for table, key, value in effects:
+        if table is None:
+            content.setdefault("jobs", {})[key] = value
+        else:
+            content.setdefault("tables", {}).setdefault(table, {})[key] = value
     try:
-        body = encode_body(effects)
+        body = encode_body(content)
     except JournalError:
-        if len(items) == 1:
+        if len(effects) == 1:
             raise
         body = b""
-    if body and (len(body) <= BODY_BYTES or len(items) == 1):
+    if body and (len(body) <= BODY_BYTES or len(effects) == 1):
         yield body
-        return
-    for half in (items[: len(items) // 2], items[len(items) // 2 :]):
-        half_jobs = {key: value for kind, key, value in half if kind == "jobs"}
-        half_tables: dict[str, Any] = {}
-        for kind, key, value in half:
-            if kind != "jobs":
-                half_tables.setdefault(kind, {})[key] = value
-        yield from _split(half_jobs, half_tables)
+    else:
+        yield from _split(effects[: len(effects) // 2])
+        yield from _split(effects[len(effects) // 2 :])
 
 
 def _fill_columns(row: Mapping[str, Any]) -> Row:
