@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
+from math import inf
 
 from asgiref.sync import sync_to_async
 
@@ -219,15 +220,13 @@ class _PollInterval:
     def __init__(self, timeout: float | None, poll: float) -> None:
         limit = check_seconds("timeout", timeout)
         self._timeout = limit
-        self._deadline = None if limit is None else time.monotonic() + limit
+        self._deadline = inf if limit is None else time.monotonic() + limit
         self._max_delay = check_seconds("poll", poll, minimum=0.001) or LAST_POLL_S
         self._delay = self._min_delay = min(FIRST_POLL_S, self._max_delay)
 
     def next_delay(self, page: Page, job_id: int) -> float:
         """Return the next delay in seconds, or raise ``ResultTimeout`` if the deadline has passed."""
         self._delay = self._min_delay if page.events else min(self._delay * 2, self._max_delay)
-        if self._deadline is None:
-            return self._delay
         remaining = self._deadline - time.monotonic()
         if remaining <= 0:
             raise ResultTimeout(

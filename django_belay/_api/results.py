@@ -213,12 +213,9 @@ def poll_delays(timeout: float | None, *, first_s: float, last_s: float) -> Iter
     limit = check_seconds("timeout", timeout)
     if limit != 0:
         _warn_if_in_job()
-    deadline = None if limit is None else time.monotonic() + limit
+    deadline = inf if limit is None else time.monotonic() + limit
     delay = first_s
-    while True:
-        remaining = None if deadline is None else deadline - time.monotonic()
-        if remaining is not None and remaining <= 0:
-            yield 0.0
-            return
-        yield delay if remaining is None else min(delay, remaining)
+    while (remaining := deadline - time.monotonic()) > 0:
+        yield min(delay, remaining)
         delay = min(delay * 2, last_s)
+    yield 0.0
