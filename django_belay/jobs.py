@@ -8,7 +8,7 @@ import inspect
 import typing
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -268,7 +268,7 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     return functools.partial(_define, options=options)
 
 
-class _Decorator:
+class _Decorator(Protocol):
     """The return type of ``job(**options)``. Used only for type checking."""
 
     @overload
@@ -277,8 +277,6 @@ class _Decorator:
     def __call__(self, function: Callable[Concatenate[AsyncJobContext, P], R], /) -> JobFunction[P, R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> JobFunction[P, R]: ...
-    def __call__(self, function: Callable[..., Any], /) -> Any:
-        raise NotImplementedError
 
 
 def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunction[..., Any]:

@@ -51,7 +51,6 @@ class Hello:
 
     client: str
     role: Role
-    pid: int
     write_settings: WriteSettings
 
 
@@ -75,12 +74,12 @@ def parse_hello(data: Any) -> Hello:
         case {
             "client": str(client),
             "role": "calls" | "hints" as role,
-            "pid": int(pid),
+            "pid": int(),
             "durability": "sync" | "write" as durability,
             "profile": "belay" | "strict" as profile,
         } if _CLIENT_ID.fullmatch(client):
             write_settings = WriteSettings(durability=durability, profile=profile)
-            return Hello(client=client, role=role, pid=pid, write_settings=write_settings)
+            return Hello(client=client, role=role, write_settings=write_settings)
     raise ConnectionRejected(
         "the client's handshake must contain a valid client ID, role, pid, durability and profile"
     )
