@@ -13,7 +13,7 @@ from typing import Any
 from django_belay.contract.job import NewJob
 from django_belay.storage.base import NewStep
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
-from django_belay.storage.journal.index.indexer import IndexOptions, start_index
+from django_belay.storage.journal.index import indexer
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, claim
@@ -40,7 +40,8 @@ def main() -> None:
     directory = Path(sys.argv[1])
     clock = SimClock(datetime.now(UTC))
     store = JournalStore(open_journal(str(directory / "store"), OPTIONS), now=clock.now())
-    start_index(store, directory / "index.sqlite3", IndexOptions(interval_s=0.005))
+    indexer._INTERVAL_S = 0.005  # type: ignore[misc]
+    indexer.start_index(store, directory / "index.sqlite3")
     number = 0
     while True:
         work(store, clock, number)

@@ -13,6 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -21,9 +22,10 @@ from django_belay.storage.base import CronRow, NewStep
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index import indexer as module
+from django_belay.storage.journal.index import pending as pending_module
 from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.index.file import IndexFile
-from django_belay.storage.journal.index.indexer import Indexer, IndexOptions, start_index
+from django_belay.storage.journal.index.indexer import Indexer, start_index
 from django_belay.storage.journal.index.pending import REREAD, PendingChanges
 from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
@@ -45,6 +47,9 @@ DAY = timedelta(days=1)
 def indexer_timing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_WRITE_DELAY_S", 0.002)
     monkeypatch.setattr(module, "_CLOSE_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(module, "_INTERVAL_S", 0.01)
+    monkeypatch.setattr(module, "_RETRY_S", 0.02)
+    monkeypatch.setattr(module, "_MAX_RETRY_S", 0.05)
 
 
 @pytest.fixture
@@ -53,10 +58,9 @@ def path(tmp_path: Path) -> Path:
 
 
 @contextmanager
-def indexed(store: JournalStore, path: Path, **options: Any) -> Iterator[Indexer]:
+def indexed(store: JournalStore, path: Path) -> Iterator[Indexer]:
     """Index a store in the background, and wait for the index to catch up on exit."""
-    quick = {"interval_s": 0.01, "retry_s": 0.02, "max_retry_s": 0.05, **options}
-    indexer = start_index(store, path, IndexOptions(**quick))
+    indexer = start_index(store, path)
     try:
         yield indexer
         wait_until_indexed(store, path)
@@ -324,7 +328,7 @@ def full_disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 def test_full_disk_pauses_only_indexing(
     journal_store: JournalStore, clock: SimClock, path: Path, full_disk: SimpleNamespace
 ) -> None:
-    with indexed(journal_store, path, max_values=20) as indexer:
+    with patch.object(pending_module, "MAX_VALUES", 20), indexed(journal_store, path) as indexer:
         work(journal_store, clock)
         wait_until_indexed(journal_store, path)
         before = index_rows(path)
@@ -332,7 +336,7 @@ def test_full_disk_pauses_only_indexing(
         add(journal_store, clock, 500)
         work(journal_store, clock, rounds=20)
         assert index_rows(path) == before
-        # Beyond max_values, only the IDs of pending rows are kept.
+        # Beyond MAX_VALUES, only the IDs of pending rows are kept.
         with journal_store.journal.lock:
             assert sum(row is not REREAD for row in indexer._pending.jobs.values()) <= 20
         full_disk.is_full = False
@@ -343,7 +347,7 @@ def test_full_disk_pauses_only_indexing(
 def test_large_steps_are_not_buffered_while_indexing_is_paused(
     journal_store: JournalStore, clock: SimClock, path: Path, full_disk: SimpleNamespace
 ) -> None:
-    with indexed(journal_store, path, max_values=100) as indexer:
+    with patch.object(pending_module, "MAX_VALUES", 100), indexed(journal_store, path) as indexer:
         job_ids = add(journal_store, clock, 10)
         wait_until_indexed(journal_store, path)
         full_disk.is_full = True
@@ -408,7 +412,7 @@ def test_long_read_does_not_grow_the_wal_without_limit(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
     wal_limit = 200_000
-    with indexed(journal_store, path, wal_bytes=wal_limit) as indexer:
+    with patch.object(module, "_WAL_BYTES", wal_limit), indexed(journal_store, path) as indexer:
         work(journal_store, clock)
         wait_until_indexed(journal_store, path)
         with reading(path) as reader:
@@ -427,7 +431,7 @@ def test_long_read_does_not_grow_the_wal_without_limit(
 def test_index_is_replaced_when_a_reader_blocks_too_long(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
-    with indexed(journal_store, path, wal_bytes=1_000_000, reader_timeout_s=0.0):
+    with patch.multiple(module, _WAL_BYTES=1_000_000, _READER_TIMEOUT_S=0.0), indexed(journal_store, path):
         work(journal_store, clock)
         wait_until_indexed(journal_store, path)
         inode = path.stat().st_ino
@@ -482,8 +486,9 @@ def test_only_the_latest_version_of_a_row_is_buffered() -> None:
     assert {table: rows for table, rows in pending.tables.items() if rows} == {"steps": {"1/1": None}}
 
 
-def test_full_buffer_keeps_only_ids() -> None:
-    pending = PendingChanges(max_values=3)
+def test_full_buffer_keeps_only_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending_module, "MAX_VALUES", 3)
+    pending = PendingChanges()
     for number in range(4):
         pending.add_changes({number: {"id": number}}, {})  # type: ignore[dict-item]
     assert pending.jobs == dict.fromkeys(range(4), REREAD)

@@ -11,7 +11,6 @@ import sqlite3
 import threading
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -22,7 +21,7 @@ from django_belay.utils.log import get_logger
 
 from .build import CHUNK, TABLE_CHUNK, get_position, populate_index
 from .file import CHECKPOINT_BYTES, IndexFile, Watermark, is_connection_usable, is_transient, remove
-from .pending import MAX_VALUES, REREAD, PendingChanges
+from .pending import REREAD, PendingChanges
 
 logger = get_logger("django_belay.journal")
 
@@ -32,28 +31,17 @@ _IDLE_S: Final = 1.0
 _WRITE_DELAY_S: Final = 0.02
 #: The time allowed for the final write, which delays the next owner. On timeout, that owner rebuilds.
 _CLOSE_TIMEOUT_S: Final = 1.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class IndexOptions:
-    """Tuning options for the inspection index writer. The defaults are used in production.
-
-    Attributes:
-        interval_s: The minimum time between transactions.
-        retry_s: The initial delay after a failure. It doubles up to ``max_retry_s``.
-        reserve_bytes: The free disk space below which indexing pauses. The journal itself needs 64 MiB.
-        wal_bytes: The write-ahead log size at which indexing pauses if a reader is blocking checkpoints.
-        reader_timeout_s: The time to wait for that reader before replacing the index with a new file.
-        max_values: The number of changed rows to buffer before keeping only their keys.
-    """
-
-    interval_s: float = 0.25
-    retry_s: float = 1.0
-    max_retry_s: float = 30.0
-    reserve_bytes: int = 128 * 2**20
-    wal_bytes: int = 128 * 2**20
-    reader_timeout_s: float = 60.0
-    max_values: int = MAX_VALUES
+#: The minimum time between transactions.
+_INTERVAL_S: Final = 0.25
+#: The initial delay after a failure. It doubles up to ``_MAX_RETRY_S``.
+_RETRY_S: Final = 1.0
+_MAX_RETRY_S: Final = 30.0
+#: The free disk space below which indexing pauses. The journal itself needs 64 MiB.
+_RESERVE_BYTES: Final = 128 * 2**20
+#: The write-ahead log size at which indexing pauses if a reader is blocking checkpoints.
+_WAL_BYTES: Final = 128 * 2**20
+#: The time to wait for that reader before replacing the index with a new file.
+_READER_TIMEOUT_S: Final = 60.0
 
 
 class _Stopped(Exception):
@@ -70,11 +58,10 @@ class Indexer:
     Start the indexer before the first write to the store, and close it before closing the store.
     """
 
-    def __init__(self, store: JournalStore, path: Path, options: IndexOptions | None = None) -> None:
+    def __init__(self, store: JournalStore, path: Path) -> None:
         self._store = store
         self._path = path
-        self._options = options or IndexOptions()
-        self._pending = PendingChanges(max_values=self._options.max_values)
+        self._pending = PendingChanges()
         self._stop = threading.Event()
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name="belay-index", daemon=True)
@@ -85,7 +72,7 @@ class Indexer:
         self._blocked_since: float | None = None
         self._next_checkpoint_at = 0.0
         self._is_current = False
-        self._retry_s = self._options.retry_s
+        self._retry_s = _RETRY_S
         self._last_error: str | None = None
         self._close_deadline = float("inf")
 
@@ -171,8 +158,8 @@ class Indexer:
         started = time.monotonic()
         self._limit_wal_size(file)
         self._write_pending(file)
-        self._last_error, self._retry_s = None, self._options.retry_s
-        self._stop.wait(max(self._options.interval_s - (time.monotonic() - started), 0.0))
+        self._last_error, self._retry_s = None, _RETRY_S
+        self._stop.wait(max(_INTERVAL_S - (time.monotonic() - started), 0.0))
 
     def _pause(self, reason: str) -> None:
         """Wait before retrying, with exponential backoff. Log the reason unless it is unchanged."""
@@ -185,7 +172,7 @@ class Indexer:
             )  # fmt: skip
         self._stop.wait(self._retry_s)
         self._wake.set()
-        self._retry_s = min(self._retry_s * 2, self._options.max_retry_s)
+        self._retry_s = min(self._retry_s * 2, _MAX_RETRY_S)
 
     def _discard_file(self, reason: str) -> None:
         logger.warning("Rebuilding the inspection index %s: %s", self._path, reason)
@@ -221,7 +208,7 @@ class Indexer:
             with file.transaction():
                 file.recreate_tables()  # Let readers see empty tables instead of errors during the first build.
         with self._store.journal.lock:
-            self._pending = PendingChanges(max_values=self._options.max_values)
+            self._pending = PendingChanges()
             mark = get_position(self._store)
         with file.transaction():
             populate_index(file, self._store, between_chunks=self._check_stop)
@@ -237,7 +224,7 @@ class Indexer:
     def _write_pending(self, file: IndexFile) -> None:
         """Write all pending changes in one transaction, committing once they are durable in the journal."""
         with self._store.journal.lock:
-            batch, self._pending = self._pending, PendingChanges(max_values=self._options.max_values)
+            batch, self._pending = self._pending, PendingChanges()
             mark = get_position(self._store)
             self._busy_since = batch.since
         if batch.is_empty and mark == self._watermark:
@@ -291,35 +278,35 @@ class Indexer:
 
     def _check_space(self) -> None:
         stats = os.statvfs(self._path.parent)
-        if stats.f_bavail * stats.f_frsize < self._options.reserve_bytes:
+        if stats.f_bavail * stats.f_frsize < _RESERVE_BYTES:
             raise _RetryLater("the file system is nearly full")
 
     def _limit_wal_size(self, file: IndexFile) -> None:
         """Checkpoint a large write-ahead log. Pause indexing if it is full and a reader blocks this."""
         size, now = file.wal_bytes, time.monotonic()
-        if size < min(CHECKPOINT_BYTES, self._options.wal_bytes):
+        if size < min(CHECKPOINT_BYTES, _WAL_BYTES):
             self._blocked_since = None
             return
-        if size < self._options.wal_bytes and now < self._next_checkpoint_at:
+        if size < _WAL_BYTES and now < self._next_checkpoint_at:
             return
         if file.checkpoint():
             self._blocked_since = None
             return
-        self._next_checkpoint_at = now + self._options.retry_s
-        if size >= self._options.wal_bytes:
+        self._next_checkpoint_at = now + _RETRY_S
+        if size >= _WAL_BYTES:
             self._wait_for_reader(now)
 
     def _wait_for_reader(self, now: float) -> None:
         if self._blocked_since is None:
             self._blocked_since = now
-        if now - self._blocked_since >= self._options.reader_timeout_s:
+        if now - self._blocked_since >= _READER_TIMEOUT_S:
             self._blocked_since = None
             self._discard_file("a reader has held a transaction open for too long")
         raise _RetryLater("a reader's open transaction is blocking the SQLite checkpoint")
 
 
-def start_index(store: JournalStore, path: Path, options: IndexOptions | None = None) -> Indexer:
+def start_index(store: JournalStore, path: Path) -> Indexer:
     """Start and return a background indexer for a store. Close the indexer before closing the store."""
-    indexer = Indexer(store, path, options)
+    indexer = Indexer(store, path)
     indexer.start()
     return indexer

@@ -22,8 +22,7 @@ REREAD: Final[Any] = object()
 class PendingChanges:
     """Changes that have not been written to the index yet. Hold the journal lock when adding changes."""
 
-    def __init__(self, *, max_values: int = MAX_VALUES) -> None:
-        self._max_values = max_values
+    def __init__(self) -> None:
         self._value_count = 0
         self.jobs: dict[int, Row | None] = {}
         self.tables: dict[str, dict[str, TableRow | None]] = {table: {} for table in TABLES}
@@ -40,7 +39,7 @@ class PendingChanges:
             if table in TABLES:
                 self.tables[table].update(changed)
                 self._value_count += len(changed)
-        if self._value_count > self._max_values:
+        if self._value_count > MAX_VALUES:
             self._drop_values()
 
     def _drop_values(self) -> None:
@@ -61,5 +60,5 @@ class PendingChanges:
         self._value_count += later._value_count
         if self.since is None:
             self.since = later.since
-        if self._value_count > self._max_values:
+        if self._value_count > MAX_VALUES:
             self._drop_values()
