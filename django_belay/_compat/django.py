@@ -95,6 +95,13 @@ def keep_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
         connection.execute_wrappers.insert(0, wrapper)
 
 
+def remove_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> bool:
+    """Remove an execute wrapper, and return whether it was installed."""
+    if is_installed := wrapper in connection.execute_wrappers:
+        connection.execute_wrappers.remove(wrapper)
+    return is_installed
+
+
 @contextmanager
 def without_execute_wrappers(connection: Any) -> Iterator[None]:
     wrappers, connection.execute_wrappers = connection.execute_wrappers, []

@@ -50,4 +50,4 @@ def _read_index_position(journal: conf.JournalOptions) -> tuple[str, int] | None
     with index_connection(journal).cursor() as cursor:
         cursor.execute(statement("read_mark"))
         row = cursor.fetchone()
-    return None if row is None or row[0] != FORMAT else (row[2], row[3])
+    return None if row is None or row[1] != FORMAT else (row[3], row[4])

@@ -190,7 +190,7 @@ class OwnerProcess:
                 row = index.execute(statement("read_mark")).fetchone()
             except sqlite3.OperationalError:  # The table does not exist yet.
                 return None
-        return None if row is None else row[2]
+        return None if row is None else row[3]
 
     def time_operations(self, jobs: int) -> dict[str, float]:
         """Insert, claim and ack a batch of jobs, and return the milliseconds that each operation took."""

@@ -119,6 +119,14 @@ def owner_away(site):
         yield
 
 
+def salvage_into_new_store(site):
+    store = site.path / "journal/store"
+    stop_owner(store.parent)
+    site.manage("belay_journal", "salvage", store, store.with_name("salvaged"))
+    shutil.rmtree(store)
+    store.with_name("salvaged").rename(store)
+
+
 def states(site):
     return [job["state"] for job in site.jobs()]
 
@@ -304,7 +312,7 @@ def test_restore_is_noticed_after_a_direct_write_and_a_crash(site):
 def test_direct_writes_share_an_empty_row(site):
     site.python("""
         from django_belay.db.outbox import client as outbox
-        outbox.MARK_INTERVAL_S = 600
+        outbox.EMPTY_ROW_INTERVAL_S = 600
         for text in "abc":
             say.enqueue(text)
         assert query("SELECT count(*) - count(body) FROM belay_outbox WHERE seq > 0") == 1
@@ -333,6 +341,36 @@ def test_new_calls_are_not_discarded_with_frozen_jobs(site):
     assert "cancelled: 3" in site.manage("belay_journal", "adopt", "--discard-jobs").stdout
     site.work()
     assert sorted(site.notes()) == ["new debounced", "new unique"]
+
+
+def test_held_job_with_newer_data_is_frozen_when_it_is_released(site):
+    site.python("""
+        workflow = Workflow()
+        workflow.add("first", say, text="first")
+        workflow.add("second", listen, count=0, deps=["first"])
+        with transaction.atomic():
+            workflow.enqueue()
+        query("CREATE TABLE backup AS SELECT * FROM belay_outbox")
+        client.signal(client.list_jobs()[0].id, "go", "newer")
+    """)
+    with owner_away(site):
+        site.python(RESTORE)
+    site.python("assert 'restored-database' in problems()")
+    site.work()
+    assert states(site) == ["succeeded", "paused"]
+    site.manage("belay_journal", "adopt", "--keep-jobs")
+    site.work()
+    assert site.notes() == ["first", "['newer']"]
+
+
+def test_restore_is_noticed_after_a_salvage(site):
+    site.python("""
+        query("CREATE TABLE backup AS SELECT * FROM belay_outbox")
+        say.enqueue("lost")
+    """)
+    salvage_into_new_store(site)
+    site.python(RESTORE)
+    assert states(site) == ["paused"]
 
 
 @pytest.mark.parametrize("call", ["send(7)", "signal('go', 7)"])
@@ -417,7 +455,7 @@ def test_pruning_keeps_undelivered_rows_and_the_chain(site):
             query("UPDATE belay_outbox SET body = %s WHERE seq = %s", b"[", rows[2].seq)
         """)
     report = site.manage("belay_journal", "rejected").stdout
-    assert "the writes between them are lost" in report
+    assert "Some writes are lost" in report
     assert "A row is damaged" in report
     assert states(site) == ["ready"]
 
@@ -460,9 +498,15 @@ def test_enqueue_works_while_another_connection_has_the_write_lock(site):
             query("SELECT count(*) FROM django_migrations")
             say.enqueue("in a transaction that only reads")
             writer.rollback()
-        assert (query("SELECT count(body) FROM belay_outbox"), query("PRAGMA busy_timeout")) == (1, 5000)
+        with transaction.atomic():
+            query("SELECT count(*) FROM django_migrations")
+            writer.execute("BEGIN IMMEDIATE")
+            missing, last = client.cancel(404), say.enqueue("while the database stays locked")
+        raises(JobNotFound, missing.get)
+        assert (last.refresh().duplicate, query("PRAGMA busy_timeout")) == (False, 5000)
+        assert not connection.execute_wrappers
     """)
-    assert states(site) == ["ready", "ready"]
+    assert states(site) == ["ready", "ready", "ready"]
 
 
 @pytest.mark.parametrize("journal_mode", ["delete", "wal"])
@@ -526,16 +570,27 @@ def test_request_reads_and_approves_jobs_without_an_owner(site):
     assert site.notes()[-1] == "True"
 
 
-def test_request_does_not_take_a_retried_job_for_finished(site):
-    job_id = site.python("(handle := say.enqueue('')).cancel(); print(handle.id)")
+def test_request_trusts_the_index_except_for_undelivered_writes(site):
+    member, duplicate = site.python("""
+        workflow = Workflow(id="flow")
+        workflow.add("only", say, text="")
+        workflow.enqueue().cancel()
+        print(client.list_jobs()[0].id)
+        listen.using(unique="key").enqueue(1).cancel()
+        with transaction.atomic():
+            listen.using(unique="key").enqueue(1)
+            print(listen.using(unique="key").enqueue(1).id)
+    """).split()
     with owner_away(site):
         site.python(f"""
-            from django_belay.db import journal_connection
+            from django_belay.db import journal_connection, storage_for_client
             journal_connection.REQUEST_TIMEOUT_S = 0.1
             request_started.send(None)
-            assert get_job({job_id}).state == "cancelled"
-            client.retry({job_id})
-            raises(Unavailable, get_job, {job_id})
+            assert storage_for_client().storage.find_by_unique_key("key").state == "ready"
+            raises(Unavailable, get_job, {duplicate})
+            assert get_job({member}).state == "cancelled"
+            workflows.get("flow").retry_failed(cancelled=True)
+            raises(Unavailable, get_job, {member})
         """)
 
 
@@ -560,11 +615,8 @@ def test_request_does_not_wait_for_the_first_start_of_a_dedicated_owner(site):
 
 
 def test_export_includes_the_rows_for_a_store_that_was_salvaged(site):
-    store = site.path / "journal/store"
     site.python("with transaction.atomic(): say.enqueue('delivered')")
     with owner_away(site):
         site.python("say.enqueue('undelivered')")
-    site.manage("belay_journal", "salvage", store, store.with_name("salvaged"))
-    shutil.rmtree(store)
-    store.with_name("salvaged").rename(store)
+    salvage_into_new_store(site)
     assert "jobs: 2" in site.manage("belay_journal", "export", "jobs.export").stdout

@@ -23,10 +23,9 @@ from typing import Any, Final, TypeVar, cast
 from django.db import DatabaseError, Error, OperationalError, connections
 
 from django_belay import conf, db
-from django_belay._compat.django import keep_execute_wrapper, without_execute_wrappers
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import journal_connection
-from django_belay.db.outbox import relay, table
+from django_belay.db.outbox import postponed, relay, table
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
@@ -34,7 +33,7 @@ from django_belay.exceptions import BelayError, JournalLocked, NoRecipient, Unav
 from django_belay.storage.base.writes import BaseWrite, Enqueue, Send, Write
 from django_belay.storage.journal.files.filesystem import RESERVE_BYTES
 from django_belay.storage.journal.rpc.connection import UnknownOperation
-from django_belay.storage.journal.rpc.errors import decode_error
+from django_belay.storage.journal.rpc.errors import decode_error, encode_error
 from django_belay.storage.journal.rpc.handshake import ConnectionRejected
 from django_belay.storage.journal.rpc.owner import ensure_store
 from django_belay.storage.journal.store import responses
@@ -52,7 +51,7 @@ T = TypeVar("T")
 RESPONSE_TIMEOUT_S: Final = 0.3
 #: How long it then continues without the owner, so that a request with many writes waits only once.
 PAUSE_S: Final = 1.0
-MARK_INTERVAL_S: Final = 1.0
+EMPTY_ROW_INTERVAL_S: Final = 1.0
 _MAX_WAITING: Final = 10_000
 _STORED: Final = object()
 
@@ -65,44 +64,56 @@ class OutboxResult(JoiningDeferred[T]):
     ):
         super().__init__(self._convert, str(entry.write))
         self.entry = entry
-        #: The arguments for storing the write, while SQLite denies its transaction the write lock.
-        self.postponed: tuple[table.Chain, datetime] | None = None
+        self.postponed: postponed.PostponedRow | None = None
         self._outbox, self._then, self._on_delay = outbox, then, on_delay
         self._response: tuple[Any, Any] = None, None
         self._finished = threading.Event()
 
     def run(self) -> None:
         """Deliver the committed row if the owner is there, and otherwise leave that to the background."""
-        if (
-            self.postponed
-        ):  # If this fails, the transaction has written nothing, so the caller gets the error.
-            self._outbox.store_or_apply(self.entry, *self.postponed)
+        if self.postponed and not self.postponed.is_inserted():
+            return self._send(self.postponed)
         try:
             self._outbox.call_owner(self.fetch)
         except (BelayError, Error):
             self.delay()
 
+    def _send(self, row: postponed.PostponedRow) -> None:
+        """Make the write of a transaction that has changed nothing, as if it were outside that transaction."""
+        try:
+            result = self._outbox.apply_or_store(row.chain, row.entry, row.now)
+        except Unavailable:  # Neither the journal nor the database has the write, so the caller must know.
+            raise
+        except BelayError as error:
+            return self._finish(None, encode_error(error))
+        return self.delay() if result is _STORED else self._finish(result, None)
+
     def delay(self) -> None:
         self.is_delayed = True
         JoiningDeferred(self._on_delay, self._description).run()
-        self._outbox.fetch_later(self)
+        self._outbox.deliver_later(self)
 
     def fetch(self, storage: JournalOperations) -> None:
+        """Deliver the outbox and read the write's result."""
         self._outbox.deliver(storage)
-        self._response = storage.read_result(self.entry.sender, self.entry.request)
+        self._finish(*storage.read_result(self.entry.sender, self.entry.request))
+        if not self.is_delayed:  # Otherwise the owner may still read a direct request that timed out.
+            self._outbox.free_senders.append(self.entry.sender)
+
+    def _finish(self, result: Any, error: Any) -> None:
+        self._response = result, error
         super().run()
         self._finished.set()
 
     def _convert(self) -> T:
-        if not self.is_delayed:  # Otherwise the owner may still read a direct request that timed out.
-            self._outbox.free_senders.append(self.entry.sender)
-        if self._response[1]:
-            raise decode_error(self._response[1], self._response[1][1])
-        return self._then(responses.unpack(self._response[0]))
+        result, error = self._response
+        if error:
+            raise decode_error(error, error[1])
+        return self._then(responses.unpack(result))
 
     def get(self) -> T:
         if self.is_delayed and not self.is_done:
-            self._outbox.fetch_later(self)
+            self._outbox.deliver_later(self)
             if not self._finished.wait(journal_connection.REQUEST_TIMEOUT_S):
                 raise Unavailable(
                     f"The result of {self._description} is not available because the journal has not received "
@@ -126,12 +137,12 @@ class Outbox:
         self.running_owner = journal_connection.running_owner(options, journal_connection.REQUEST_TIMEOUT_S)
         self._options, self._store = options, store
         self._short_timeout = journal_connection.running_owner(options, RESPONSE_TIMEOUT_S)
-        self._paused_until = self._mark_at = 0.0
+        self._paused_until = self._empty_row_at = 0.0
         self._requests = itertools.count(1)
         self._chain: table.Chain | None = None
         self._head: table.Head | None = None
         self._waiting: deque[OutboxResult[Any]] = deque(maxlen=_MAX_WAITING)
-        self._is_fetching = threading.Lock()
+        self._is_delivering = threading.Lock()
         self._is_closed = False
         #: Whether the owner runs a release without the outbox, or ``None`` if that is not known.
         self._is_owner_old: bool | None = None
@@ -180,45 +191,51 @@ class Outbox:
         if not (self.session.connection.in_atomic_block and self._check(chain, entry.write)):
             return None
         try:
-            _add_postponed(self.session.connection)
+            postponed.insert_rows(self.session.connection)
             if not chain.try_add(entry, now=now, key=key):
                 return None
         except OperationalError as error:
             if key or not table.is_locked(error):
                 raise
-            posted.postponed = chain, now
-            keep_execute_wrapper(self.session.connection, _retry_postponed)
+            posted.postponed = postponed.PostponedRow(chain, entry, now)
+            postponed.watch(self.session.connection)
         return posted.schedule(chain.alias)
 
     def _send(
         self, chain: table.Chain, posted: OutboxResult[T], then: Callable[[Any], T], now: datetime
     ) -> JoiningDeferred[T] | None:
-        """Send a write to the owner, or store it if the owner is unavailable."""
-        entry = posted.entry
-        if entry.write.joins and time.monotonic() >= self._mark_at and chain.mark(now=now):
-            self._mark_at = time.monotonic() + MARK_INTERVAL_S
+        """Make a write outside a transaction."""
         try:
-            if self.call_owner(self.deliver) is None:
+            if not (self._head or table.exists(chain.alias)):
                 return None
-            result = self.call_owner(lambda storage: storage.apply_entry(entry, now=now))
-            self.free_senders.append(entry.sender)
-            self._is_owner_old = False
-        except (DatabaseError, UnknownOperation):
+            result = self.apply_or_store(chain, posted.entry, now)
+        except DatabaseError:
             return None
+        except UnknownOperation:
+            self._is_owner_old = True
+            return None
+        if result is not _STORED:
+            return JoiningDeferred.of(then(responses.unpack(result)))
+        posted.delay()
+        return posted
+
+    def apply_or_store(self, chain: table.Chain, entry: Entry, now: datetime) -> Any:
+        """Return the owner's packed result. If it is unavailable, store the entry or, failing that, wait for it."""
+        if entry.write.joins and time.monotonic() >= self._empty_row_at and chain.try_add_empty_row(now=now):
+            self._empty_row_at = time.monotonic() + EMPTY_ROW_INTERVAL_S
+        try:
+            self.call_owner(self.deliver)
+            result = self.call_owner(lambda storage: storage.apply_entry(entry, now=now))
         except (Unavailable, JournalLocked) as error:
             if isinstance(error.__cause__, ConnectionRejected):
                 raise
-            if (result := self.store_or_apply(entry, chain, now)) is _STORED:
-                posted.delay()
-                return posted
-        return JoiningDeferred.of(then(responses.unpack(result)))
-
-    def store_or_apply(self, entry: Entry, chain: table.Chain, now: datetime) -> Any:
-        """Store an entry. If the database can't, wait for the owner and return the result."""
-        with suppress(DatabaseError):
-            if chain.add_once(entry, now=now):
-                return _STORED
-        return self._store.apply_entry(entry, now=now)
+            with suppress(DatabaseError):
+                if chain.try_add(entry, now=now):
+                    return _STORED
+            return self._store.apply_entry(entry, now=now)
+        self.free_senders.append(entry.sender)
+        self._is_owner_old = False
+        return result
 
     def _check(self, chain: table.Chain, write: Write) -> bool:
         """Raise the errors that can be known before the commit. Return whether the owner can take the write."""
@@ -236,8 +253,11 @@ class Outbox:
 
         # The transaction may have SQLite's write lock, so ask only if the owner might reject the write.
         if self._is_owner_old is not False or self._may_reject(write):
-            with suppress(Unavailable, UnknownOperation):
-                self.call_owner(check)
+            try:
+                with suppress(Unavailable):
+                    self.call_owner(check)
+            except UnknownOperation:
+                self._is_owner_old = True
         return not self._is_owner_old
 
     def _may_reject(self, write: Write) -> bool:
@@ -266,13 +286,6 @@ class Outbox:
         A web process and an open transaction never wait, and a job always does. Any other caller waits only if
         no other process is opening the store.
         """
-        try:
-            return self._call_owner(call)
-        except UnknownOperation:
-            self._is_owner_old = True
-            raise
-
-    def _call_owner(self, call: Callable[[JournalOperations], T]) -> T:
         if not self.session.is_joined() and active_run():
             return call(self._store)
         if not (self.session.is_joined() or db.serves_requests.is_set()):
@@ -291,24 +304,23 @@ class Outbox:
                 self._paused_until = time.monotonic() + PAUSE_S
             raise
 
-    def deliver(self, storage: JournalOperations) -> table.Head | None:
-        """Deliver the committed rows, and return ``None`` if there is no outbox. Call it in autocommit mode."""
+    def deliver(self, storage: JournalOperations) -> None:
+        """Deliver the committed rows, if there is an outbox. Call it in autocommit mode."""
         chain = self._chain or self.find_chain()
         timeout_s = RESPONSE_TIMEOUT_S if storage is self._short_timeout else math.inf
-        head = self._head = chain and relay.deliver(storage, chain, known=self._head, timeout_s=timeout_s)
-        return head
+        self._head = chain and relay.deliver(storage, chain, known=self._head, timeout_s=timeout_s)
 
-    def fetch_later(self, posted: OutboxResult[Any] | None = None) -> None:
-        """Have a background thread wait for an owner, or start one, and then deliver a write and read its result."""
+    def deliver_later(self, posted: OutboxResult[Any] | None = None) -> None:
+        """Have a background thread wait for an owner or start one, and then finish the delayed writes."""
         if posted is not None:
             self._waiting.append(posted)
-        if not self._is_closed and self._is_fetching.acquire(blocking=False):
+        if not self._is_closed and self._is_delivering.acquire(blocking=False):
             try:
-                threading.Thread(target=self._fetch_waiting, name="belay-outbox", daemon=True).start()
+                threading.Thread(target=self._deliver_waiting, name="belay-outbox", daemon=True).start()
             except RuntimeError:  # No thread is available. The owner delivers the write.
-                self._is_fetching.release()
+                self._is_delivering.release()
 
-    def _fetch_waiting(self) -> None:
+    def _deliver_waiting(self) -> None:
         has_warned = False
         while not self._is_closed:
             try:
@@ -324,33 +336,6 @@ class Outbox:
                 has_warned = True
                 time.sleep(PAUSE_S)
         connections.close_all()
-        self._is_fetching.release()
+        self._is_delivering.release()
         if self._waiting:
-            self.fetch_later()
-
-
-def _add_postponed(connection: Any) -> None:
-    """Insert the rows for which SQLite has denied a transaction the write lock. Raise if it still does."""
-    if _retry_postponed in connection.execute_wrappers:
-        with without_execute_wrappers(connection):
-            for posted in list_pending_writes(connection):
-                if isinstance(posted, OutboxResult) and posted.postponed:
-                    chain, now = posted.postponed
-                    chain.add_once(posted.entry, now=now)
-
-
-def _retry_postponed(execute: Callable[..., T], sql: str, params: Any, many: bool, context: Any) -> T:
-    """Make sure that a transaction's changes never commit without its rows.
-
-    A deferred SQLite transaction that has only read cannot wait for the write lock. If it never gets the lock, it
-    has no changes, and its rows are stored when it ends. If it does, they are inserted after that statement.
-    """
-    result = execute(sql, params, many, context)
-    # Django discards a savepoint's callbacks only after this statement, and then releases the savepoint.
-    if context["connection"].in_atomic_block and not sql.startswith("ROLLBACK"):
-        try:
-            _add_postponed(context["connection"])
-        except OperationalError as error:
-            if not table.is_locked(error):
-                raise
-    return result
+            self.deliver_later()

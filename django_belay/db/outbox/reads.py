@@ -1,7 +1,4 @@
-"""Let requests read jobs while the journal has no owner.
-
-The journal cannot change then, so its jobs are those in the inspection index, and new ones are in the outbox.
-"""
+"""Let requests read jobs from the inspection index and the outbox while the journal owner is unavailable."""
 
 from __future__ import annotations
 
@@ -12,9 +9,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Self, TypeVar
 
-import orjson
-
-from django_belay.contract.actions import Retry
 from django_belay.contract.job import Event, Job, NewJob, RunStatus, Signal, Step
 from django_belay.contract.state import is_terminal
 from django_belay.db.outbox import table
@@ -51,7 +45,7 @@ class RequestStore:
                 return getattr(outbox.running_owner, name)(*args, **kwargs)
         except Unavailable:
             if chain := outbox.find_chain():
-                outbox.fetch_later()
+                outbox.deliver_later()
                 with suppress(NotIndexed):
                     return getattr(_Reads(outbox.journal, chain), name)(*args, **kwargs)
         return getattr(self._store, name)(*args, **kwargs)
@@ -107,23 +101,24 @@ class _Reads:
         )
 
     def _select(self, record: type[T], statement: str, *params: Any) -> list[T]:
-        return read_records(self._journal.index, self._chain.store, record, statement, *params)
+        return read_records(self._journal.index, self._chain.store, record, statement, *params)[0]
 
     def _find_jobs(self, column: str, value: int | str) -> list[Job]:
-        """Return the jobs with a value in a column.
+        """Return the jobs with a value in a column, including those that are still in the outbox.
 
-        Only the owner can tell that there are none, or what a later retry or enqueue does to a finished job.
+        Only the owner can tell that there are none, or that they are finished if a stored write may start one.
         """
-        jobs = self._select(Job, f"jobs_by_{column}", value)
-        open_to_change = (job for job in jobs if column == "unique_key" or job.state in Retry.states)
-        finished_at = min((job.finished_at for job in open_to_change if job.finished_at), default=None)
-        if (finished_at or not jobs) and table.exists(self._chain.alias):
-            for entry, at in self._chain.list_entries(0, containing=orjson.dumps(value)):
-                if finished_at and finished_at < at and entry.write.may_start(value):
-                    raise NotIndexed
-                if not jobs and isinstance(write := entry.write, Enqueue):
-                    new_jobs = map(partial(_build_job, to_datetime(floor_ms(at))), write.ids, write.jobs)
-                    jobs = [job for job in new_jobs if getattr(job, column) == value]
+        chain = self._chain
+        jobs, cursor = read_records(self._journal.index, chain.store, Job, f"jobs_by_{column}", value)
+        if any(not is_terminal(job.state) for job in jobs):
+            return jobs
+        for entry, at in chain.list_entries(cursor) if table.exists(chain.alias) else ():
+            if isinstance(write := entry.write, Enqueue) and not jobs:
+                new_jobs = map(partial(_build_job, to_datetime(floor_ms(at))), write.ids, write.jobs)
+                if found := [job for job in new_jobs if getattr(job, column) == value]:
+                    return found
+            elif jobs and write.may_start(value):
+                raise NotIndexed
         if not jobs:
             raise NotIndexed
         return jobs

@@ -42,11 +42,11 @@ def deliver(
     # The default journal has only one database. If it knows another, this one has lost all earlier rows.
     start = 1 if cursors and not delivered and database_tie() else 0
     cursor = delivered.pop(chain, start)
-    if head.seq < cursor and (head := chain.read_head() or head).seq < cursor:
-        chain.add(None, now=conf.clock().now(), after=cursor)  # This row shows the journal what was lost.
-        head = chain.read_head() or head
     for one, after in [*delivered.items(), (chain, cursor)]:
-        last = head if one == chain else one.read_head()
+        last = head if one == chain and head.seq >= after else one.read_head()  # The cursor may be newer.
+        if last and last.seq < after:
+            one.add(None, now=conf.clock().now(), after=after)  # This row shows the journal what was lost.
+            last = one.read_head()
         while last and after < last.seq and (rows := one.read(after)):
             if time.monotonic() > deadline:
                 raise Unavailable("The outbox has too many rows to deliver now.")
@@ -82,7 +82,7 @@ def own_connection(alias: str) -> Iterator[None]:
 class Relay:
     """The journal owner's thread for delivering the rows that their senders have left, and for deleting old rows.
 
-    It writes only once an hour and when it stops, because on SQLite a write can break another process's deferred
+    It prunes only every hour and when it stops, because on SQLite a write can break another process's deferred
     transaction or ``iterator()`` loop.
     """
 
@@ -122,9 +122,8 @@ class Relay:
             self._error = str(error)
 
     def _prune(self, head: Head) -> None:
-        if (
-            self._store.memory.indexes.open
-        ):  # Steps and child jobs add no rows, but can be newer than a backup.
+        # Steps and child jobs add no rows, but can be newer than a backup.
+        if self._store.memory.indexes.open:
             self._chain.add(None, now=conf.clock().now())
             deliver(self._store, self._chain)
         delivered = _select_chains(self._store.read_cursors(), self._chain, head)

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 from django.apps.registry import Apps
-from django.db import DatabaseError, IntegrityError, connections, models, transaction
+from django.db import DatabaseError, connections, models, transaction
 
 from django_belay import conf
 from django_belay.conf._default_journal import sqlite_file
@@ -132,11 +132,8 @@ class Chain(NamedTuple):
                 raise
         return False
 
-    def add_once(self, entry: Entry, *, now: datetime) -> bool:
-        """Like ``try_add()``, but do nothing if an earlier call has inserted the row."""
-        with suppress(IntegrityError):
-            return self.try_add(entry, now=now, key=f"{entry.sender}/{entry.request}")
-        return True
+    def has_key(self, key: str) -> bool:
+        return bool(self._query("SELECT 1 FROM belay_outbox WHERE row_key = %s", key))
 
     def add(self, body: bytes | None, *, now: datetime, key: str | None = None, after: int = 0) -> None:
         """Insert a row that will be numbered above ``after``. Raise ``IntegrityError`` if the key is in use."""
@@ -146,16 +143,12 @@ class Chain(NamedTuple):
         else:
             self._query(_INSERT, *values)
 
-    def mark(self, *, now: datetime) -> bool:
-        """Commit an empty row, whose absence reveals a restored backup. Return ``False`` rather than wait or fail."""
+    def try_add_empty_row(self, *, now: datetime) -> bool:
+        """Commit a row whose absence reveals a restored backup. Return ``False`` rather than wait or fail."""
         with suppress(DatabaseError), ExitStack() as stack:
-            if not is_supported(self.alias):
-                return False
             if (connection := connections[self.alias]).vendor == "sqlite":
                 [(timeout_ms,)] = self._query("PRAGMA busy_timeout")
-                if (
-                    connection.connection.in_transaction
-                ):  # Django did not begin it, and it may be rolled back.
+                if connection.connection.in_transaction:  # Raw SQL began it, and may roll it back.
                     return False
                 stack.callback(self._query, f"PRAGMA busy_timeout = {timeout_ms:d}")
                 self._query("PRAGMA busy_timeout = 0")
@@ -216,11 +209,11 @@ class Chain(NamedTuple):
             )
         return rows
 
-    def list_entries(self, after: int, *, containing: bytes = b"") -> Iterator[tuple[Entry, datetime]]:
+    def list_entries(self, after: int) -> Iterator[tuple[Entry, datetime]]:
         """Yield the entries after a number with their times, including those of the caller's open transaction."""
         select = "SELECT body, written_at FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL)"
         for body, at in self._query(select, self.store, after):
-            if body and containing in bytes(body) and (entry := _decode(body)[0]):
+            if entry := _decode(body)[0]:
                 yield entry, _TIME.from_json(at)
 
     def prune(self, delivered: int) -> bool:

@@ -20,7 +20,8 @@ TABLE_CHUNK: Final = 8
 
 
 def get_position(store: JournalStore) -> Watermark:
-    return Watermark(FORMAT, store.journal.store_id.hex(), *store.durable_sequence())
+    cursor = max(store.read_cursors().values(), default=0)
+    return Watermark(FORMAT, store.journal.store_id.hex(), *store.durable_sequence(), cursor)
 
 
 def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:

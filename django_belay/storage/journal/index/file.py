@@ -34,6 +34,8 @@ class Watermark(NamedTuple):
     store: str
     generation: str
     through: int
+    #: The number of the last row of the outbox that it includes.
+    cursor: int = 0
 
 
 def is_transient(error: sqlite3.Error) -> bool:
@@ -136,7 +138,7 @@ class IndexFile:
             if "no such" in str(error):
                 return None
             raise
-        return None if row is None else Watermark(*row)
+        return None if row is None else Watermark(*row[1:])
 
     @property
     def wal_bytes(self) -> int:
@@ -193,9 +195,8 @@ class IndexFile:
             if row is None or (table == "queues" and row["opts"] is None):  # The queue has only a pause flag.
                 deletions.append(key_columns(table, key))
             else:
-                upserts.append(
-                    TABLES[table]({"name": key, **row})
-                )  # A queue's or schedule's key is its name.
+                # A queue's or schedule's key is its name.
+                upserts.append(TABLES[table]({"name": key, **row}))
         self._upsert(f"put_{table}", upserts)
         self._connection.executemany(statement(f"drop_{table}"), deletions)
 

@@ -22,17 +22,23 @@ _TIMES: Final = frozenset(
 
 
 class NotIndexed(Exception):
-    """The index is missing or unreadable, belongs to another store, or lacks the job."""
+    """The index is missing or unreadable, belongs to another store, or cannot answer the question."""
 
 
-def read_records(path: Path, store: str, record: type[T], name: str, *params: Any) -> list[T]:
-    """Run a packaged query on the index of the store with this ID, or raise ``NotIndexed``."""
+def read_records(path: Path, store: str, record: type[T], name: str, *params: Any) -> tuple[list[T], int]:
+    """Run a packaged query on the index of the store with this ID, or raise ``NotIndexed``.
+
+    Also return the number of the last row of the outbox that the records certainly include.
+    """
     columns = [field.name for field in fields(record)]  # type: ignore[arg-type]
     with suppress(sqlite3.Error), closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as index:
-        if any(mark[:2] == (FORMAT, store) for mark in index.execute(statement("read_mark"))):
-            index.row_factory = sqlite3.Row
+        index.row_factory = sqlite3.Row
+        mark = index.execute(statement("read_mark")).fetchone()
+        if mark and (mark["format"], mark["store"]) == (FORMAT, store):
             rows = index.execute(statement(name), params)
-            return [record(**{column: _convert(column, row[column]) for column in columns}) for row in rows]
+            return [record(**{key: _convert(key, row[key]) for key in columns}) for row in rows], mark[
+                "cursor"
+            ]
     raise NotIndexed
 
 

@@ -98,5 +98,6 @@ CREATE TABLE belay_index (
   format integer NOT NULL,
   store text NOT NULL,
   generation text NOT NULL,
-  through bigint NOT NULL
+  through bigint NOT NULL,
+  cursor bigint NOT NULL
 )

@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 from django_belay.contract.actions import Action
 from django_belay.contract.job import JSON
 from django_belay.exceptions import JournalError, StorageError
-from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE, RESTORED_SCOPE
+from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE
 from django_belay.storage.base import Storage
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.base.writes import Enqueue, Write
@@ -24,7 +24,7 @@ from django_belay.utils.log import get_logger
 
 from . import responses
 from .operations import Operations, atomic, locked
-from .restored import freeze_newer_jobs, release_keys
+from .restored import FROZEN, freeze_newer_jobs, list_marked, mark_key, release_keys
 from .timestamps import floor_ms
 from .transaction import Transaction
 from .transitions import signal_key, write_signal
@@ -35,7 +35,9 @@ logger = get_logger("django_belay.journal")
 _CURSORS: Final = "outbox"
 _NEVER_MS: Final = 2**53
 _TEMPORARY: Final = ("insufficient_space", "mutation_not_admitted")
-_LOST: Final = "The journal is older than the oldest row of the outbox, so the writes between them are lost."
+_LOST: Final = (
+    "Some writes are lost, because their rows were deleted from the outbox before this journal got them."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,7 @@ class OutboxOperations(Operations):
         def apply(txn: Transaction) -> JSON:
             result = self._run(txn, entry)
             self.capacity.check_inserts(txn)
-            if not (txn.is_empty or isinstance(entry.write, Enqueue)):  # Jobs are recognized by their IDs.
+            if not (txn.is_empty or isinstance(entry.write, Enqueue)):  # A new job is recognized by its ID.
                 _store_result(txn, entry, result)
             return responses.pack(result)
 
@@ -116,13 +118,12 @@ class OutboxOperations(Operations):
     @atomic("adopt")
     def resolve_frozen(self, txn: Transaction, action: Action, *, limit: int, now: datetime) -> int | None:
         """Apply an action to some of the jobs that a restore has frozen. Return how many, or ``None`` when done."""
-        keys = self.memory.state.signals.list_keys(RESTORED_SCOPE)[:limit]
-        job_ids = [int(key.partition("\0")[2]) for key in keys]
-        frozen = [job_id for job_id in job_ids if txn.get_state(job_id) in ("paused", "held")]
+        marked = list_marked(self.memory)[:limit]
+        frozen = [job_id for job_id in marked if txn.get_state(job_id) in FROZEN]
+        for job_id in marked:
+            txn.drop("signals", mark_key(job_id))
         cast(Storage, self._join(txn)).control(action, frozen, now=now)
-        for key in keys:
-            txn.drop("signals", key)
-        return len(frozen) if keys else None
+        return len(frozen) if marked else None
 
     def _release_keys(self, change: Write | None, now: datetime) -> None:
         if isinstance(change, Enqueue) and (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from django_belay.contract.names import is_reserved, job_scope, workflow_scope
 from django_belay.contract.outcome import Changes
@@ -18,17 +19,18 @@ from .transitions import change, signal_key, write_signal
 
 logger = get_logger("django_belay.journal")
 
+#: The states in which a marked job still waits for a decision.
+FROZEN: Final = ("paused", "held")
+
 
 def freeze_newer_jobs(txn: Transaction, since_ms: int) -> None:
-    """Freeze the unfinished jobs that got arguments, a signal, a message or a step after this time."""
+    """Mark and freeze the unfinished jobs that got arguments, a signal, a message or a step after this time."""
     rows = [row for row in txn.indexes.open.values() if _get_last_change(txn.memory, row) > since_ms]
-    # A debounced job that is held cannot be frozen, so freeze the job that it waits for.
-    keys = (current_key(key) for row in rows if is_next(key := row["unique_key"]))
-    for row in rows + [txn.get(job_id) for key in keys if (job_id := txn.find_key_holder(key))]:
+    for row in rows:
         if (state := row["state"]) != "paused":  # A job that an operator has frozen must stay frozen.
             keeps_key = row["inserted_at"] <= since_ms and not is_debounced(row["unique_key"])
             write_signal(txn, RESTORED_SCOPE, str(row["id"]), {"keeps_key": keeps_key})
-        if state not in ("held", "paused"):
+        if state not in FROZEN:
             undo = -1 if state == "running" else 0
             changes = Changes(
                 state="paused", attempt_delta=undo, keep_ready_at=True, keep_await=state == "awaiting"
@@ -42,23 +44,41 @@ def freeze_newer_jobs(txn: Transaction, since_ms: int) -> None:
         )  # fmt: skip
 
 
+def freeze_released_jobs(txn: Transaction) -> None:
+    """Freeze the marked jobs that a transaction releases. They could not be frozen while they were held."""
+    for job_id, row in txn.rows.items():
+        if (
+            job_id in txn.indexes.held
+            and row["state"] == "ready"
+            and txn.table_row("signals", mark_key(job_id))
+        ):
+            row["state"] = "paused"
+
+
 def release_keys(keys: Iterable[str], txn: Transaction) -> None:
     """Take unique keys from the frozen jobs that have them, so that new calls are not discarded with those jobs.
 
-    A job that the restored database knows keeps its key, unless a new call would replace its arguments.
+    A job that predates the backup keeps its key, unless it is debounced.
     """
-    for key in (current_key(key) if is_next(key) else key for key in keys if not key.startswith(ENQUEUED)):
+    for key in (key for key in keys if not key.startswith(ENQUEUED)):
+        if is_next(key):
+            if (job_id := txn.find_key_holder(key)) and txn.table_row("signals", mark_key(job_id)):
+                txn.drop("signals", mark_key(job_id))  # The call replaces this job's arguments.
+            key = current_key(key)
         job_id = txn.indexes.open_keys.get(key) or txn.indexes.find_retained_key(key)
         if job_id and txn.get_state(job_id) == "paused":
-            mark = txn.table_row("signals", signal_key(RESTORED_SCOPE, str(job_id)))
+            mark = txn.table_row("signals", mark_key(job_id))
             if mark and not mark["payload"]["keeps_key"]:
                 txn.edit(txn.get(job_id)).update({"unique_key": None, "unique_mode": None})
 
 
-def count_frozen(memory: Memory) -> int:
-    """Return how many of these jobs are still frozen."""
-    job_ids = (int(key.partition("\0")[2]) for key in memory.state.signals.list_keys(RESTORED_SCOPE))
-    return sum(memory.get_state(job_id) == "paused" for job_id in job_ids)
+def mark_key(job_id: int) -> str:
+    return signal_key(RESTORED_SCOPE, str(job_id))
+
+
+def list_marked(memory: Memory) -> list[int]:
+    """Return the IDs of the jobs that were newer than a restored database. An operator may have unfrozen some."""
+    return [int(key.partition("\0")[2]) for key in memory.state.signals.list_keys(RESTORED_SCOPE)]
 
 
 def _get_last_change(memory: Memory, row: Row) -> int:

@@ -1,1 +1,2 @@
-SELECT format, store, generation, through FROM belay_index
+-- An index of an earlier format has fewer columns.
+SELECT * FROM belay_index
