@@ -105,7 +105,7 @@ def _check_sqlite_transactions(config: conf.Settings) -> Iterator[checks.CheckMe
     for alias in sorted(aliases.intersection(connections)):
         if _default_journal.has_deferred_transactions(alias):
             yield checks.Warning(
-                f"The SQLite database {alias!r} uses deferred transactions. While a job writes to it, "
+                f"The SQLite database {alias!r} uses deferred transactions. While a job or enqueue() writes to it, "
                 'requests and other jobs can fail with "database is locked".',
                 hint='Add "transaction_mode": "IMMEDIATE" and "timeout": 30 to '
                 f'DATABASES["{alias}"]["OPTIONS"].',

@@ -532,6 +532,23 @@ def test_transaction_that_gets_the_write_lock_later_commits_its_rows(site, journ
     assert site.notes() == [str([None, "first", "second"])]
 
 
+def test_loop_over_an_old_snapshot_gets_its_results(site):
+    site.python("""
+        query("PRAGMA journal_mode=wal")
+        holder = listen.enqueue(1)
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT * FROM django_migrations")
+            cursor.fetchone()
+            (other := threading.Thread(target=transaction.atomic(say.enqueue), args=["other"])).start()
+            other.join()
+            with transaction.atomic():
+                new, duplicate = say.enqueue("new"), listen.enqueue(1)
+                reserved_id = duplicate.id
+        assert (new.duplicate, duplicate.duplicate, get_job(reserved_id).id) == (False, True, holder.id)
+    """)
+    assert states(site) == ["ready", "ready", "ready"]
+
+
 def test_request_reads_and_approves_jobs_without_an_owner(site):
     finished, waiting = site.python("""
         workflow = Workflow(id="flow")
@@ -562,6 +579,7 @@ def test_request_reads_and_approves_jobs_without_an_owner(site):
             with transaction.atomic():
                 approvals.approve({waiting}, by="editor")
                 handle = listen.enqueue(1)
+            raises(ApprovalNotPending, lambda: approvals.reject({waiting}, by="someone else"))
             print(handle.refresh().job)
         """)
     job_id = queued.partition("id=")[2].partition(",")[0]

@@ -81,7 +81,7 @@ class OutboxResult(JoiningDeferred[T]):
     def _send(self, row: postponed.PostponedRow) -> None:
         """Make the write of a transaction that has changed nothing, as if it were outside that transaction."""
         try:
-            result = self._outbox.apply_or_store(row.chain, row.entry, row.now)
+            result = self._outbox.apply_or_store(row.chain, row.entry, row.now, is_late=True)
         except Unavailable:  # Neither the journal nor the database has the write, so the caller must know.
             raise
         except BelayError as error:
@@ -208,7 +208,7 @@ class Outbox:
         try:
             if not (self._head or table.exists(chain.alias)):
                 return None
-            result = self.apply_or_store(chain, posted.entry, now)
+            result = self.apply_or_store(chain, posted.entry, now, is_late=False)
         except DatabaseError:
             return None
         except UnknownOperation:
@@ -219,20 +219,21 @@ class Outbox:
         posted.delay()
         return posted
 
-    def apply_or_store(self, chain: table.Chain, entry: Entry, now: datetime) -> Any:
+    def apply_or_store(self, chain: table.Chain, entry: Entry, now: datetime, *, is_late: bool) -> Any:
         """Return the owner's packed result. If it is unavailable, store the entry or, failing that, wait for it."""
         if entry.write.joins and time.monotonic() >= self._empty_row_at and chain.try_add_empty_row(now=now):
             self._empty_row_at = time.monotonic() + EMPTY_ROW_INTERVAL_S
         try:
-            self.call_owner(self.deliver)
-            result = self.call_owner(lambda storage: storage.apply_entry(entry, now=now))
+            with suppress(DatabaseError):  # For example, an iterator() loop reads an old snapshot of SQLite.
+                self.call_owner(self.deliver)
+            result = self.call_owner(lambda storage: storage.apply_entry(entry, is_late=is_late, now=now))
         except (Unavailable, JournalLocked) as error:
             if isinstance(error.__cause__, ConnectionRejected):
                 raise
             with suppress(DatabaseError):
                 if chain.try_add(entry, now=now):
                     return _STORED
-            return self._store.apply_entry(entry, now=now)
+            return self._store.apply_entry(entry, is_late=is_late, now=now)
         self.free_senders.append(entry.sender)
         self._is_owner_old = False
         return result

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import fields
 from datetime import datetime
@@ -15,8 +15,9 @@ from django_belay.db.outbox import table
 from django_belay.db.outbox.client import Outbox
 from django_belay.exceptions import JobNotFound, Unavailable
 from django_belay.records.messages import Inbox
+from django_belay.records.reserved import ANSWER
 from django_belay.storage.base import MemberState
-from django_belay.storage.base.writes import Enqueue
+from django_belay.storage.base.writes import Answer, Enqueue, Write
 from django_belay.storage.journal.index.reader import NotIndexed, read_records
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.store.indexes import WINDOWED
@@ -43,7 +44,11 @@ class RequestStore:
         try:
             with suppress(JobNotFound):  # The job may be in a row that the shared store will deliver.
                 return getattr(outbox.running_owner, name)(*args, **kwargs)
-        except Unavailable:
+        except Unavailable as error:
+            if isinstance(
+                error.__cause__, TimeoutError
+            ):  # The owner is slow, so its index may be far behind.
+                raise
             if chain := outbox.find_chain():
                 outbox.deliver_later()
                 with suppress(NotIndexed):
@@ -84,7 +89,13 @@ class _Reads:
         return [MemberState(job_id=job.id, name=job.wf_name, state=job.state) for job in jobs]
 
     def get_steps(self, job_id: int) -> list[Step]:
-        return self._select(Step, "read_steps", job_id)
+        """Include stored answers, so that an approval request cannot be answered twice."""
+        steps, cursor = read_records(self._journal.index, self._chain.store, Step, "read_steps", job_id)
+        for write, at in self._list_writes(cursor):
+            if isinstance(write, Answer) and write.job_id == job_id:
+                record = partial(Step, job_id=job_id, usd_micros=0, tokens=0, inserted_at=at)
+                steps.append(record(seq=len(steps) + 1, name=ANSWER + write.call, value=write.value))
+        return steps
 
     def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
         return self._select(Event, "read_events", job_id, after, limit)
@@ -103,18 +114,23 @@ class _Reads:
     def _select(self, record: type[T], statement: str, *params: Any) -> list[T]:
         return read_records(self._journal.index, self._chain.store, record, statement, *params)[0]
 
+    def _list_writes(self, cursor: int) -> Iterator[tuple[Write, datetime]]:
+        """Yield the writes that the index lacks, each with the time that the journal will record."""
+        if table.exists(self._chain.alias):
+            for entry, at in self._chain.list_entries(cursor):
+                yield entry.write, to_datetime(floor_ms(at))
+
     def _find_jobs(self, column: str, value: int | str) -> list[Job]:
         """Return the jobs with a value in a column, including those that are still in the outbox.
 
         Only the owner can tell that there are none, or that they are finished if a stored write may start one.
         """
-        chain = self._chain
-        jobs, cursor = read_records(self._journal.index, chain.store, Job, f"jobs_by_{column}", value)
+        jobs, cursor = read_records(self._journal.index, self._chain.store, Job, f"jobs_by_{column}", value)
         if any(not is_terminal(job.state) for job in jobs):
             return jobs
-        for entry, at in chain.list_entries(cursor) if table.exists(chain.alias) else ():
-            if isinstance(write := entry.write, Enqueue) and not jobs:
-                new_jobs = map(partial(_build_job, to_datetime(floor_ms(at))), write.ids, write.jobs)
+        for write, at in self._list_writes(cursor):
+            if isinstance(write, Enqueue) and not jobs:
+                new_jobs = map(partial(_build_job, at), write.ids, write.jobs)
                 if found := [job for job in new_jobs if getattr(job, column) == value]:
                     return found
             elif jobs and write.may_start(value):

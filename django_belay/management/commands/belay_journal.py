@@ -391,7 +391,7 @@ class Command(PrintingCommand):
             head = f"{indent}{name.replace('_', ' ')}:"
             if name == "fault" and value is not None:
                 value = value["message"]
-            if name == "store":
+            if name in ("store", "writes"):
                 self.stdout.write(head)
                 self._print_fields(value, indent + "  ")
                 continue

@@ -63,11 +63,15 @@ class OutboxRow:
 
 class OutboxOperations(Operations):
     @write(repeatable=True)
-    def apply_entry(self, entry: Entry, *, now: datetime) -> JSON:
-        """Apply a write unless it has been applied, and return its packed result."""
+    def apply_entry(self, entry: Entry, *, is_late: bool, now: datetime) -> JSON:
+        """Apply a write unless it has been applied, and return its packed result.
+
+        Args:
+            is_late: The call has already returned, with the IDs of its jobs.
+        """
 
         def apply(txn: Transaction) -> JSON:
-            result = self._run(txn, entry)
+            result = self._run(txn, entry, is_late=is_late)
             self.capacity.check_inserts(txn)
             if not (txn.is_empty or isinstance(entry.write, Enqueue)):  # A new job is recognized by its ID.
                 _store_result(txn, entry, result)
@@ -150,15 +154,11 @@ class OutboxOperations(Operations):
         elif error is not None:
             _reject(txn, f"{entry.sender}/{entry.request}", str(entry.write), error)
         else:
-            _store_result(txn, entry, result := self._run(txn, entry))
-            if isinstance(entry.write, Enqueue) and result and not entry.write.is_debounced:
-                for job_id, inserted in zip(entry.write.ids, result, strict=True):
-                    if inserted.duplicate:  # The caller already has the ID, and may have stored it.
-                        write_signal(txn, MERGED_SCOPE, str(job_id), inserted.job_id)
+            _store_result(txn, entry, self._run(txn, entry, is_late=True))
         txn.is_new_work = False  # The caller has committed.
         txn.put(responses.TABLE, _CURSORS, {"at": _NEVER_MS, "chains": {**cursors, chain: row.seq}})
 
-    def _run(self, txn: Transaction, entry: Entry) -> Any:
+    def _run(self, txn: Transaction, entry: Entry, *, is_late: bool) -> Any:
         """Return a write's result. To save space, that of an enqueue is ``None`` if it is as expected."""
         if (stored := txn.table_row(responses.TABLE, entry.sender)) and stored["request"] == entry.request:
             return responses.unpack(stored["answer"])
@@ -166,8 +166,13 @@ class OutboxOperations(Operations):
         if isinstance(getattr(change, "target", None), int):
             change = replace(change, target=txn.resolve(change.target))
         result = change.run(cast(Storage, self._join(txn)), txn.now)
-        is_expected = isinstance(change, Enqueue) and result == change.list_results(duplicate=False)
-        return None if is_expected else result
+        if not isinstance(change, Enqueue):
+            return result
+        if is_late and not change.is_debounced:
+            for job_id, inserted in zip(change.ids, result, strict=True):
+                if inserted.duplicate:  # The caller may have stored the ID.
+                    write_signal(txn, MERGED_SCOPE, str(job_id), inserted.job_id)
+        return None if result == change.list_results(duplicate=False) else result
 
 
 def _store_result(txn: Transaction, entry: Entry, result: Any) -> None:
