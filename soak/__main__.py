@@ -184,6 +184,9 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument(
         "--load", type=float, default=1.0, help="multiply the rate of the contract's jobs (default: 1)"
     )
+    parser.add_argument(
+        "--outage", type=float, default=OUTAGE_S, help="the seconds that a request may take (default: 1)"
+    )
     parser.add_argument("--seed", type=int, help="the random seed for jobs and faults (default: a new seed)")
     parser.add_argument("--report", type=Path, help="save the report to this Markdown file")
     parser.add_argument("--keep", type=Path, help="keep the worker logs and the journal in this directory")
@@ -194,7 +197,7 @@ def main(argv: list[str] | None = None) -> int:
         parser.error("Unset DATABASE_URL to test the journal.")
     seed = time.time_ns() % 2**32 if options.seed is None else options.seed
     rng = random.Random(seed)
-    plan = Plan.for_duration(options.minutes, options.workers, options.load)
+    plan = replace(Plan.for_duration(options.minutes, options.workers, options.load), outage_s=options.outage)
     command = os.environ.get("SOAK_WORKER", DEFAULT_WORKER)
     has_own_worker = any("soak.worker" in words for words in split_commands(command)[: plan.workers])
     if options.storage == "failover" or not has_own_worker:  # A failover loses records that the checks need.

@@ -20,7 +20,7 @@ from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
 from soak.journal import JournalDriver
 from soak.owners import find_owner, kill_all_owners, kill_owner
-from soak.plan import OUTAGE_S, Events, Plan
+from soak.plan import Events, Plan
 from soak.proxy import Proxy, dial
 from soak.web.calls import audit_calls
 from soak.web.server import Site, find_outages
@@ -110,6 +110,7 @@ class JournalBackend:
         self._directory = directory
         self._journal = directory / "belay"
         self._rng = rng
+        self._outage_s = plan.outage_s
         self._min_compactions = min(MIN_COMPACTIONS, int(plan.minutes))
         effects = directory / "effects.jsonl"
         self.environment = {
@@ -159,7 +160,7 @@ class JournalBackend:
         for call, response in self._traffic.calls.items():
             if call.kill and response.was_killed:
                 events.record(f"Web process killed {call.kill}")
-        return find_outages(self._site.responses, OUTAGE_S)
+        return find_outages(self._site.responses, self._outage_s)
 
     def run_final_checks(self) -> list[CheckResult]:
         output = self.driver.verify().strip()
@@ -176,7 +177,7 @@ class JournalBackend:
         failures = [
             f"/{response.page} returned {response.status} after {response.duration_s:.2f} s"
             for response in responses
-            if find_outages([response], OUTAGE_S)
+            if find_outages([response], self._outage_s)
         ]
         too_few = f"{compactions} compactions finished, expected at least {self._min_compactions}"
         return [

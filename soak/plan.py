@@ -19,11 +19,13 @@ class Plan:
 
     Attributes:
         minutes: How long to enqueue jobs and inject faults.
+        outage_s: A request to the journal's site counts as an outage if it takes longer than this.
         skew_s: The maximum error of a worker's clock.
     """
 
     minutes: float
     workers: int = 3
+    outage_s: float = OUTAGE_S
     skew_s: float = 1.0
     wave_s: float = 2.0
     feature_wave_s: float = 4.0  # jobs that use features beyond the wire contract
