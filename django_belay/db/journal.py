@@ -198,7 +198,7 @@ def adopt_database(*, discard_jobs: bool) -> dict[str, int]:
     counts = {"cancelled": tie.adopt(storage, discard_jobs=discard_jobs) if tie else 0, "unfrozen": 0}
     action = Cancel(reason="the database was restored") if discard_jobs else Unfreeze()
     with suppress(UnknownOperation):  # An owner of an earlier release has frozen nothing.
-        while (count := storage.resolve_frozen(action, limit=1000, now=conf.clock().now())) is not None:
+        while count := storage.resolve_frozen(action, limit=1000, now=conf.clock().now()):
             counts["cancelled" if discard_jobs else "unfrozen"] += count
     return counts
 

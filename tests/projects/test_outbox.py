@@ -226,6 +226,22 @@ def test_request_goes_on_without_a_stalled_owner_and_gets_its_results_later(site
     assert site.notes() == [str([None, "sent directly and stored", "stored"])]
 
 
+def test_repeated_request_does_not_replace_a_newer_debounced_call(site):
+    site.python("""
+        from unittest.mock import patch
+        from django_belay.storage.journal.rpc.client import RemoteStore
+        handle = refresh.enqueue("first")
+        with patch.object(RemoteStore, "apply_entry", autospec=True, side_effect=RemoteStore.apply_entry) as spy:
+            refresh.enqueue("older")
+        # As after a timeout, another sender makes the next call.
+        from django_belay.db import storage_for_client
+        storage_for_client().outbox.free_senders.clear()
+        refresh.enqueue("newer")
+        RemoteStore.apply_entry(*spy.call_args.args, **spy.call_args.kwargs)
+        assert handle.refresh().job.input == {"text": "newer"}
+    """)
+
+
 def test_missing_recipient_is_raised_in_a_transaction(site):
     site.python("""
         from django_belay.db.outbox import client as outbox
@@ -358,7 +374,12 @@ def test_held_job_with_newer_data_is_frozen_when_it_is_released(site):
     site.python("assert 'restored-database' in problems()")
     site.work()
     assert states(site) == ["succeeded", "paused"]
-    site.manage("belay_journal", "adopt", "--keep-jobs")
+    site.python("""
+        client.unfreeze(job_id := client.list_jobs()[0].id)
+        client.freeze(job_id)
+        assert 'restored-database' not in problems()
+        client.unfreeze(job_id)
+    """)
     site.work()
     assert site.notes() == ["first", "['newer']"]
 

@@ -29,7 +29,7 @@ from django_belay.db.outbox import postponed, relay, table
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
-from django_belay.exceptions import BelayError, JournalLocked, NoRecipient, Unavailable
+from django_belay.exceptions import BelayError, JournalError, JournalLocked, NoRecipient, Unavailable
 from django_belay.storage.base.writes import BaseWrite, Enqueue, Send, Write
 from django_belay.storage.journal.files.filesystem import RESERVE_BYTES
 from django_belay.storage.journal.rpc.connection import UnknownOperation
@@ -57,7 +57,7 @@ _STORED: Final = object()
 
 
 class OutboxResult(JoiningDeferred[T]):
-    """The result of a write that is made through the outbox. It runs even if this process dies."""
+    """The result of a write that is made through the outbox. A committed row outlives this process."""
 
     def __init__(
         self, outbox: Outbox, entry: Entry, then: Callable[[Any], T], on_delay: Callable[[], object]
@@ -82,8 +82,8 @@ class OutboxResult(JoiningDeferred[T]):
         """Make the write of a transaction that has changed nothing, as if it were outside that transaction."""
         try:
             result = self._outbox.apply_or_store(row.chain, row.entry, row.now, is_late=True)
-        except Unavailable:  # Neither the journal nor the database has the write, so the caller must know.
-            raise
+        except (Unavailable, JournalError, UnknownOperation):
+            raise  # The write is not stored and may not have been applied, so the caller must know.
         except BelayError as error:
             return self._finish(None, encode_error(error))
         return self.delay() if result is _STORED else self._finish(result, None)
@@ -220,7 +220,10 @@ class Outbox:
         return posted
 
     def apply_or_store(self, chain: table.Chain, entry: Entry, now: datetime, *, is_late: bool) -> Any:
-        """Return the owner's packed result. If it is unavailable, store the entry or, failing that, wait for it."""
+        """Apply an entry and return its packed result.
+
+        If the owner is unavailable, store the entry and return ``_STORED``. If that fails, wait for the owner.
+        """
         if entry.write.joins and time.monotonic() >= self._empty_row_at and chain.try_add_empty_row(now=now):
             self._empty_row_at = time.monotonic() + EMPTY_ROW_INTERVAL_S
         try:
@@ -233,6 +236,8 @@ class Outbox:
             with suppress(DatabaseError):
                 if chain.try_add(entry, now=now):
                     return _STORED
+            with suppress(DatabaseError):
+                self.deliver(self._store)
             return self._store.apply_entry(entry, is_late=is_late, now=now)
         self.free_senders.append(entry.sender)
         self._is_owner_old = False

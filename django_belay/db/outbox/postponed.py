@@ -7,10 +7,12 @@ after the statement that gets it. If none does, it has changed nothing, and its 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any
 
-from django.db import OperationalError
+from django.db import DatabaseError, OperationalError
 
 from django_belay._compat.django import keep_execute_wrapper, remove_execute_wrapper
 from django_belay.db.outbox import table
@@ -18,18 +20,18 @@ from django_belay.deferred import list_pending_writes
 from django_belay.storage.journal.store.outbox import Entry
 
 
-class PostponedRow(NamedTuple):
+@dataclass
+class PostponedRow:
     chain: table.Chain
     entry: Entry
     now: datetime
-
-    @property
-    def key(self) -> str:
-        return f"{self.entry.sender}/{self.entry.request}"
+    was_inserted: bool = False
 
     def is_inserted(self) -> bool:
-        """Ask the database, because rolling back a savepoint can remove the row again."""
-        return self.chain.has_key(self.key)
+        """Check that rolling back a savepoint has not removed the row again."""
+        with suppress(DatabaseError):
+            return self.was_inserted and self.chain.has_key(self.entry.key)
+        return True
 
 
 def watch(connection: Any) -> None:
@@ -45,7 +47,7 @@ def insert_rows(connection: Any) -> None:
     try:
         for row in rows:
             if not row.is_inserted():
-                row.chain.try_add(row.entry, now=row.now, key=row.key)
+                row.was_inserted = row.chain.try_add(row.entry, now=row.now, key=row.entry.key)
     finally:
         if rows:
             watch(connection)

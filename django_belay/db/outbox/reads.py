@@ -45,9 +45,8 @@ class RequestStore:
             with suppress(JobNotFound):  # The job may be in a row that the shared store will deliver.
                 return getattr(outbox.running_owner, name)(*args, **kwargs)
         except Unavailable as error:
-            if isinstance(
-                error.__cause__, TimeoutError
-            ):  # The owner is slow, so its index may be far behind.
+            # The index of a slow owner may be far behind.
+            if isinstance(error.__cause__, TimeoutError):
                 raise
             if chain := outbox.find_chain():
                 outbox.deliver_later()
@@ -123,7 +122,7 @@ class _Reads:
     def _find_jobs(self, column: str, value: int | str) -> list[Job]:
         """Return the jobs with a value in a column, including those that are still in the outbox.
 
-        Only the owner can tell that there are none, or that they are finished if a stored write may start one.
+        Raise ``NotIndexed`` if there are none, or if all have finished and a stored write may start one.
         """
         jobs, cursor = read_records(self._journal.index, self._chain.store, Job, f"jobs_by_{column}", value)
         if any(not is_terminal(job.state) for job in jobs):

@@ -211,7 +211,7 @@ class Chain(NamedTuple):
 
     def list_entries(self, after: int) -> Iterator[tuple[Entry, datetime]]:
         """Yield the entries after a number with their times, including those of the caller's open transaction."""
-        select = "SELECT body, written_at FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL)"
+        select = "SELECT body, written_at FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL) ORDER BY id"
         for body, at in self._query(select, self.store, after):
             if entry := _decode(body)[0]:
                 yield entry, _TIME.from_json(at)

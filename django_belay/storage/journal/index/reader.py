@@ -36,9 +36,8 @@ def read_records(path: Path, store: str, record: type[T], name: str, *params: An
         mark = index.execute(statement("read_mark")).fetchone()
         if mark and (mark["format"], mark["store"]) == (FORMAT, store):
             rows = index.execute(statement(name), params)
-            return [record(**{key: _convert(key, row[key]) for key in columns}) for row in rows], mark[
-                "cursor"
-            ]
+            records = [record(**{key: _convert(key, row[key]) for key in columns}) for row in rows]
+            return records, mark["cursor"]
     raise NotIndexed
 
 

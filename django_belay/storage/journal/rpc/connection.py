@@ -231,7 +231,7 @@ class SessionPool:
         if not slots.acquire(timeout=self.timeout_s):
             finding = f"kept all {self._max_size} connections of this process busy for {self.timeout_s:g} s"
             advice = f"{UNRESPONSIVE} The {operation.method}() request was not sent."
-            raise Unavailable(self.describe(finding, advice))
+            raise Unavailable(self.describe(finding, advice)) from TimeoutError()
         try:
             session = self._acquire()
             try:

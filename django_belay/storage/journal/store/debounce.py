@@ -10,6 +10,7 @@ from django_belay.records.debounce import current_key, get_due_time, is_debounce
 from django_belay.records.reserved import DELAYS_KEY, FIRST_KEY
 
 from . import transitions
+from .restored import remove_mark
 from .row import Row
 from .timestamps import to_datetime
 from .transaction import Transaction
@@ -35,6 +36,8 @@ def merge_call(txn: Transaction, call: Row) -> Row:
     job["ready_at"] = due_ms if due_ms > txn.now_ms else min(job["ready_at"] or 0, txn.now_ms)
     job.update({name: call[name] for name in _COLUMNS})  # type: ignore[typeddict-item]
     job["unique_mode"] = "incomplete"
+    if waiting is not None and waiting["state"] == "held":  # It has lost any arguments from before a restore.
+        remove_mark(txn, job["id"])
     if current is None:
         _release(txn, job)
     txn.open_keys[str(job["unique_key"])] = job["id"]

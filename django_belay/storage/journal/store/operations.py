@@ -15,7 +15,7 @@ from .capacity import Capacity
 from .debounce import release_next_jobs
 from .memory import Memory
 from .notify import Notifier
-from .restored import freeze_released_jobs
+from .restored import follow_marked_jobs
 from .transaction import Transaction
 
 P = ParamSpec("P")
@@ -89,7 +89,7 @@ class Operations:
             try:
                 result = operation(txn)
                 release_next_jobs(txn, txn.finished + txn.reheld)  # A continuation has taken its key by now.
-                freeze_released_jobs(txn)
+                follow_marked_jobs(txn)
                 written = self.memory.commit(txn)
             except BaseException:
                 self.memory.indexes.requeue(txn.taken)

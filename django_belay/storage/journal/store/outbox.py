@@ -1,8 +1,8 @@
 """Apply the writes of application code exactly once, whether they come directly or from an outbox.
 
 An outbox is a chain of rows in a database, each with a number and the number of the row before it. The journal
-stores a cursor for each chain in the same transaction as a row's write. A new row that follows an earlier row
-than the cursor proves that the database was restored.
+stores a cursor for each chain in the same transaction as a row's write. If a new row's predecessor is before
+the cursor, the database was restored.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from django_belay.utils.log import get_logger
 
 from . import responses
 from .operations import Operations, atomic, locked
-from .restored import FROZEN, freeze_newer_jobs, list_marked, mark_key, release_keys
+from .restored import freeze_newer_jobs, list_marked, release_keys, remove_mark
 from .timestamps import floor_ms
 from .transaction import Transaction
 from .transitions import signal_key, write_signal
@@ -47,6 +47,10 @@ class Entry:
     sender: str
     request: int
     write: Write
+
+    @property
+    def key(self) -> str:
+        return f"{self.sender}/{self.request}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +77,8 @@ class OutboxOperations(Operations):
         def apply(txn: Transaction) -> JSON:
             result = self._run(txn, entry, is_late=is_late)
             self.capacity.check_inserts(txn)
-            if not (txn.is_empty or isinstance(entry.write, Enqueue)):  # A new job is recognized by its ID.
+            # If the request is repeated, a job is recognized by its ID, unless it was merged into another.
+            if not txn.is_empty and (not isinstance(entry.write, Enqueue) or entry.write.is_debounced):
                 _store_result(txn, entry, result)
             return responses.pack(result)
 
@@ -120,14 +125,13 @@ class OutboxOperations(Operations):
 
     @write(repeatable=True)
     @atomic("adopt")
-    def resolve_frozen(self, txn: Transaction, action: Action, *, limit: int, now: datetime) -> int | None:
-        """Apply an action to some of the jobs that a restore has frozen. Return how many, or ``None`` when done."""
+    def resolve_frozen(self, txn: Transaction, action: Action, *, limit: int, now: datetime) -> int:
+        """Apply an action to some of the jobs that a restore has frozen, and return how many."""
         marked = list_marked(self.memory)[:limit]
-        frozen = [job_id for job_id in marked if txn.get_state(job_id) in FROZEN]
         for job_id in marked:
-            txn.drop("signals", mark_key(job_id))
-        cast(Storage, self._join(txn)).control(action, frozen, now=now)
-        return len(frozen) if marked else None
+            remove_mark(txn, job_id)
+        cast(Storage, self._join(txn)).control(action, marked, now=now)
+        return len(marked)
 
     def _release_keys(self, change: Write | None, now: datetime) -> None:
         if isinstance(change, Enqueue) and (
@@ -152,7 +156,7 @@ class OutboxOperations(Operations):
             if row.error:
                 _reject(txn, str(row.seq), "reading the outbox", StorageError(row.error))
         elif error is not None:
-            _reject(txn, f"{entry.sender}/{entry.request}", str(entry.write), error)
+            _reject(txn, entry.key, str(entry.write), error)
         else:
             _store_result(txn, entry, self._run(txn, entry, is_late=True))
         txn.is_new_work = False  # The caller has committed.

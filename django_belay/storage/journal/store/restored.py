@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
 from django_belay.contract.names import is_reserved, job_scope, workflow_scope
 from django_belay.contract.outcome import Changes
@@ -19,7 +19,7 @@ from .transitions import change, signal_key, write_signal
 
 logger = get_logger("django_belay.journal")
 
-#: The states in which a marked job still waits for a decision.
+#: The states of a marked job.
 FROZEN: Final = ("paused", "held")
 
 
@@ -44,15 +44,15 @@ def freeze_newer_jobs(txn: Transaction, since_ms: int) -> None:
         )  # fmt: skip
 
 
-def freeze_released_jobs(txn: Transaction) -> None:
-    """Freeze the marked jobs that a transaction releases. They could not be frozen while they were held."""
+def follow_marked_jobs(txn: Transaction) -> None:
+    """Freeze a marked job when it is no longer held, and remove its mark when an operator has decided on it."""
     for job_id, row in txn.rows.items():
-        if (
-            job_id in txn.indexes.held
-            and row["state"] == "ready"
-            and txn.table_row("signals", mark_key(job_id))
-        ):
+        before = txn.indexes.open.get(job_id)
+        has_left = before and before["state"] in FROZEN and row["state"] not in FROZEN
+        if has_left and job_id in txn.indexes.held and row["state"] == "ready" and _find_mark(txn, job_id):
             row["state"] = "paused"
+        elif has_left:
+            remove_mark(txn, job_id)
 
 
 def release_keys(keys: Iterable[str], txn: Transaction) -> None:
@@ -60,24 +60,23 @@ def release_keys(keys: Iterable[str], txn: Transaction) -> None:
 
     A job that predates the backup keeps its key, unless it is debounced.
     """
-    for key in (key for key in keys if not key.startswith(ENQUEUED)):
-        if is_next(key):
-            if (job_id := txn.find_key_holder(key)) and txn.table_row("signals", mark_key(job_id)):
-                txn.drop("signals", mark_key(job_id))  # The call replaces this job's arguments.
-            key = current_key(key)
+    for key in (current_key(key) if is_next(key) else key for key in keys if not key.startswith(ENQUEUED)):
         job_id = txn.indexes.open_keys.get(key) or txn.indexes.find_retained_key(key)
-        if job_id and txn.get_state(job_id) == "paused":
-            mark = txn.table_row("signals", mark_key(job_id))
-            if mark and not mark["payload"]["keeps_key"]:
-                txn.edit(txn.get(job_id)).update({"unique_key": None, "unique_mode": None})
+        if job_id and (mark := _find_mark(txn, job_id)) and not mark["payload"]["keeps_key"]:
+            txn.edit(txn.get(job_id)).update({"unique_key": None, "unique_mode": None})
 
 
-def mark_key(job_id: int) -> str:
-    return signal_key(RESTORED_SCOPE, str(job_id))
+def remove_mark(txn: Transaction, job_id: int) -> None:
+    if _find_mark(txn, job_id):
+        txn.drop("signals", signal_key(RESTORED_SCOPE, str(job_id)))
+
+
+def _find_mark(txn: Transaction, job_id: int) -> dict[str, Any] | None:
+    return txn.table_row("signals", signal_key(RESTORED_SCOPE, str(job_id)))
 
 
 def list_marked(memory: Memory) -> list[int]:
-    """Return the IDs of the jobs that were newer than a restored database. An operator may have unfrozen some."""
+    """Return the IDs of the jobs that are newer than a restored database and wait for a decision."""
     return [int(key.partition("\0")[2]) for key in memory.state.signals.list_keys(RESTORED_SCOPE)]
 
 
@@ -91,7 +90,7 @@ def _get_last_change(memory: Memory, row: Row) -> int:
     keys = [key for scope in scopes if scope for key in signals.list_keys(scope)]
     sent = filter(None, map(signals.get, [*keys, *signals.scan(inbox, f"{inbox}z")]))
     times = [signal["inserted_at"] for signal in sent if not is_reserved(signal["name"])]
-    if is_debounced(row["unique_key"]):  # Its last call came before it was due.
+    if is_debounced(row["unique_key"]):  # The time of its last call is not stored, but is earlier.
         times.append(row["ready_at"] or 0)
     times += [step["inserted_at"] for _, step in memory.list_steps(row["id"])]
     return int(max([row["inserted_at"], *times]))

@@ -31,7 +31,7 @@ from .memory import Memory, Observer, Profile
 from .messages import MessageOperations
 from .notify import LocalListener, Notifier
 from .outbox import OutboxOperations
-from .restored import FROZEN, list_marked
+from .restored import list_marked
 from .retention import prune_jobs, prune_on_startup
 from .runtime import RuntimeOperations
 from .stats import collect_stats
@@ -94,9 +94,7 @@ class JournalOperations(
         with self.journal.lock:
             values = collect_stats(self.journal, self.memory)
             values["budgets"] = self.capacity.get_usage()
-            values["restored_jobs"] = sum(
-                self.memory.get_state(pk) in FROZEN for pk in list_marked(self.memory)
-            )
+            values["restored_jobs"] = len(list_marked(self.memory))
             values["rejected_writes"] = len(self.memory.state.signals.list_keys(REJECTED_SCOPE))
         return {**values, "index_lag_s": self.index_lag()}
 
