@@ -23,7 +23,7 @@ from soak.owners import find_owner, kill_all_owners, kill_owner
 from soak.plan import Events, Plan
 from soak.proxy import Proxy, dial
 from soak.web.calls import audit_calls
-from soak.web.server import Site, find_outages
+from soak.web.server import Response, Site, find_outages
 from soak.web.traffic import Traffic
 from soak.workers import ROOT, WorkerPool
 
@@ -160,15 +160,22 @@ class JournalBackend:
         for call, response in self._traffic.calls.items():
             if call.kill and response.was_killed:
                 events.record(f"Web process killed {call.kill}")
-        return find_outages(self._site.responses, self._outage_s)
+        return find_outages(filter(self._is_outage, self._site.responses), self._outage_s)
+
+    def _is_outage(self, response: Response) -> bool:
+        """A page that reads a job may wait for a busy owner, but must not fail."""
+        return response.is_error or (response.duration_s > self._outage_s and response.page != "status")
 
     def run_final_checks(self) -> list[CheckResult]:
         output = self.driver.verify().strip()
         responses, calls = self._site.responses, self._traffic.calls
         compactions = self.driver.archive.compactions
+        reads_s = [response.duration_s for response in responses if response.page == "status"]
+        others_s = [response.duration_s for response in responses if response.page != "status"]
         self.notes = (
             "",
-            f"Requests: {len(responses):,}, slowest: {max(response.duration_s for response in responses):.2f} s. "
+            f"Requests: {len(responses):,}, slowest read of a job: {max(reads_s, default=0):.2f} s, "
+            f"slowest other request: {max(others_s):.2f} s. "
             f"Calls: {len(calls):,}, rollbacks: {sum(call.rolls_back for call in calls):,}. Compactions: {compactions}.",
             f"The site ran without an owner for {self._ownerless_s:.0f} s. "
             f"Power failures and salvage stopped it for {self._powerless_s:.0f} s.",
@@ -177,7 +184,7 @@ class JournalBackend:
         failures = [
             f"/{response.page} returned {response.status} after {response.duration_s:.2f} s"
             for response in responses
-            if find_outages([response], self._outage_s)
+            if self._is_outage(response)
         ]
         too_few = f"{compactions} compactions finished, expected at least {self._min_compactions}"
         return [

@@ -226,6 +226,27 @@ def test_request_goes_on_without_a_stalled_owner_and_gets_its_results_later(site
     assert site.notes() == [str([None, "sent directly and stored", "stored"])]
 
 
+def test_request_stops_calling_an_owner_that_answers_slowly(site):
+    site.python("""
+        from unittest.mock import patch
+        from django_belay.storage.journal.rpc.connection import SessionPool
+        say.enqueue("connects")
+        request_started.send(None)
+        calls, call = [], SessionPool.call
+
+        def slow_call(pool, operation, arguments):
+            if threading.current_thread() is threading.main_thread():
+                calls.append(operation.method)
+                time.sleep(0.2)
+            return call(pool, operation, arguments)
+
+        with patch.object(SessionPool, "call", slow_call), transaction.atomic():
+            say.enqueue("late")
+        assert 0 < len(calls) < 3, calls
+    """)
+    assert states(site) == ["ready", "ready"]
+
+
 def test_repeated_request_does_not_replace_a_newer_debounced_call(site):
     site.python("""
         from unittest.mock import patch

@@ -9,7 +9,6 @@ so that the journal notices if the database is later restored from an older back
 from __future__ import annotations
 
 import itertools
-import math
 import os
 import shutil
 import threading
@@ -125,6 +124,18 @@ class OutboxResult(JoiningDeferred[T]):
         """Do nothing, because the write is already stored."""
 
 
+class _DeadlineStore:
+    """A storage that starts no request after a deadline, so that a series of slow ones also ends."""
+
+    def __init__(self, store: JournalOperations, deadline: float) -> None:
+        self._store, self._deadline = store, deadline
+
+    def __getattr__(self, name: str) -> Any:
+        if time.monotonic() >= self._deadline:
+            raise Unavailable("The journal owner is responding too slowly.")
+        return getattr(self._store, name)
+
+
 class Outbox:
     """One process's access to the outbox. ``store`` waits for an owner, and starts one if it may."""
 
@@ -226,65 +237,67 @@ class Outbox:
         """
         if entry.write.joins and time.monotonic() >= self._empty_row_at and chain.try_add_empty_row(now=now):
             self._empty_row_at = time.monotonic() + EMPTY_ROW_INTERVAL_S
-        try:
+
+        def apply(storage: JournalOperations) -> Any:
             with suppress(DatabaseError):  # For example, an iterator() loop reads an old snapshot of SQLite.
-                self.call_owner(self.deliver)
-            result = self.call_owner(lambda storage: storage.apply_entry(entry, is_late=is_late, now=now))
+                self.deliver(storage)
+            return storage.apply_entry(entry, is_late=is_late, now=now)
+
+        try:
+            result = self.call_owner(apply)
         except (Unavailable, JournalLocked) as error:
             if isinstance(error.__cause__, ConnectionRejected):
                 raise
             with suppress(DatabaseError):
                 if chain.try_add(entry, now=now):
                     return _STORED
-            with suppress(DatabaseError):
-                self.deliver(self._store)
-            return self._store.apply_entry(entry, is_late=is_late, now=now)
+            return apply(self._store)
         self.free_senders.append(entry.sender)
         self._is_owner_old = False
         return result
 
     def _check(self, chain: table.Chain, write: Write) -> bool:
-        """Raise the errors that can be known before the commit. Return whether the owner can take the write."""
+        """Raise the errors that can be known before the commit. Return whether the owner can take the write.
+
+        The transaction may have SQLite's write lock, so this makes as few requests as it can.
+        """
+        count = len(write.jobs) if isinstance(write, Enqueue) else 0
+        may_be_full = self._may_be_full(count)
 
         def check(storage: JournalOperations) -> None:
-            storage.check_room(len(write.jobs) if isinstance(write, Enqueue) else 0)
-            self._is_owner_old = False
+            if may_be_full or self._is_owner_old is not False:
+                storage.check_room(count)
+                self._is_owner_old = False
             match write:
                 case Enqueue(workflow_id=str(workflow_id)) if storage.workflow_states(workflow_id):
                     raise duplicate_workflow_error(workflow_id)
                 case Send(start=None):
                     self._check_recipient(storage, chain, write)
-                case Send() if not storage.find_last_job(write.find_inbox(storage)[0]):
+                case Send() if may_be_full and not storage.find_last_job(write.find_inbox(storage)[0]):
                     storage.check_room(1)
 
-        # The transaction may have SQLite's write lock, so ask only if the owner might reject the write.
-        if self._is_owner_old is not False or self._may_reject(write):
-            try:
-                with suppress(Unavailable):
-                    self.call_owner(check)
-            except UnknownOperation:
-                self._is_owner_old = True
+        try:
+            with suppress(Unavailable):
+                self.call_owner(check)
+        except UnknownOperation:
+            self._is_owner_old = True
         return not self._is_owner_old
 
-    def _may_reject(self, write: Write) -> bool:
-        if not isinstance(write, Enqueue):
-            return isinstance(write, Send)
-        has_budget = self._options.max_state_bytes or self._options.max_history_bytes
-        needed = RESERVE_BYTES + len(write.jobs) * JOB_BYTES
-        return bool(write.workflow_id or has_budget) or shutil.disk_usage(self.journal.store).free < needed
+    def _may_be_full(self, count: int) -> bool:
+        has_budget = bool(self._options.max_state_bytes or self._options.max_history_bytes)
+        return has_budget or shutil.disk_usage(self.journal.store).free < RESERVE_BYTES + count * JOB_BYTES
 
     def _check_recipient(self, storage: JournalOperations, chain: table.Chain, write: Send) -> None:
         """Raise ``NoRecipient`` unless the journal has the job, or an undelivered write may start it."""
-        # Read the cursor first, because the recipient's row may be delivered at any moment.
-        cursor = max((seq for name, seq in storage.read_cursors().items() if chain.store in name), default=0)
-        try:
+        with suppress(NoRecipient):
             write.find_inbox(storage)
-        except NoRecipient:
-            pending = reversed(list_pending_writes(self.session.connection))
-            own = (one.entry for one in pending if isinstance(one, OutboxResult))
-            entries = itertools.chain(own, (entry for entry, _ in chain.list_entries(cursor)))
-            if table.exists(chain.alias) and not any(one.write.may_start(write.target) for one in entries):
-                raise
+            return
+        cursor = max((seq for name, seq in storage.read_cursors().items() if chain.store in name), default=0)
+        pending = reversed(list_pending_writes(self.session.connection))
+        own = (one.entry for one in pending if isinstance(one, OutboxResult))
+        entries = itertools.chain(own, (entry for entry, _ in chain.list_entries(cursor)))
+        if table.exists(chain.alias) and not any(one.write.may_start(write.target) for one in entries):
+            write.find_inbox(storage)  # The recipient's row may have been delivered in the meantime.
 
     def call_owner(self, call: Callable[[JournalOperations], T]) -> T:
         """Call the owner. Raise ``Unavailable`` if it is unavailable and the caller must not wait.
@@ -301,20 +314,20 @@ class Outbox:
                 if self._options.dedicated_owner or self.journal.is_locked():
                     raise
             return call(self._store)
-        if (started_at := time.monotonic()) < self._paused_until:
+        if time.monotonic() < self._paused_until:
             raise Unavailable(f"The owner of the journal at {self.journal.directory} is not responding.")
+        deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         try:
-            return call(self._short_timeout)
+            return call(cast(JournalOperations, _DeadlineStore(self._short_timeout, deadline)))
         except Unavailable:
-            if time.monotonic() - started_at >= RESPONSE_TIMEOUT_S:
+            if time.monotonic() >= deadline:
                 self._paused_until = time.monotonic() + PAUSE_S
             raise
 
     def deliver(self, storage: JournalOperations) -> None:
         """Deliver the committed rows, if there is an outbox. Call it in autocommit mode."""
         chain = self._chain or self.find_chain()
-        timeout_s = RESPONSE_TIMEOUT_S if storage is self._short_timeout else math.inf
-        self._head = chain and relay.deliver(storage, chain, known=self._head, timeout_s=timeout_s)
+        self._head = chain and relay.deliver(storage, chain, known=self._head)
 
     def deliver_later(self, posted: OutboxResult[Any] | None = None) -> None:
         """Have a background thread wait for an owner or start one, and then finish the delayed writes."""

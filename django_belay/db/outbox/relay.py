@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -14,7 +13,6 @@ from django.db import connections
 from django_belay import conf
 from django_belay.db.database_tie import database_tie
 from django_belay.db.outbox.table import KEEP_S, Chain, Head, exists, is_supported
-from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.store.store import JournalOperations, JournalStore
 from django_belay.utils.log import get_logger
 
@@ -26,18 +24,15 @@ POLL_S: Final = 1.0
 WAIT_S: Final = 3.0
 
 
-def deliver(
-    storage: JournalOperations, chain: Chain, *, known: Head | None = None, timeout_s: float = math.inf
-) -> Head | None:
+def deliver(storage: JournalOperations, chain: Chain, *, known: Head | None = None) -> Head | None:
     """Deliver a chain's committed rows and return its head, or ``None`` if there is no outbox.
 
     Args:
         known: The result of an earlier call. The journal is not contacted if the head is still the same.
-        timeout_s: Raise ``Unavailable`` if rows remain after this long.
     """
     if (head := chain.read_head()) is None or head == known:
         return head
-    deadline, cursors = time.monotonic() + timeout_s, storage.read_cursors()
+    cursors = storage.read_cursors()
     delivered = _select_chains(cursors, chain, head)
     # The default journal has only one database. If it knows another, this one has lost all earlier rows.
     start = 1 if cursors and not delivered and database_tie() else 0
@@ -48,8 +43,6 @@ def deliver(
             one.add(None, now=conf.clock().now(), after=after)  # This row shows the journal what was lost.
             last = one.read_head()
         while last and after < last.seq and (rows := one.read(after)):
-            if time.monotonic() > deadline:
-                raise Unavailable("The outbox has too many rows to deliver now.")
             storage.deliver_rows(f"{head.database}:{one.store}", rows, start=start, now=conf.clock().now())
             after = rows[-1].seq
     return head
