@@ -244,7 +244,15 @@ def test_request_stops_calling_an_owner_that_answers_slowly(site):
             say.enqueue("late")
         assert 0 < len(calls) < 3, calls
     """)
-    assert states(site) == ["ready", "ready"]
+    site.python("""
+        from unittest.mock import patch
+        from django_belay.db.outbox import client as outbox
+        from django_belay.storage.journal.rpc.connection import SessionPool
+        outbox.PAUSE_S = 600
+        with transaction.atomic(), patch.object(SessionPool, "call", side_effect=AssertionError):
+            say.enqueue("in another process")
+    """)
+    assert states(site) == ["ready", "ready", "ready"]
 
 
 def test_repeated_request_does_not_replace_a_newer_debounced_call(site):

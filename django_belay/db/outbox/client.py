@@ -48,7 +48,7 @@ T = TypeVar("T")
 
 #: How long a web process or an open transaction waits for the owner's response.
 RESPONSE_TIMEOUT_S: Final = 0.3
-#: How long it then continues without the owner, so that a request with many writes waits only once.
+#: How long all processes then continue without the owner, so that they don't wait in turn with SQLite's write lock.
 PAUSE_S: Final = 1.0
 EMPTY_ROW_INTERVAL_S: Final = 1.0
 _MAX_WAITING: Final = 10_000
@@ -148,7 +148,7 @@ class Outbox:
         self.running_owner = journal_connection.running_owner(options, journal_connection.REQUEST_TIMEOUT_S)
         self._options, self._store = options, store
         self._short_timeout = journal_connection.running_owner(options, RESPONSE_TIMEOUT_S)
-        self._paused_until = self._empty_row_at = 0.0
+        self._empty_row_at = 0.0
         self._requests = itertools.count(1)
         self._chain: table.Chain | None = None
         self._head: table.Head | None = None
@@ -314,14 +314,17 @@ class Outbox:
                 if self._options.dedicated_owner or self.journal.is_locked():
                     raise
             return call(self._store)
-        if time.monotonic() < self._paused_until:
-            raise Unavailable(f"The owner of the journal at {self.journal.directory} is not responding.")
+        last_timeout = self.journal.run / "last-timeout"
+        with suppress(OSError):
+            if abs(time.time() - last_timeout.stat().st_mtime) < PAUSE_S:
+                raise Unavailable(f"The owner of the journal at {self.journal.directory} is not responding.")
         deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         try:
             return call(cast(JournalOperations, _DeadlineStore(self._short_timeout, deadline)))
         except Unavailable:
             if time.monotonic() >= deadline:
-                self._paused_until = time.monotonic() + PAUSE_S
+                with suppress(OSError):
+                    last_timeout.touch(0o600)
             raise
 
     def deliver(self, storage: JournalOperations) -> None:
