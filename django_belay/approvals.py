@@ -232,6 +232,8 @@ class _Request:
 class _AnswerWait(SignalWait):
     """A wait that also ends if the request has an answer whose signal was lost."""
 
+    must_park = True
+
     @staticmethod
     def _get_recipient(attempt: Attempt) -> Job:
         return attempt.run.job  # People answer the job that shows the request, even if it is a cleanup job.

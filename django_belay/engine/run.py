@@ -65,6 +65,7 @@ class Run:
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the claim loop has already read it.
+        queried_in: The steps in which the job's code has used a database. The job's function is an empty name.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
@@ -79,6 +80,7 @@ class Run:
         "_lock",
         "_process_id",
         "_sent",
+        "_started",
         "_thread_id",
         "_waited",
         "charged_at",
@@ -94,6 +96,7 @@ class Run:
         "on_stuck",
         "pending",
         "prefetched_steps",
+        "queried_in",
         "resources",
         "timed_steps",
     )
@@ -120,6 +123,7 @@ class Run:
         self.pending: Interruption | None = None
         self._sent = False
         self.has_ended = False
+        self.queried_in: set[str] = set()
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
         self.keeps_process = False
@@ -128,6 +132,7 @@ class Run:
         self.timed_steps: dict[int, Run] = {}
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
+        self._started = time.monotonic()
 
     @property
     def is_interrupted(self) -> bool:
@@ -212,6 +217,10 @@ class Run:
         self._waited = (self.waited_s, time.monotonic() if is_paused else None)
         if self.on_paused:
             self.on_paused(is_paused)
+
+    def restart_timeout(self) -> None:
+        """Give the job its whole timeout again, as a new run would."""
+        self._waited = (time.monotonic() - self._started, None)
 
     def user_code(self) -> AbstractContextManager[None]:
         """Return a context manager that allows interrupts again inside engine code."""

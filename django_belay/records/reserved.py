@@ -35,7 +35,7 @@ class Trait(Enum):
     ERASE_PAYLOAD = auto()  # The same, but the row remains.
 
 
-Place = Enum("Place", "STEP SIGNAL SCOPE META KEY RATE VALUE")
+Place = Enum("Place", "STEP SIGNAL SCOPE META KEY RATE VALUE QUEUE")
 _HIDDEN, _CALL, _FORK_POINT, _NOT_FORKED = Trait.HIDDEN, Trait.CALL, Trait.FORK_POINT, Trait.NOT_FORKED
 
 
@@ -173,6 +173,9 @@ ERASED_MARKER = _value("$erased", "An erased payload or error.")
 _value("$<type>", "An approval form's value that JSON has no type for, such as `$Decimal`.")
 _value("celery", "An event that records the progress of a Celery task's attempt.")
 UNREADABLE_MARKER = _value("$unreadable", "A value that the journal's index could not copy.")
+
+# The queues that are only named in notifications.
+SIGNAL_POKE = _declare(Place.QUEUE, "$signal", "A signal was sent that a running job may be waiting for.")
 
 HIDDEN_STEPS: Final = select(Place.STEP, Trait.HIDDEN)
 HIDDEN_SIGNALS: Final = select(Place.SIGNAL, Trait.HIDDEN)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_belay._compat.django import break_open_block, intercept_cursors
+from django_belay.engine.durable.waits.in_place import note_query
 from django_belay.engine.run import Resource, Run, active_run
 
 
@@ -25,6 +26,7 @@ class Binding:
         if run is not None:
             if run.is_abandoned:
                 run.check()
+            note_query(run)
             if run is not self.run:
                 self.run = run
                 run.resources[self] = _ConnectionResource(self, run)

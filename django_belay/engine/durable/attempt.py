@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.error_entry import note_step
@@ -22,9 +22,10 @@ from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
 from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
 from django_belay.engine.durable.concurrency.coordinator import Coordinator
-from django_belay.engine.durable.concurrency.tasks import track_tasks
+from django_belay.engine.durable.concurrency.tasks import find_frame, track_tasks
 from django_belay.engine.durable.history.steps import Steps, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import encode_exception
+from django_belay.engine.durable.waits import in_place
 from django_belay.engine.durable.waits.base import (
     Wait,
     build_suspension,
@@ -56,6 +57,7 @@ class Attempt:
         variables: The context variables of an async job's function, if ``caller`` depends on them.
         debits: The run's rate limit debits, once it has made any.
         parked_on: The waits for which the run was suspended.
+        stayed_s: The total time for which the run has waited in place.
         saved: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
         spawned_at: When a first run last began a spawn whose insert then added every child job.
         succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.
@@ -64,7 +66,7 @@ class Attempt:
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
         "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "saved", "spawned_at",
-        "started", "succeeded", "variables",
+        "started", "stayed_s", "succeeded", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -79,6 +81,7 @@ class Attempt:
         self.contexts: dict[type, Any] = {}
         self.debits: Debits | None = None
         self.parked_on: Sequence[Wait[object]] = ()
+        self.stayed_s = 0.0
         self.saved: tuple[int, object] | None = None
         self.spawned_at: datetime | None = None
         self.succeeded: dict[int, ChildOutcome] | None = None
@@ -324,12 +327,10 @@ class Attempt:
         coordinator = self.coordinator
         try:
             if coordinator.is_alone():
-                return (await self._call_in_order(partial(self._finish_wait, create))).result()
+                return (await self._finish_wait_async(create)).result()
             await coordinator.add_wait(wait := await self._call_in_order(partial(self._create_wait, create)))
             return wait.result()
         except (Park, Snooze) as request:
-            if self.calls.stop is None:
-                coordinator.refuse_timeouts(self.parked_on)
             await coordinator.suspend(request)
         except asyncio.CancelledError:
             cleanup = self.calls.cleanup
@@ -376,23 +377,49 @@ class Attempt:
             self.end_first([wait])
         return wait
 
+    async def _finish_wait_async(self, create: Callable[[], Wait[T]]) -> Wait[T]:
+        """Like ``_finish_wait()``, but do not occupy a thread while waiting in place."""
+
+        def start() -> tuple[Wait[T], object]:
+            wait = self._create_wait(create)
+            return wait, wait.is_recorded or self._try_to_end([wait])
+
+        wait, has_ended = await self._call_in_order(start)
+        while not has_ended:
+            self.coordinator.refuse_timeouts([wait])
+            if not await in_place.wait_async(self, [wait], asyncio.Event()):
+                self._suspend([wait])
+            has_ended = await self.coordinator.call(partial(self._try_to_end, [wait]))
+        return wait
+
     def end_first(self, waits: Sequence[Wait[object]]) -> Wait[object]:
         """Record and return the first of several waits to end, or suspend the job."""
+        if not in_branch.get() and (coordinator := self._find_thread_coordinator()):
+            return coordinator.wait_in_thread(lambda: waits)
+        while (first := self._try_to_end(waits)) is None:
+            with self.run.engine():
+                if find_frame(self.calls.frame).is_task or not in_place.wait(self, waits):
+                    self._suspend(waits)
+        return first
+
+    def _try_to_end(self, waits: Sequence[Wait[object]]) -> Wait[object] | None:
+        """Record and return the first wait to end, or return ``None`` once the job is ready to park."""
         if in_branch.get():
             raise leave_branch(waits)
-        if coordinator := self._find_thread_coordinator():
-            return coordinator.wait_in_thread(lambda: waits)
         with self.run.engine():
             while not (ready := [wait for wait in waits if wait.poll()]):
                 if prepare_to_park(waits):
                     self.calls.simulate_crash()
-                    self.parked_on = waits
-                    raise build_suspension(waits)
+                    return None
             # The event that happened first wins, however late the job resumes.
             first = ready[0] if len(ready) == 1 else min(ready, key=lambda wait: wait.get_end_time())
             first.record()
             self.calls.simulate_crash()
             return first
+
+    def _suspend(self, waits: Sequence[Wait[object]]) -> NoReturn:
+        self.parked_on = waits
+        raise build_suspension(waits)
 
 
 current_attempt: ContextVar[Attempt | None] = ContextVar("belay_attempt", default=None)

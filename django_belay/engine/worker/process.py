@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -27,8 +28,10 @@ from django_belay.engine.worker.isolated_executor import IsolatedExecutor, Spawn
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.producer import Producer
 from django_belay.engine.worker.slots import Slots
+from django_belay.engine.worker.stays import Stays
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import LeaseLost, Shutdown, StorageError, Unavailable
+from django_belay.records.reserved import SIGNAL_POKE
 from django_belay.storage.base import AckGroupError, QueueRow
 from django_belay.utils.log import Verbatim
 
@@ -58,7 +61,8 @@ class WorkerProcess:
         once: bool = False,
         spawn_isolated: Spawn | None = None,
     ) -> None:
-        self._services = services
+        self.slots, self.stays = Slots(), Stays(services)
+        services = self._services = replace(services, stay=self.stays.add, wake_claims=self.slots.poke)
         self._options = services.options
         self._channel = channel
         self._stop = threading.Event()
@@ -71,7 +75,6 @@ class WorkerProcess:
         self._was_blocked = False
         self.incarnation = incarnation
 
-        self.slots = Slots()
         self.watchdog = Watchdog(grace_s=self._options.timeout_grace_s)
         self.leases = LeaseTracker(self._send)
         self.watchdog.on_postponed = self.leases.extend
@@ -82,7 +85,7 @@ class WorkerProcess:
             simplify=partial(build_fallback_ack, services),
             on_done=self._acks_done,
             on_delayed=self.leases.delay,
-            on_released=self.slots.poke,
+            on_released=self._poke,
         )
         runner = Runner(services, self.acks.submit)
         self.executor = Executor(
@@ -97,6 +100,7 @@ class WorkerProcess:
             acks=self.acks,
             leases=self.leases,
             slots=self.slots,
+            stays=self.stays,
             watchdog=self.watchdog,
             incarnation=incarnation,
         )
@@ -104,6 +108,7 @@ class WorkerProcess:
         self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)
         self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
         self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)
+        self._stay_loop = Loop("stay", self.stays.run_once, wake=self.stays.close)
         self._receive_loop = Loop("link", self._receive)
         self._rollup_loop = Loop("history", services.rollups.flush, interval_s=rollups.FLUSH_S)
         self._renew_loop = Loop(
@@ -113,13 +118,23 @@ class WorkerProcess:
             max_delay_s=self._options.renew_interval_s / 2,
         )
 
+    def _poke(self) -> None:
+        self.stays.poke()
+        self.slots.poke()
+
     def _acks_done(self, leases: Sequence[Lease]) -> None:
         self.leases.release(leases)
         self.producer.acks_written()
 
     def run(self) -> bool:
         """Run jobs until stopped. Return whether all job threads have exited, which allows a clean exit."""
-        for loop in (self._ack_loop, self._timeout_loop, self._receive_loop, self._rollup_loop):
+        for loop in (
+            self._ack_loop,
+            self._timeout_loop,
+            self._stay_loop,
+            self._receive_loop,
+            self._rollup_loop,
+        ):
             loop.start()
         if self.executor.isolation is not None:
             self.executor.isolation.start_early()
@@ -138,6 +153,7 @@ class WorkerProcess:
         if grace_s is not None:
             self._deadline = min(self._deadline, time.monotonic() + grace_s)
         self._claim_loop.stop()
+        self._stay_loop.stop()
         self._stop.set()
 
     def leave(self, grace_s: float | None) -> None:
@@ -241,10 +257,12 @@ class WorkerProcess:
     def _handle(self, message: Message) -> None:
         match message:
             case {"t": "poke", "q": queues}:
+                if SIGNAL_POKE in queues:
+                    self.stays.poke()
                 if any(queue in self._services.queues.served for queue in queues):
                     self.slots.poke()
             case {"t": "poke"}:
-                self.slots.poke()
+                self._poke()
             case {"t": "lost", "j": pairs}:
                 for job_id, leased_by in pairs:
                     self._on_lease_lost((job_id, leased_by))
@@ -252,6 +270,7 @@ class WorkerProcess:
                 self._apply_queues(rows_from_json(rows), from_supervisor=True)
             case {"t": "hold", "on": is_on}:
                 self.producer.set_paused(is_on)
+                self.stays.set_paused(is_on)
             case {"t": "drain"}:
                 self.stop(None)
             case {"t": "stop", "grace": grace_s}:

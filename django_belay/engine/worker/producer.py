@@ -25,6 +25,7 @@ from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.isolated_executor import SHORT_S, START_S
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import AdaptiveLimits, Slots, get_capacities, rotate_queues, share_slots
+from django_belay.engine.worker.stays import Stays
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import (
@@ -79,6 +80,7 @@ class Producer:
         acks: AckWriter,
         leases: LeaseTracker,
         slots: Slots,
+        stays: Stays,
         watchdog: Watchdog,
         incarnation: str,
     ) -> None:
@@ -88,6 +90,7 @@ class Producer:
         self._acks = acks
         self._leases = leases
         self._slots = slots
+        self._stays, stays.has_room = stays, self._has_room
         self._watchdog = watchdog
         self._incarnation = incarnation
         self._queues: Mapping[str, QueueOptions] = {}  # A snapshot for the current round.
@@ -157,6 +160,7 @@ class Producer:
             self._pause(self._outage_backoff.next_s(), completions=0)
             return
         self._end_outage()
+        self._stays.give_way()
         if not (self._ahead or was_ahead):  # Waiting for a slot may have consumed a notification.
             self._wait(counts, requested, round_s=time.monotonic() - started)
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Protocol
 
-from django_belay.contract.job import JSON, Lease, Signal
+from django_belay.contract.job import JSON, Lease, RunStatus, Signal
+from django_belay.contract.outcome import Awaiting
 from django_belay.storage.base.marks import read, write
 
 
@@ -16,6 +17,10 @@ class SignalStorage(Protocol):
         self, scopes: Sequence[str], name: str, *, newer_than: datetime | None = None
     ) -> Signal | None:
         """Return the named signal from the first of ``scopes`` that contains it."""
+
+    @read()
+    def check_waits(self, waits: Mapping[int, Awaiting | None]) -> tuple[Mapping[int, RunStatus], list[int]]:
+        """Return the statuses of running jobs by ID, and the IDs of those whose awaited signal exists."""
 
     @read()
     def list_signals(self, scope: str) -> list[Signal]: ...

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from functools import partial
 from typing import Any
 
 from django_belay.contract import names
-from django_belay.contract.job import JSON, Job, Lease, Signal, Step
+from django_belay.contract.job import JSON, Job, Lease, RunStatus, Signal, Step
 from django_belay.contract.notification import PokePolicy
+from django_belay.contract.outcome import Awaiting
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import Inbox
+from django_belay.records.reserved import SIGNAL_POKE
 from django_belay.records.unread_signals import find_unread
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
 from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
 from django_belay.storage.postgres.rows import from_row, holder_params, json_text
-from django_belay.storage.postgres.session import Run, Session, Transaction, atomically
+from django_belay.storage.postgres.session import Reply, Run, Session, Transaction, atomically
+from django_belay.storage.postgres.waits import find_present_signals
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +47,14 @@ class SignalMixin(PinMixin):
             return self._signal_reader.submit(query)
         return _find_signal(self.session, query)
 
+    def check_waits(self, waits: Mapping[int, Awaiting | None]) -> tuple[Mapping[int, RunStatus], list[int]]:
+        def operation(transaction: Transaction) -> tuple[Reply, Reply]:
+            present = find_present_signals(transaction, {pk: wait for pk, wait in waits.items() if wait})
+            return transaction.send("get_run_statuses", {"job_ids": list(waits)}), present
+
+        statuses, present = atomically(self.session, operation)
+        return {row[0]: RunStatus(*row[1:]) for row in statuses()}, [job_id for (job_id,) in present()]
+
     def list_signals(self, scope: str) -> list[Signal]:
         return [from_row(Signal, row) for row in self.session.run("list_signals", {"scope": scope})]
 
@@ -55,7 +66,7 @@ class SignalMixin(PinMixin):
         params = {
             **_wake_params(scope, name, now),
             "payload": json_text(payload),
-            "lock": names.scope_lock(scope),
+            **_lock_params(scope, self.poke, now),
             "to_job": to_job,
         }
         _, rows = self.session.run_together(["lock_scope", "put_signal"], params)
@@ -74,7 +85,7 @@ class SignalMixin(PinMixin):
 
     def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
         def operation(transaction: Transaction) -> list[int]:
-            transaction.run("lock_scope", {"lock": names.scope_lock(scope)})
+            transaction.run("lock_scope", _lock_params(scope, self.poke, now))
             return deliver(transaction, scope, name, poke=self.poke, now=now)
 
         return atomically(self.session, operation)
@@ -107,7 +118,7 @@ def deliver(transaction: Transaction, scope: str, name: str, *, poke: PokePolicy
     rows = transaction.run("wake_awaiting", params)
     woken = _notify_woken(transaction.run, [row for row in rows if row[0]], poke=poke, now=now)
     if len(woken) < len(rows) and (latest_id := _find_continuation(transaction.run, params["job_id"])):
-        transaction.send("lock_scope", {"lock": names.scope_lock(names.job_scope(latest_id))})
+        transaction.send("lock_scope", _lock_params(names.job_scope(latest_id), poke, now))
         for moved in carry_signals(transaction, params["job_id"], latest_id):
             woken += deliver(transaction, names.job_scope(latest_id), moved, poke=poke, now=now)
     return woken
@@ -156,6 +167,11 @@ def _find_signals(session: Session, queries: Sequence[SignalQuery]) -> list[Sign
     )
     signals = {row[0]: from_row(Signal, row[1:]) for row in rows}
     return [signals.get(n) for n in range(len(queries))]
+
+
+def _lock_params(scope: str, poke: PokePolicy, now: datetime) -> dict[str, Any]:
+    payloads = notify.build_payloads(poke.due([SIGNAL_POKE], now=now))
+    return {"lock": names.scope_lock(scope), "poke": payloads.get(SIGNAL_POKE)}
 
 
 def _wake_params(scope: str, name: str, now: datetime) -> dict[str, Any]:

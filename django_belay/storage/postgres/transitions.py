@@ -21,12 +21,13 @@ from django_belay.contract import names
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Changes
 from django_belay.contract.state import TERMINAL, State, is_terminal
+from django_belay.records.reserved import SIGNAL_POKE
 from django_belay.storage.postgres import notify, settlement
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows, read_rows
 from django_belay.storage.postgres.grouping import GroupContended
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.session import Reply, Transaction
-from django_belay.storage.postgres.waits import store_waits
+from django_belay.storage.postgres.waits import find_present_signals, store_waits
 
 # The server's lock table is shared, so a transaction locks at most about this many scopes for parking jobs.
 MAX_SCOPE_LOCKS = 750
@@ -95,7 +96,7 @@ def apply_transition(
     is_shared = not (parks or own_scopes) and len({intent.parent_id for intent in intents} | parents) == 1
     with _group_contention(is_shared):
         scopes_locked = _lock_scopes(transaction, parent_scopes + own_scopes, parks, wait_ms=wait_ms)
-    present = _find_present_signals(transaction, parks)
+    present = find_present_signals(transaction, parks)
     ids = [*(intent.job_id for intent in intents), *plan.moved]
     with _group_contention(is_shared, unless=scopes_locked):
         rows = lock_rows(transaction, ids, parents=list(parents), scopes=parent_scopes, wait_ms=wait_ms)
@@ -108,16 +109,6 @@ def apply_transition(
     store_waits(transaction, rows, changes, now)
     _signal_and_notify(transaction, rows, written, poke=poke, now=now)
     return TransitionResult(rows, changes, settled)
-
-
-def _find_present_signals(transaction: Transaction, parks: Mapping[int, Awaiting]) -> Reply:
-    """Queue a read of the IDs of the jobs whose awaited signal exists. Lock their scopes first."""
-    lookups = [(job_id, *signal) for job_id, park in parks.items() for signal in park.list_signals()]
-    if not lookups:
-        return list
-    columns = map(list, zip(*lookups, strict=True))
-    params = dict(zip(("job_ids", "scopes", "names", "newer_thans"), columns, strict=True))
-    return transaction.send("find_present_signals", params)
 
 
 def _lock_scopes(
@@ -213,6 +204,8 @@ def _signal_and_notify(
         ]
         transaction.send("signal_parents", {"scopes": list(scopes), "ids": waiting, "now": now})
         queues.update(rows[job_id].queue for job_id in waiting)
+        if any(rows[parent].state == "running" for parent in parents & rows.keys()):
+            queues.add(SIGNAL_POKE)
     notify.send(transaction.send, poke=poke, queues=queues, now=now)
 
 

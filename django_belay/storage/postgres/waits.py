@@ -10,7 +10,7 @@ from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.records.wait_record import decode_wait_list, describe_wait, latest_newer_than, recorded_wait
 from django_belay.storage.postgres.changes import JobRow
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Run, Transaction
+from django_belay.storage.postgres.session import Reply, Run, Transaction
 
 
 def store_waits(
@@ -26,6 +26,16 @@ def store_waits(
     if signals:
         scopes, names, payloads = map(list, zip(*signals, strict=True))
         transaction.send("store_waits", {"scopes": scopes, "names": names, "payloads": payloads, "now": now})
+
+
+def find_present_signals(transaction: Transaction, parks: Mapping[int, Awaiting]) -> Reply:
+    """Queue a read of the IDs of the jobs whose awaited signal exists."""
+    lookups = [(job_id, *signal) for job_id, park in parks.items() for signal in park.list_signals()]
+    if not lookups:
+        return list
+    columns = map(list, zip(*lookups, strict=True))
+    params = dict(zip(("job_ids", "scopes", "names", "newer_thans"), columns, strict=True))
+    return transaction.send("find_present_signals", params)
 
 
 def read_waits(run: Run, jobs: Sequence[JobRow]) -> dict[int, Awaiting | None]:

@@ -150,6 +150,7 @@ class ChildJobs:
                 pending.inserted = services.storage.insert_jobs(pending.jobs, now=services.clock.now())
             except JobNotFound:
                 raise LeaseLost from None
+        services.wake_claims()  # Notifications are throttled.
         call_hook(services.hooks.jobs_enqueued, rows, pending.inserted)
         return pending.inserted
 

@@ -27,6 +27,7 @@ from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S, JobAc
 from django_belay.engine.durable.concurrency.blocking import SharedThread, call_sync
 from django_belay.engine.durable.concurrency.polling import POLL_S, Poller
 from django_belay.engine.durable.concurrency.timeouts import Timeouts
+from django_belay.engine.durable.waits import in_place
 from django_belay.engine.durable.waits.base import Wait, build_suspension, prepare_to_park
 from django_belay.exceptions import ConfigurationError, LeaseLost, Park, Snooze
 from django_belay.records.reserved import FAILED, TIMED_OUT
@@ -469,6 +470,11 @@ class Coordinator:
                 self._poller.reset()
                 return
             if self._changed.is_set() or not waits:
+                return
+            if not self.activity.has_running_step() and await in_place.wait_async(
+                self._attempt, waits, self._changed
+            ):
+                self._poller.reset()
                 return
             calls.stop, self._attempt.parked_on = build_suspension(waits), waits
         if self.activity.has_running_step():

@@ -118,6 +118,11 @@ class History:
         """Whether the run's concurrent tasks have moved past all records of earlier runs."""
         return self.position >= len(self._loaded)
 
+    @property
+    def loaded(self) -> int:
+        """The number of records that earlier runs made."""
+        return len(self._loaded)
+
     def is_loaded(self, name: str) -> bool:
         """Return whether an earlier run made a record."""
         return name in self._loaded

@@ -2,7 +2,7 @@
 
 A job whose waits cannot end parks, which frees its thread, slot and connection. When it is woken, its code runs
 from the start and reaches the same waits again. Each wait therefore records its deadline before it first parks,
-and its outcome before the job sees it.
+and its outcome before the job sees it. It does the same if the run waits in place instead (see ``in_place``).
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Generic, TypeVar
 
@@ -41,6 +42,7 @@ class Wait(ABC, Generic[T_co]):
         is_implied: Whether a history may show only through its later records that the wait has ended.
         is_exclusive: Whether ``record()`` consumes something, so that the job must then receive the result.
         is_cancelled: Whether the wait ends with ``Cancel`` once the job waits for nothing else.
+        must_park: Whether the job may not wait in place, because people find the wait among the parked jobs.
     """
 
     name: str = ""
@@ -51,6 +53,7 @@ class Wait(ABC, Generic[T_co]):
     is_implied = False
     is_exclusive = False
     is_cancelled = False
+    must_park = False
 
     def has_ended(self) -> bool:
         """Return whether the history has the outcome."""
@@ -104,20 +107,29 @@ def build_suspension(waits: Sequence[Wait[object]]) -> Interrupt:
     """Return the interrupt that suspends the job until the first of its waits can end."""
     if in_branch.get():
         return leave_branch(waits)
-    deadline = min((wait.deadline for wait in waits if wait.deadline), default=None)
-    ordered = sorted(waits, key=lambda wait: (wait.deadline is None, wait.deadline))
-    if not (signals := list(dict.fromkeys(wait.signal for wait in ordered if wait.signal))):
+    deadline = get_deadline(waits)
+    if (signal := merge_signals(waits)) is None:
         assert deadline is not None
         return Snooze(deadline)
-    first, *others = signals
     return Park(
-        scope=first.scope,
-        name=first.name,
-        read_scopes=first.read_scopes,
+        scope=signal.scope,
+        name=signal.name,
+        read_scopes=signal.read_scopes,
         deadline=deadline,
-        newer_than=first.newer_than,
-        others=tuple(others),
+        newer_than=signal.newer_than,
+        others=signal.others,
     )
+
+
+def get_deadline(waits: Sequence[Wait[object]]) -> datetime | None:
+    return min((wait.deadline for wait in waits if wait.deadline), default=None)
+
+
+def merge_signals(waits: Sequence[Wait[object]]) -> Awaiting | None:
+    """Return the signal of the wait with the earliest deadline, with those of the rest as its ``others``."""
+    ordered = sorted(waits, key=lambda wait: (wait.deadline is None, wait.deadline))
+    signals = list(dict.fromkeys(wait.signal for wait in ordered if wait.signal))
+    return replace(signals[0], others=tuple(signals[1:])) if signals else None
 
 
 def as_timeout(value: float | timedelta | None) -> timedelta | None:

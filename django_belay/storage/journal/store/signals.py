@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from itertools import islice
 from typing import Any
 
-from django_belay.contract.job import JSON, Lease, Signal
+from django_belay.contract.job import JSON, Lease, RunStatus, Signal
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope, parse_job_scope, parse_workflow_scope
-from django_belay.contract.outcome import ANY_SIGNAL
+from django_belay.contract.outcome import ANY_SIGNAL, Awaiting
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import has_continued
@@ -37,6 +37,13 @@ class SignalOperations(StepOperations):
             if row is not None and (after is None or row["inserted_at"] > after):
                 return _to_signal(row)
         return None
+
+    @locked
+    def check_waits(
+        self, txn: Transaction, waits: Mapping[int, Awaiting | None]
+    ) -> tuple[Mapping[int, RunStatus], list[int]]:
+        signalled = [job_id for job_id, wait in waits.items() if wait and transitions.has_signal(txn, wait)]
+        return self.get_run_statuses(list(waits)), signalled
 
     @locked
     def list_signals(self, txn: Transaction, scope: str) -> list[Signal]:

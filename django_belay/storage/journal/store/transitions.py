@@ -18,7 +18,7 @@ from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal
 from django_belay.records import wait_record
-from django_belay.records.reserved import AWAIT, WAIT_LIST
+from django_belay.records.reserved import AWAIT, SIGNAL_POKE, WAIT_LIST
 from django_belay.storage.journal.legacy.fields import build_wake_up
 
 from .indexes import Workflow, list_awaited_signals
@@ -90,6 +90,7 @@ def deliver(txn: Transaction, scope: str, name: str, payload: JSON) -> list[int]
 
 def wake(txn: Transaction, scope: str, name: str) -> list[int]:
     """Wake the jobs that await a signal, and return their IDs in ascending order."""
+    txn.queues_due.add(SIGNAL_POKE)
     waiting: Set[int] = txn.indexes.waiting.get((scope, name), frozenset())
     parked_now = {job_id for job_id, row in txn.rows.items() if row["state"] == "awaiting"}
     listing = txn.indexes.waiting.get((scope, ANY_SIGNAL), ())

@@ -1,5 +1,5 @@
 -- find_present_signals · contract §7, park-and-wake · belay_signals primary key
--- Return the jobs whose awaited signal already exists. The caller holds the locks of all their scopes.
+-- Return the jobs whose awaited signal already exists. To park them, lock their scopes first.
 -- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan, and OFFSET 0 makes it look up each signal.
 SELECT DISTINCT p.job_id
   FROM unnest((SELECT %(job_ids)s::bigint[]), (SELECT %(scopes)s::text[]), (SELECT %(names)s::text[]),
