@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeAlias, cast
@@ -28,6 +29,8 @@ from django_belay.storage.base.writes import Send, Sent, find_job
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
 Recipient: TypeAlias = NewJob | Callable[[], int | str]
+#: How often a wait for a reply checks that the job can still send it.
+CHECK_JOB_S = 0.1
 
 
 class Receipt:
@@ -35,6 +38,7 @@ class Receipt:
 
     def __init__(self, get_sent: Callable[[], Sent]) -> None:
         self._get_sent = get_sent
+        self._check_job_at = 0.0
 
     @property
     def duplicate(self) -> bool:
@@ -57,14 +61,16 @@ class Receipt:
             NoRecipient: The job succeeded without replying.
             ConfigurationError: A transaction is open.
         """
-        return cast(Signal, results.poll_until("reply", self._poll, timeout)).payload["reply"]
+        reply = results.poll_until("reply", self._poll, timeout, is_notified=False)
+        return cast(Signal, reply).payload["reply"]
 
     async def areply(self, timeout: float | None = None) -> JSON:
         """Async variant of ``reply()``. It does not occupy a thread while waiting."""
-        return cast(Signal, await results.apoll_until("reply", self._poll, timeout)).payload["reply"]
+        reply = await results.apoll_until("reply", self._poll, timeout, is_notified=False)
+        return cast(Signal, reply).payload["reply"]
 
     @releasing_connections()
-    def _poll(self, _previous: Job | None) -> Signal | Job:
+    def _poll(self, previous: Job | None) -> Signal | Job:
         """Return the reply, or else the unfinished job that may still send it."""
         client = storage_for_client()
         if client.session.is_in_callers_transaction():
@@ -75,7 +81,9 @@ class Receipt:
         sent = self._get_sent()
         if reply := _find_reply(sent):
             return reply
-        job = _find_recipient(sent.inbox)
+        if previous is not None and time.monotonic() < self._check_job_at:
+            return previous
+        job, self._check_job_at = _find_recipient(sent.inbox), time.monotonic() + CHECK_JOB_S
         if sent.inbox.first_id is None and job is not None and job.state == "succeeded":
             client.storage.resettle_messages(address=sent.inbox.address, now=conf.clock().now())
             job = _find_recipient(sent.inbox)

@@ -84,7 +84,7 @@ def poll_until_finished(job_id: int, timeout: float | None) -> Job:
     check_id(job_id)
     if timeout is None:
         reject_wait_in_transaction()
-    return poll_until("finish", partial(_poll, job_id), timeout, listen_after_s=LISTEN_AFTER_S)
+    return poll_until("finish", partial(_poll, job_id), timeout)
 
 
 async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
@@ -92,14 +92,14 @@ async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
     check_id(job_id)
     if timeout is None:
         await sync_to_async(reject_wait_in_transaction)()
-    return await apoll_until("finish", partial(_poll, job_id), timeout, listen_after_s=LISTEN_AFTER_S)
+    return await apoll_until("finish", partial(_poll, job_id), timeout)
 
 
-def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, listen_after_s: float = inf) -> T:
+def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: bool = True) -> T:
     """Call ``poll`` until it returns anything but an unfinished job. ``verb`` names the awaited action."""
     job = None
-    with ResultWaiter(0, after_s=listen_after_s) as waiter:
-        for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
+    with ResultWaiter(0, after_s=LISTEN_AFTER_S if is_notified else inf) as waiter:
+        for index, delay in enumerate(_get_delays(timeout, is_notified)):
             found = poll(job)
             if not isinstance(found, Job) or is_terminal(found.state):
                 return found
@@ -112,11 +112,11 @@ def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, listen_after_
     raise _timeout_error(waiter.job_id, verb, timeout)
 
 
-async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, listen_after_s: float = inf) -> T:
+async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: bool = True) -> T:
     """Async variant of ``poll_until()``."""
     job = None
-    with AsyncResultWaiter(0, after_s=listen_after_s) as waiter:
-        for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
+    with AsyncResultWaiter(0, after_s=LISTEN_AFTER_S if is_notified else inf) as waiter:
+        for index, delay in enumerate(_get_delays(timeout, is_notified)):
             found: T = await sync_to_async(poll)(job)
             if not isinstance(found, Job) or is_terminal(found.state):
                 return found
@@ -205,8 +205,16 @@ def check_seconds(name: str, value: float | None, *, minimum: float = 0.0) -> fl
     return float(value)
 
 
-def poll_delays(timeout: float | None, *, first_s: float, last_s: float) -> Iterator[float]:
-    """Yield the delay after each poll, doubling from ``first_s`` to ``last_s``, until ``timeout`` expires.
+def _get_delays(timeout: float | None, is_notified: bool) -> Iterator[float]:
+    """Without notifications, poll more often, so that an answer is seen at most a quarter late."""
+    first_s, growth = (FIRST_POLL_S, 2.0) if is_notified else (FIRST_POLL_S / 5, 1.25)
+    return poll_delays(timeout, first_s=first_s, last_s=LAST_POLL_S, growth=growth)
+
+
+def poll_delays(
+    timeout: float | None, *, first_s: float, last_s: float, growth: float = 2.0
+) -> Iterator[float]:
+    """Yield the delay after each poll, growing from ``first_s`` to ``last_s``, until ``timeout`` expires.
 
     The final delay is 0, so that the caller polls once more at the deadline.
     """
@@ -217,5 +225,5 @@ def poll_delays(timeout: float | None, *, first_s: float, last_s: float) -> Iter
     delay = first_s
     while (remaining := deadline - time.monotonic()) > 0:
         yield min(delay, remaining)
-        delay = min(delay * 2, last_s)
+        delay = min(delay * growth, last_s)
     yield 0.0

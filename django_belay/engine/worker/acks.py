@@ -10,11 +10,13 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
+from datetime import datetime
 from itertools import zip_longest
 from queue import Empty, Queue
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.job import Lease, LeaseKey
+from django_belay.contract.outcome import Awaiting, Outcome, Retried, Snoozed
 from django_belay.engine.clock import Clock
 from django_belay.engine.disk_space import is_disk_full
 from django_belay.engine.telemetry import StoredOutcome, format_count, worker_log
@@ -61,6 +63,7 @@ class AckWriter:
         on_done: Callable[[Sequence[Lease]], None],
         on_delayed: Callable[[Sequence[Lease]], None] = lambda leases: None,
         on_released: Callable[[], None] = lambda: None,
+        on_due_later: Callable[[datetime], None] = lambda due: None,
     ) -> None:
         self._storage = storage
         self._clock = clock
@@ -69,6 +72,7 @@ class AckWriter:
         self._on_done = on_done
         self._on_delayed = on_delayed
         self._on_released = on_released
+        self._on_due_later = on_due_later
         # Before Python 3.13, SimpleQueue.get() can block forever if its timeout is very short.
         self._inbox: Queue[Ack | None] = Queue()
         self._delayed: deque[_Delayed] = deque()
@@ -268,6 +272,9 @@ class AckWriter:
         for ack, result in written:
             if future := self._awaited.pop(ack.lease.key, None):
                 future.set_result(StoredOutcome.from_ack(ack, result))
+        for ack, _ in written:
+            if not ack.is_simple and (due := _get_due_time(ack.outcome)):
+                self._on_due_later(due)
         self._finish([ack.lease for ack, _ in written])
         if any(not ack.is_simple and isinstance(r, Applied) and r.state != "awaiting" for ack, r in written):
             self._on_released()  # A dependent, a parent, a follow-up or the job itself may be claimable now.
@@ -352,3 +359,10 @@ class AckWriter:
             self._outage_backoff.reset()
             self._retry_at = 0.0
             worker_log.warning("Storage is available again; resumed writing job outcomes.")
+
+
+def _get_due_time(outcome: Outcome) -> datetime | None:
+    match outcome:
+        case Snoozed(until=due) | Retried(ready_at=due) | Awaiting(deadline=due):
+            return due
+    return None

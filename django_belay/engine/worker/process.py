@@ -86,6 +86,7 @@ class WorkerProcess:
             on_done=self._acks_done,
             on_delayed=self.leases.delay,
             on_released=self._poke,
+            on_due_later=lambda due: self.producer.claim_at(due),
         )
         runner = Runner(services, self.acks.submit)
         self.executor = Executor(

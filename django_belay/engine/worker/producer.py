@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import logging
 import math
 import time
@@ -59,6 +60,9 @@ ALIVE_INTERVAL_S = 10.0
 MIN_PREFETCH = 2
 # The maximum number of jobs to claim from a chunk queue at once, which keeps claim rounds short.
 MAX_ROWS = 1000
+# Due times that are further away than this, or beyond this many, are left to polling.
+MAX_DUE_S = 60.0
+MAX_DUE_TIMES = 1000
 
 
 class Producer:
@@ -119,6 +123,7 @@ class Producer:
         self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
         self._ahead_paused_until = 0.0
         self._waiting: list[Run] = []  # This round's runs from those queues.
+        self._due: list[float] = []  # A heap of the monotonic times from claim_at().
         self._rounds = 0
         # Rounds whose response was lost. They may have leased jobs that this process never received.
         self._unconfirmed: list[ClaimRound] = []
@@ -142,9 +147,19 @@ class Producer:
         if self._awaits_acks:
             self._slots.poke()
 
+    def claim_at(self, due: datetime) -> None:
+        """Claim when a job that this process has put back is due, instead of at the next poll."""
+        delay_s = (due - self._services.clock.now()).total_seconds()
+        if 0 < delay_s < MAX_DUE_S and len(self._due) < MAX_DUE_TIMES:
+            heapq.heappush(self._due, at := time.monotonic() + delay_s + 0.001)  # The journal rounds up.
+            if at in self._due[:1]:
+                self._slots.poke()
+
     def run_once(self) -> None:
         """Run one claim round, then wait until the next is due."""
         self._apply_releases()
+        while self._due and self._due[0] <= time.monotonic():
+            heapq.heappop(self._due)
         self.start_due()
         free = self._free_slots()
         if self._is_blocked() or (free <= 0 and not self.chunks.is_open and not self._ahead):
@@ -509,7 +524,9 @@ class Producer:
             self._pause(add_jitter(options.busy_poll_s), completions=max(running // 10, 1))
 
     def _pause(self, seconds: float, *, completions: int) -> None:
-        """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or a chunk is due."""
+        """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or something is due."""
+        if self._due and not self.is_down:
+            seconds = min(seconds, self._due[0] - time.monotonic())
         gathered_s = self.chunks.seconds_until_due()
         remaining_s = seconds if gathered_s is None else min(seconds, gathered_s)
         while (

@@ -16,7 +16,7 @@ from django_belay.storage.postgres.insert import insert_follow_ups
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.rows import from_row, holder_params, json_text
 from django_belay.storage.postgres.session import Transaction, atomically
-from django_belay.storage.postgres.signals import SignalMixin
+from django_belay.storage.postgres.signals import SignalMixin, notify_woken, signal_params
 
 # How long to wait for an open transaction that is inserting a job with the same unique key.
 RESTART_WAIT_MS = 50
@@ -51,13 +51,18 @@ class MessageMixin(SignalMixin):
         holder = start and self.find_last_job(inbox)
         if start and (holder is None or is_terminal(holder.state)):
             inserted = atomically(self.session, partial(put_and_start, start))
-        elif self.session.run("put_message", params):
-            inserted = [Inserted(job_id=holder.id, state=holder.state, duplicate=True)] if holder else []
-        else:
-            inserted = None
+            if wake:
+                self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
+            return inserted
         if wake:
-            self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
-        return inserted
+            params |= signal_params(inbox.scope, MESSAGE_SIGNAL, None, poke=self.poke, now=now)
+            rows, _, woken = self.session.run_together(["put_message", "lock_scope", "put_signal"], params)
+            notify_woken(self.session.run, woken, poke=self.poke, now=now)
+        else:
+            rows = self.session.run("put_message", params)
+        if not rows:
+            return None
+        return [Inserted(job_id=holder.id, state=holder.state, duplicate=True)] if holder else []
 
     def find_message(self, inbox: Inbox) -> Signal | None:
         params = {"prefix": inbox.prefix, "scope": inbox.scope, "first_id": inbox.first_id}

@@ -63,17 +63,12 @@ class SignalMixin(PinMixin):
     ) -> list[int]:
         # Lock in a separate statement, so that the next statement's snapshot includes every job parked before
         # the lock. The notification follows the commit. If it is lost, polling finds the woken jobs.
-        params = {
-            **_wake_params(scope, name, now),
-            "payload": json_text(payload),
-            **_lock_params(scope, self.poke, now),
-            "to_job": to_job,
-        }
+        params = signal_params(scope, name, payload, to_job=to_job, poke=self.poke, now=now)
         _, rows = self.session.run_together(["lock_scope", "put_signal"], params)
         woken = [(job_id, queue) for job_id, queue in rows if job_id is not None]
         if len(woken) < len(rows):
             raise JobNotFound(params["job_id"])
-        return _notify_woken(self.session.run, woken, poke=self.poke, now=now)
+        return notify_woken(self.session.run, woken, poke=self.poke, now=now)
 
     def write_signal(
         self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
@@ -116,7 +111,7 @@ def deliver(transaction: Transaction, scope: str, name: str, *, poke: PokePolicy
     """Wake the jobs that wait for a stored signal, following continuations. The caller holds the scope lock."""
     params = _wake_params(scope, name, now)
     rows = transaction.run("wake_awaiting", params)
-    woken = _notify_woken(transaction.run, [row for row in rows if row[0]], poke=poke, now=now)
+    woken = notify_woken(transaction.run, [row for row in rows if row[0]], poke=poke, now=now)
     if len(woken) < len(rows) and (latest_id := _find_continuation(transaction.run, params["job_id"])):
         transaction.send("lock_scope", _lock_params(names.job_scope(latest_id), poke, now))
         for moved in carry_signals(transaction, params["job_id"], latest_id):
@@ -169,6 +164,14 @@ def _find_signals(session: Session, queries: Sequence[SignalQuery]) -> list[Sign
     return [signals.get(n) for n in range(len(queries))]
 
 
+def signal_params(
+    scope: str, name: str, payload: JSON, *, to_job: bool = False, poke: PokePolicy, now: datetime
+) -> dict[str, Any]:
+    """Return the parameters of ``lock_scope`` and ``put_signal``."""
+    params = {"payload": json_text(payload), "to_job": to_job}
+    return params | _lock_params(scope, poke, now) | _wake_params(scope, name, now)
+
+
 def _lock_params(scope: str, poke: PokePolicy, now: datetime) -> dict[str, Any]:
     payloads = notify.build_payloads(poke.due([SIGNAL_POKE], now=now))
     return {"lock": names.scope_lock(scope), "poke": payloads.get(SIGNAL_POKE)}
@@ -184,8 +187,6 @@ def _wake_params(scope: str, name: str, now: datetime) -> dict[str, Any]:
     }
 
 
-def _notify_woken(
-    run: Run, woken: Sequence[tuple[Any, ...]], *, poke: PokePolicy, now: datetime
-) -> list[int]:
+def notify_woken(run: Run, woken: Sequence[tuple[Any, ...]], *, poke: PokePolicy, now: datetime) -> list[int]:
     notify.send(run, poke=poke, queues={queue for _, queue in woken}, now=now)
     return sorted(job_id for job_id, _ in woken)

@@ -99,11 +99,12 @@ class ChildJobs:
 
     def _begin(self, name: str, identity: str) -> None:
         """Record the spawn's identity, unless it has one. Either way, check that the run may continue."""
-        if self._steps.history.steps.keys().isdisjoint((CALLED + name, SPAWN_INPUT + name)):
+        history = self._steps.history
+        if history.steps.keys().isdisjoint((CALLED + name, SPAWN_INPUT + name)):
             value = {"step": SPAWN + name, "number": 1, "input": identity}
             self._steps.record(SPAWN_INPUT + name, Header(parents=self._calls.frame.parents).wrap(value))
-        else:
-            self._steps.check_boundary()
+        elif CALLED + name not in history.steps or history.is_loaded(CALLED + name):
+            self._steps.check_boundary()  # Otherwise, ctx.call() has just checked by writing that record.
         self._calls.check_cancel()
 
     def _insert(self, name: str, rows: Sequence[NewJob]) -> list[int]:
@@ -115,6 +116,7 @@ class ChildJobs:
         is_whole = 0 < len(rows) <= INSERT_BATCH and not any(child.duplicate for child in inserted)
         if is_whole and self._run.is_first:
             self._attempt.spawned_at = started_at
+        if is_whole and (self._run.is_first or CALLED + name in self._steps.history.steps):
             return [child.job_id for child in inserted]
         return self._find_child_ids(name, len(rows))
 

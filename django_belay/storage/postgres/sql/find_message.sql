@@ -1,5 +1,5 @@
 -- find_message · belay_signals primary key
--- A sender writes the wake-up signal after its message has committed. Comparing the timestamps keeps a signal
+-- A sender writes the wake-up signal together with its message or later. Comparing the timestamps keeps a signal
 -- that was sent after this statement's snapshot, and so may belong to a message that the statement cannot see.
 WITH oldest AS MATERIALIZED (
   SELECT s.scope, s.name, s.payload, s.inserted_at FROM belay_signals AS s
