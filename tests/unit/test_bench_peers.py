@@ -10,11 +10,12 @@ import pytest
 
 from soak.bench.peers import chart, page, readme
 from soak.bench.peers.deployment import DISTANT, PERSISTENT
+from soak.bench.peers.drivers import probe
 from soak.bench.peers.measurements import check_acks
 from soak.bench.peers.results import RESULTS, Results
 from soak.bench.peers.scenarios import SCENARIOS, schedule, with_baselines
 from soak.bench.peers.servers import MeasurementError
-from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, PROCRASTINATE, PSYCOPG, TASKS_DB
+from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS, PROCRASTINATE, PSYCOPG, TASKS_DB
 from soak.bench.site import ROOT
 
 OURS, PEER = BELAY.name, ASYNCPG.name
@@ -56,6 +57,28 @@ def test_shapes_show_their_share_beside_the_peers() -> None:
     assert f"| `global` | 500 (400–900) **40%** | – | {PEER}: – |" in text
     assert f"| `global` | 70 | {PEER}: 60 **6%** |" in text
     assert "*Measured" not in text
+
+
+def test_empty_slot_time_is_derived_from_the_rate() -> None:
+    text = page.render(make_results({"io": {OURS: rates(250, 400, 320)}}))
+    assert "| django_belay | 11.2 (5–20) |" in text
+
+
+def test_long_jobs_are_compared_with_dbos_at_the_same_distance() -> None:
+    times = {OURS: (4, 6), DBOS.name: (8, 8), OURS + DISTANT: (10, 30), DBOS.name + DISTANT: (40, 20)}
+    cases = {label: [{"short": short, "long": long}] for label, (short, long) in times.items()}
+    text = page.render(make_results({"chat": cases, "calls": {OURS: cases[OURS]}}))
+    assert f"| `chat` | {OURS} | 4 | 6 | 1.50 | 0.50 | 0.75 |" in text
+    assert f"| `chat` | {OURS}{DISTANT} | 10 | 30 | 3.00 | 0.25 | 1.50 |" in text
+    assert f"| `calls` | {OURS} | 4 | 6 | 1.50 | – | – |" in text
+    assert f"| `polls` | {OURS} | – | – | – | – | – |" in text
+
+
+def test_long_job_that_skips_work_fails_the_measurement() -> None:
+    with pytest.raises(RuntimeError, match="wrong reply"):
+        probe.time_items("chat", 3, 0, request=lambda number: None, result=lambda: 3)
+    with pytest.raises(RuntimeError, match="wrong result"):
+        probe.time_items("calls", 3, 0, request=lambda number: None, result=lambda: 1)
 
 
 def test_every_shape_has_a_baseline_that_is_measured_first() -> None:

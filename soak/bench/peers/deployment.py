@@ -111,6 +111,10 @@ class Deployment:
                 self.start(command.format(concurrency=case.concurrency, processes=case.processes))
             if case.backlog:
                 servers.wait_until(lambda: len(self.counters()) == case.processes, "the workers to start")
+            elif case.system is JOURNAL:  # Otherwise a client could start an owner of its own.
+                servers.wait_until(
+                    JournalDirectory(self.directory / "journal").has_owner, "the journal owner"
+                )
 
     def counters(self) -> dict[int, int]:
         counters = probe.read_counters(self.directory)

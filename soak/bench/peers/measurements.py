@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -12,7 +13,7 @@ import psycopg
 from soak.bench.peers.deployment import Deployment
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.servers import MeasurementError
-from soak.bench.peers.systems import CELERY, DRIVERS
+from soak.bench.peers.systems import CELERY, DBOS, DRIVERS
 
 Metrics = dict[str, Any]
 
@@ -21,6 +22,9 @@ MAX_WARM_UP_S = 3.0
 DRAIN_S = 2.0
 ENQUEUE_S = 1.0
 LATENCY_JOBS = 80
+SHORT_JOB_ITEMS = {"chat": 30, "calls": 50, "polls": 30}
+SHORT_JOB_REPEATS = 3
+LONG_JOB_FACTOR = 10
 SUSTAINED_MINUTES = 10
 SNAPSHOT_S = 60
 SNAPSHOT_WINDOW_S = 10
@@ -116,6 +120,17 @@ def latency(deployment: Deployment, scale: float) -> Iterator[Metrics]:
     deployment.start_workers()
     deployment.call("send", count, timeout=20 + count / 5)
     yield {"latencies": probe.read_latencies(deployment.directory)[probe.WARM_UP_CALLS :]}
+
+
+def long_job(deployment: Deployment, scale: float) -> Iterator[Metrics]:
+    """Measure the milliseconds per item of a short job and a long one, after a short job as a warm-up."""
+    name = deployment.case.job
+    items = round(SHORT_JOB_ITEMS[name] * scale)
+    if deployment.case.system is not DBOS:  # Its client runs the workflows.
+        deployment.start_workers()
+    counts = [items] * (1 + SHORT_JOB_REPEATS) + [items * LONG_JOB_FACTOR]
+    _, *short, long = deployment.call("long_jobs", name, counts, timeout=60 + sum(counts))
+    yield {"short": statistics.median(short), "long": long}
 
 
 def sustained(deployment: Deployment, scale: float) -> Iterator[Metrics]:

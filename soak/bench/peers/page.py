@@ -12,7 +12,7 @@ from soak.bench.peers.drivers import probe
 from soak.bench.peers.results import Results, Summary, format_number
 from soak.bench.peers.scenarios import PROCESSES, RETENTION_S, SCENARIOS
 from soak.bench.peers.servers import MAX_CONNECTIONS
-from soak.bench.peers.systems import ASYNCPG, BELAY, DBOS_POLL_S, JOURNAL, PSYCOPG, RAW_SQL, System
+from soak.bench.peers.systems import ASYNCPG, BELAY, DBOS, DBOS_POLL_S, JOURNAL, PSYCOPG, RAW_SQL, System
 
 MISSING = "–"
 Cell = Summary | float | str | None
@@ -42,6 +42,8 @@ def render(results: Results) -> str:
         clients=table(_rows(results, comparisons.CLIENTS), "enqueue", "latency"),
         shapes=table(_shapes(results, ""), *SHAPES),
         distant_shapes=table(_shapes(results, DISTANT), *SHAPES),
+        empty_slots=table(_empty_slots(results), "io"),
+        long_jobs=table(_long_jobs(results), *measurements.SHORT_JOB_ITEMS),
         snapshot=table(_snapshot(results), "snapshot"),
         orm=table(_orm(results), "orm"),
         memory=table(_memory(results), "drain-10", "drain-100"),
@@ -68,6 +70,14 @@ def render(results: Results) -> str:
         enqueue_seconds=f"{measurements.ENQUEUE_S:g}",
         warm_up_calls=probe.WARM_UP_CALLS,
         latency_jobs=measurements.LATENCY_JOBS,
+        **{
+            f"{name}_items": f"{items} and {items * measurements.LONG_JOB_FACTOR}"
+            for name, items in measurements.SHORT_JOB_ITEMS.items()
+        },
+        short_repeats=measurements.SHORT_JOB_REPEATS,
+        chat_pause=f"{1000 * probe.CHAT_PAUSE_S:g}",
+        answer_size=f"{probe.ANSWER_BYTES / 1000:g}",
+        poll_sleep=f"{1000 * probe.POLL_SLEEP_S:g}",
         retention=RETENTION_S,
         dbos_poll=DBOS_POLL_S,
         max_connections=MAX_CONNECTIONS,
@@ -145,6 +155,34 @@ def _shapes(results: Results, variant: str) -> Iterator[list[Cell]]:
                 f"{peer.name}: {_rate_and_share(results, name, peer.name + variant)}" for peer in peers
             ),
         ]
+
+
+def _empty_slots(results: Results) -> Iterator[list[Cell]]:
+    yield ["System", "Empty slot per job (ms)"]
+    for label, case in SCENARIOS["io"].cases.items():
+        if rate := results.summary("io", label):
+            rates = (rate.value, rate.high, rate.low)  # The highest rate has the lowest time.
+            times = (1000 * case.concurrency / each - 1000 * probe.SHORT_WAIT_S for each in rates)
+            yield [label, Summary(*times)]
+        else:
+            yield [label, None]
+
+
+def _ratio(dividend: Summary | None, divisor: Summary | None) -> str | None:
+    return f"{dividend.value / divisor.value:.2f}" if dividend and divisor else None
+
+
+def _long_jobs(results: Results) -> Iterator[list[Cell]]:
+    yield ["Workload", "System", "Short (ms)", "Long (ms)", "Long / short", "Short / DBOS", "Long / DBOS"]
+    for name in measurements.SHORT_JOB_ITEMS:
+        for label, case in SCENARIOS[name].cases.items():
+            short, long, peer_short, peer_long = (
+                results.summary(name, system, metric)
+                for system in (label, DBOS.name + DISTANT * case.is_distant)
+                for metric in ("short", "long")
+            )
+            ratios = _ratio(long, short), _ratio(short, peer_short), _ratio(long, peer_long)
+            yield [f"`{name}`", label, short, long, *ratios]
 
 
 def _snapshot(results: Results) -> Iterator[list[Cell]]:

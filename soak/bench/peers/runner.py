@@ -22,7 +22,7 @@ from soak.bench.peers import servers
 from soak.bench.peers.deployment import Case, Testbed
 from soak.bench.peers.environments import install, output, versions
 from soak.bench.peers.measurements import Metrics
-from soak.bench.peers.results import Results
+from soak.bench.peers.results import Results, format_number
 from soak.bench.peers.scenarios import SCENARIOS, Scenario, schedule
 from soak.bench.peers.systems import BELAY, CELERY, JOURNAL, RAW_SQL, System
 from soak.bench.site import ROOT
@@ -101,7 +101,9 @@ def _describe_metrics(metrics: Metrics) -> str:
     if "latencies" in metrics:
         return f"p50 {statistics.median(metrics['latencies']):.1f} ms"
     return ", ".join(
-        f"{name} {value:,.0f}" for name, value in metrics.items() if not name.endswith(("_pss", "_rss"))
+        f"{name} {format_number(value)}"
+        for name, value in metrics.items()
+        if not name.endswith(("_pss", "_rss"))
     )
 
 

@@ -9,7 +9,16 @@ from typing import Any
 
 from soak.bench.peers.deployment import Case, Deployment
 from soak.bench.peers.drivers import probe
-from soak.bench.peers.measurements import Metrics, drain, enqueue, latency, snapshot, sustained
+from soak.bench.peers.measurements import (
+    SHORT_JOB_ITEMS,
+    Metrics,
+    drain,
+    enqueue,
+    latency,
+    long_job,
+    snapshot,
+    sustained,
+)
 from soak.bench.peers.systems import (
     ASYNCPG,
     BELAY,
@@ -88,6 +97,10 @@ SCENARIOS = {
         drain, _shape(None, probe.ORM_ROWS, {}, job="orm").cases | _orm() | _orm(is_persistent=True)
     ),
     "aorm": _shape("orm", probe.ORM_ROWS, {}, job="aorm"),
+    **{
+        name: Scenario(long_job, _near_and_far(BELAY, JOURNAL, DBOS, job=name, backlog=0), max_runs=3)
+        for name in SHORT_JOB_ITEMS
+    },
     "drain-100": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, JOURNAL, RAW_SQL, concurrency=100)),
     "async": Scenario(drain, _cases(BELAY, job="async", concurrency=100), baseline="drain-100"),
     "drain-2x100": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, RAW_SQL, concurrency=100, processes=2)),

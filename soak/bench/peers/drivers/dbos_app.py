@@ -52,8 +52,48 @@ def steps() -> None:
         step()
 
 
-def _launch() -> None:
-    DBOS(config={"name": "bench", "system_database_url": os.environ["BENCH_DSN"], "log_level": "WARNING"})
+@DBOS.step()
+def answer() -> str:
+    return probe.make_answer()
+
+
+@DBOS.step()
+def poll(number: int) -> int:
+    return number
+
+
+@DBOS.workflow(name="child")
+def child(number: int) -> int:
+    return number
+
+
+@DBOS.workflow(name="chat")
+def chat(count: int) -> int:
+    total = 0
+    for _ in range(count):
+        number = DBOS.recv()
+        DBOS.set_event(f"reply-{number}", len(answer()))
+        total += number
+    return total
+
+
+@DBOS.workflow(name="calls")
+def calls(count: int) -> int:
+    return sum(DBOS.start_workflow(child, number).get_result() for number in range(count))
+
+
+@DBOS.workflow(name="polls")
+def polls(count: int) -> int:
+    total = 0
+    for number in range(count):
+        total += poll(number)
+        DBOS.sleep(probe.POLL_SLEEP_S)
+    return total
+
+
+def _launch(**options: float) -> None:
+    config = {"name": "bench", "system_database_url": os.environ["BENCH_DSN"], "log_level": "WARNING"}
+    DBOS(config=config | options)
     DBOS.launch()
 
 
@@ -72,6 +112,25 @@ def fill(name: str, count: int) -> None:
     if name == "messages":
         client.send_bulk([SendMessage(target, number) for target in ids for number in range(probe.STEPS)])
     client.destroy()
+
+
+def long_jobs(name: str, counts: list[int]) -> list[float]:
+    """Run the workflows in the client's process, where they need no queue."""
+
+    def run(count: int) -> float:
+        def request(number: int) -> object:
+            DBOS.send(handle.workflow_id, number)
+            return DBOS.get_event(handle.workflow_id, f"reply-{number}")
+
+        started = time.perf_counter()
+        handle = DBOS.start_workflow({"chat": chat, "calls": calls, "polls": polls}[name], count)
+        return probe.time_items(name, count, started, request, handle.get_result)
+
+    _launch(notification_coalesce_sec=0.001)  # The minimum. By default, each reply is delayed by 10 ms.
+    try:
+        return [run(count) for count in counts]
+    finally:
+        DBOS.destroy()
 
 
 def work(concurrency: int, polling_interval: float) -> None:

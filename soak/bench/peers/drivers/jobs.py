@@ -85,11 +85,51 @@ def latency(sent: float) -> None:
     probe.record_latency(sent)
 
 
+@step
+def answer() -> str:
+    return probe.make_answer()
+
+
+@step
+def poll(number: int) -> int:
+    return number
+
+
+@job
+def child(number: int) -> int:
+    return number
+
+
+@job
+def chat(ctx: JobContext, count: int) -> int:
+    total = 0
+    for _ in range(count):
+        message = ctx.receive()
+        ctx.reply(message, len(answer()))
+        total += message.payload
+    return total
+
+
+@job
+def calls(ctx: JobContext, count: int) -> int:
+    return sum(ctx.call(child, number) for number in range(count))
+
+
+@job
+def polls(ctx: JobContext, count: int) -> int:
+    total = 0
+    for number in range(count):
+        total += poll(number)
+        ctx.sleep("pause", probe.POLL_SLEEP_S)
+    return total
+
+
 def fill(name: str, count: int) -> None:
     models.create_tables(name)
     if name in ("tenants", "noisy"):
         call_command("belay_migrate", verbosity=0)  # It creates the partition's index.
-    add_backlog(name, count)
+    if count:
+        add_backlog(name, count)
 
 
 def add_backlog(name: str, count: int) -> None:
@@ -136,6 +176,17 @@ def enqueue(seconds: float) -> dict[str, float]:
 def send(count: int) -> None:
     for now in probe.send_times(count):
         latency.enqueue(now)
+
+
+def long_jobs(name: str, counts: list[int]) -> list[float]:
+    def run(count: int) -> float:
+        started = time.perf_counter()
+        handle = {"chat": chat, "calls": calls, "polls": polls}[name].enqueue(count)
+        return probe.time_items(
+            name, count, started, lambda number: handle.send(number).reply(), handle.result
+        )
+
+    return [run(count) for count in counts]
 
 
 def produce() -> None:

@@ -10,7 +10,7 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 BATCH = 500
@@ -24,6 +24,9 @@ QUIET_TENANTS = 10_000
 TENANT_LIMIT = 2
 RATE_LIMIT = 10**7  # Per minute.
 WARM_UP_CALLS = 40  # Enough for new connections to open and for their plans to be cached.
+CHAT_PAUSE_S = 0.02
+ANSWER_BYTES = 10_000
+POLL_SLEEP_S = 0.05
 GATE = "gate"
 LATENCIES = "latencies"
 
@@ -99,3 +102,29 @@ def record_latency(sent: float) -> None:
 
 def read_latencies(directory: Path) -> list[float]:
     return [float(line) for line in (directory / LATENCIES).read_text().split()]
+
+
+def make_answer() -> str:
+    """Return a chat step's result. It is random, so that it compresses poorly."""
+    return os.urandom(ANSWER_BYTES // 2).hex()
+
+
+def time_items(
+    name: str, count: int, started: float, request: Callable[[int], object], result: Callable[[], object]
+) -> float:
+    """Drive a long job and return its milliseconds per item without the pauses and sleeps.
+
+    ``request`` sends the job a message and returns the reply. ``result`` waits for the job to finish.
+    """
+    replying = 0.0
+    for number in range(count if name == "chat" else 0):
+        time.sleep(CHAT_PAUSE_S)
+        sent = time.perf_counter()
+        if request(number) != ANSWER_BYTES:
+            raise RuntimeError(f"Message {number} has the wrong reply.")
+        replying += time.perf_counter() - sent
+    if result() != sum(range(count)):
+        raise RuntimeError("The job has the wrong result.")
+    elapsed = time.perf_counter() - started
+    seconds = {"chat": replying, "calls": elapsed, "polls": elapsed - count * POLL_SLEEP_S}[name]
+    return 1000 * seconds / count
