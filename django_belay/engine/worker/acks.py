@@ -25,11 +25,11 @@ from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, St
 
 MAX_GROUP_SIZE = 200
 IDLE_WAIT_S = 0.5
-#: Under load, wait this long for more acks, because each group costs a commit. An ack that may release other
-#: jobs waits only while there is a backlog to run meanwhile.
+#: Under load, wait this long for more acks, because each group costs a commit. During a backlog, simple acks
+#: have been deferred instead. An ack that may release other jobs waits only then, because other jobs run meanwhile.
 GATHER_S = 0.002
-#: The longest that an ack waits to be written together with the next claim.
-DEFER_S = 0.02
+#: The longest that an ack is deferred during a backlog.
+DEFER_S = 0.01
 #: The minimum retry period while storage is available. A lease renewal can briefly lock a job's row.
 MIN_RETRY_S = 5.0
 
@@ -50,7 +50,7 @@ class AckWriter:
     are retried for ``retry_s``, or without limit while the journal's disk is full. A rejected ack is replaced
     by a failure ack, and dropped if that is rejected too. It does not delay other acks.
 
-    While there is a backlog, the claim loop calls ``defer()`` and writes simple acks with its next claim.
+    While there is a backlog, simple acks are deferred, to form larger groups or to go with a limited claim.
     """
 
     def __init__(
@@ -87,7 +87,8 @@ class AckWriter:
         self._is_disk_full = False
         self._is_busy = False
         self._deferred: list[Ack] = []
-        self._defer_until: float | None = None
+        self._is_deferring = False
+        self._write_at = 0.0
 
     def put(self, ack: Ack) -> None:
         """Queue an ack without waiting for it to be written."""
@@ -96,17 +97,19 @@ class AckWriter:
         can_wait = ack.is_simple and key not in self._awaited
         with self._unwritten_lock:
             self._unwritten[key] = ack
-            if can_wait and self._defer_until is not None and len(self._deferred) < MAX_GROUP_SIZE:
+            if can_wait and self._is_deferring and len(self._deferred) < MAX_GROUP_SIZE:
                 self._deferred.append(ack)
+                if len(self._deferred) == 1:
+                    self._write_at = time.monotonic() + DEFER_S
+                    self.wake()
                 return
         self._inbox.put(ack)
 
-    def defer(self) -> None:
-        """Keep simple acks for ``take_deferred()`` during the next ``DEFER_S``, then write any that remain."""
-        with self._unwritten_lock:
-            if self._defer_until is None:
-                self.wake()
-            self._defer_until = time.monotonic() + DEFER_S
+    def set_deferring(self, is_deferring: bool) -> None:
+        """Start or stop keeping simple acks for up to ``DEFER_S``."""
+        self._is_deferring = is_deferring
+        if not is_deferring:
+            self.complete(self.take_deferred(), ())
 
     def take_deferred(self) -> list[Ack]:
         """Remove and return the deferred acks. The caller must pass them to ``complete()``."""
@@ -172,12 +175,12 @@ class AckWriter:
             self._send([_Delayed(ack, 0.0) for ack in group])
 
     def _queue_overdue(self) -> float:
-        """Queue the deferred acks if no claim took them in time. Return the seconds until the next check."""
+        """Queue the deferred acks if their time is up. Return the seconds until the next check."""
         with self._unwritten_lock:
-            if self._defer_until is not None and (wait_s := self._defer_until - time.monotonic()) > 0:
+            if self._deferred and (wait_s := self._write_at - time.monotonic()) > 0:
                 return wait_s
-            self._defer_until = None
-        self.complete(self.take_deferred(), ())
+            overdue, self._deferred = self._deferred, []
+        self.complete(overdue, ())
         return IDLE_WAIT_S
 
     def _collect(self) -> list[Ack]:
@@ -189,7 +192,8 @@ class AckWriter:
             first = self._inbox.get(timeout=wait_s)
             if first is not None:
                 group.append(first)
-                if self._is_busy and (first.is_simple or self._defer_until is not None):
+                may_wait = not self._is_deferring if first.is_simple else self._is_deferring
+                if self._is_busy and may_wait:
                     time.sleep(GATHER_S)
             while len(group) < MAX_GROUP_SIZE:
                 ack = self._inbox.get_nowait()

@@ -22,6 +22,7 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, lease_log, worker_log
+from django_belay.engine.worker import refills
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.isolated_executor import IsolatedExecutor, Spawn
@@ -86,7 +87,7 @@ class WorkerProcess:
             on_done=self._acks_done,
             on_delayed=self.leases.delay,
             on_released=self._poke,
-            on_due_later=lambda due: self.producer.claim_at(due),
+            on_due_later=lambda due: self.slots.poke_in((due - services.clock.now()).total_seconds()),
         )
         runner = Runner(services, self.acks.submit)
         self.executor = Executor(
@@ -107,6 +108,10 @@ class WorkerProcess:
         )
         self.producer.report_alive = self._send_status
         self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)
+        self._claim_loops = [self._claim_loop] + [
+            Loop("refill", self.producer.refill_once, wake=self.producer.refills.wake)
+            for _ in range(0 if once else refills.THREADS)
+        ]
         self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
         self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)
         self._stay_loop = Loop("stay", self.stays.run_once, wake=self.stays.close)
@@ -140,7 +145,8 @@ class WorkerProcess:
         if self.executor.isolation is not None:
             self.executor.isolation.start_early()
         self._send({"t": "ready", "incarnation": self.incarnation})
-        self._claim_loop.start()
+        for loop in self._claim_loops:
+            loop.start()
         while not self._stop.wait(1.0):
             self._check_loops()
         is_clean = self._shut_down()
@@ -153,8 +159,8 @@ class WorkerProcess:
         """Stop claiming and shut down, giving running jobs ``grace_s`` to finish (unlimited if ``None``)."""
         if grace_s is not None:
             self._deadline = min(self._deadline, time.monotonic() + grace_s)
-        self._claim_loop.stop()
-        self._stay_loop.stop()
+        for loop in (*self._claim_loops, self._stay_loop):
+            loop.stop()
         self._stop.set()
 
     def leave(self, grace_s: float | None) -> None:
@@ -329,16 +335,19 @@ class WorkerProcess:
 
     def _wait_for_jobs(self) -> bool:
         """Wait until all jobs are finished and acked, and return whether that happened in time."""
-        while self._claim_loop.is_alive or self.executor.active() or self.acks.pending:
+        while self._is_claiming() or self.executor.active() or self.acks.pending:
             if time.monotonic() >= self._deadline:
                 return False
-            if self.executor.is_stalled() and not self.acks.pending and not self._claim_loop.is_alive:
+            if self.executor.is_stalled() and not self.acks.pending and not self._is_claiming():
                 return False
             self.executor.start_queued()
-            if not self._claim_loop.is_alive:
+            if not self._is_claiming():
                 self.producer.start_due(all_=True)
             time.sleep(0.02)
         return True
+
+    def _is_claiming(self) -> bool:
+        return any(loop.is_alive for loop in self._claim_loops)
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s

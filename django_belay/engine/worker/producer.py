@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import heapq
 import logging
 import math
+import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
+from typing import NamedTuple
 
 from django_belay.contract.backoff import ExponentialBackoff, add_jitter
 from django_belay.contract.job import Job, Lease
@@ -25,7 +26,14 @@ from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.isolated_executor import SHORT_S, START_S
 from django_belay.engine.worker.leases import LeaseTracker
-from django_belay.engine.worker.slots import AdaptiveLimits, Slots, get_capacities, rotate_queues, share_slots
+from django_belay.engine.worker.refills import Refills
+from django_belay.engine.worker.slots import (
+    AdaptiveLimits,
+    Slots,
+    get_capacities,
+    rotate_queues,
+    share_slots,
+)
 from django_belay.engine.worker.stays import Stays
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
@@ -60,16 +68,23 @@ ALIVE_INTERVAL_S = 10.0
 MIN_PREFETCH = 2
 # The maximum number of jobs to claim from a chunk queue at once, which keeps claim rounds short.
 MAX_ROWS = 1000
-# Due times that are further away than this, or beyond this many, are left to polling.
-MAX_DUE_S = 60.0
-MAX_DUE_TIMES = 1000
+
+
+class _Plan(NamedTuple):
+    """How one round divides the free slots. ``skipped`` lists the queues that had capacity but got no slot."""
+
+    queues: Mapping[str, QueueOptions]
+    shares: dict[str, int]
+    capacities: dict[str, int]
+    skipped: list[str]
 
 
 class Producer:
     """Claims jobs from all queues to fill the free slots, and starts them.
 
-    One storage call writes the waiting acks, claims from the queues without shared limits and from one busy queue
-    with limits, and reports which other limited queues have jobs. Each of those then gets a call of its own.
+    One storage call claims from the queues without shared limits and from one busy queue with limits, and reports
+    which other limited queues have jobs. Each of those then gets a call of its own. A call for a limited queue first
+    writes the deferred acks, which make room. Rounds run one at a time, but ``Refills`` lets their calls overlap.
 
     A claim takes about as long as a short isolated task, so such tasks are claimed ahead, while their
     predecessors run. Only an extension's tasks wait for a slot, because a crash does not use up their retries.
@@ -99,8 +114,7 @@ class Producer:
         self._incarnation = incarnation
         self._queues: Mapping[str, QueueOptions] = {}  # A snapshot for the current round.
         self._limits: Mapping[str, int] = {}
-        self._capacities: Mapping[str, int] = {}
-        self._skipped: Sequence[str] = ()  # Queues that had capacity but got no slot.
+        self._has_full_queue = False
         self._skipped_have_jobs = False
         self._adaptive = AdaptiveLimits()
         # A chunk kind does not share its queue with other kinds.
@@ -123,7 +137,8 @@ class Producer:
         self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
         self._ahead_paused_until = 0.0
         self._waiting: list[Run] = []  # This round's runs from those queues.
-        self._due: list[float] = []  # A heap of the monotonic times from claim_at().
+        self._lock = threading.Lock()  # Held by a thread that runs a round, except in _unlocked().
+        self.refills = Refills(slots)
         self._rounds = 0
         # Rounds whose response was lost. They may have leased jobs that this process never received.
         self._unconfirmed: list[ClaimRound] = []
@@ -147,42 +162,61 @@ class Producer:
         if self._awaits_acks:
             self._slots.poke()
 
-    def claim_at(self, due: datetime) -> None:
-        """Claim when a job that this process has put back is due, instead of at the next poll."""
-        delay_s = (due - self._services.clock.now()).total_seconds()
-        if 0 < delay_s < MAX_DUE_S and len(self._due) < MAX_DUE_TIMES:
-            heapq.heappush(self._due, at := time.monotonic() + delay_s + 0.001)  # The journal rounds up.
-            if at in self._due[:1]:
-                self._slots.poke()
-
     def run_once(self) -> None:
         """Run one claim round, then wait until the next is due."""
-        self._apply_releases()
-        while self._due and self._due[0] <= time.monotonic():
-            heapq.heappop(self._due)
-        self.start_due()
-        free = self._free_slots()
-        if self._is_blocked() or (free <= 0 and not self.chunks.is_open and not self._ahead):
-            self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
-            return
-        started, was_ahead = time.monotonic(), bool(self._ahead)
-        try:
-            if self.is_down:
-                self._leave_time_to_renew()
-            counts, requested = self._claim_round(free)
-        except Unavailable as error:
-            self._begin_outage(error)
-            self._pause(self._outage_backoff.next_s(), completions=0)
-            return
-        self._end_outage()
-        self._stays.give_way()
-        if not (self._ahead or was_ahead):  # Waiting for a slot may have consumed a notification.
-            self._wait(counts, requested, round_s=time.monotonic() - started)
+        with self._lock:
+            self._apply_releases()
+            self.start_due()
+            free = self._free_slots()
+            if self._is_blocked() or (free <= 0 and not self.chunks.is_open and not self._ahead):
+                self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
+                return
+            started, was_ahead = time.monotonic(), bool(self._ahead)
+            try:
+                if self.is_down:
+                    self._leave_time_to_renew()
+                counts, requested = self._claim_round(free)
+            except Unavailable as error:
+                self._begin_outage(error)
+                self._pause(self._outage_backoff.next_s(), completions=0)
+                return
+            self._end_outage()
+            if not (self._ahead or was_ahead):  # Waiting for a slot may have consumed a notification.
+                self._wait(counts, requested, round_s=time.monotonic() - started)
 
-    def _apply_releases(self) -> None:
-        for queue in self._slots.apply_releases():
+    def refill_once(self) -> None:
+        """Wait for a free slot that ``run_once()`` is not waiting for, and run a claim round for it."""
+        if not self.refills.wait():
+            return
+        with self._lock:
+            try:
+                if self.refills.is_on and self._apply_releases():
+                    self._claim_round(self._free_slots())
+            except Unavailable as error:
+                self._begin_outage(error)
+            finally:
+                if not self.refills.is_on:
+                    self._slots.poke()  # The claim loop has not seen this round's free slots.
+
+    @contextmanager
+    def _unlocked(self) -> Iterator[None]:
+        self._lock.release()
+        try:
+            yield
+        finally:
+            self._lock.acquire()
+
+    @contextmanager
+    def _overlapping(self, requested: Mapping[str, int]) -> Iterator[None]:
+        """Let other rounds claim for the slots that become free during a storage call."""
+        with self._slots.reserve(requested), self._unlocked():
+            yield
+
+    def _apply_releases(self) -> set[str]:
+        for queue in (queues := self._slots.apply_releases()):
             if self._throttled_until.pop(queue, None) is not None:
                 self._idle_backoff.reset()  # The queue has capacity again as soon as the ack is written.
+        return queues
 
     def _is_blocked(self) -> bool:
         """Return whether claiming is paused, either on request or because too many acks are pending."""
@@ -196,43 +230,50 @@ class Producer:
         self._release_unconfirmed()
         self._rounds += 1
         self._awaits_acks = False
-        self._queues = self._services.queues.served
-        self._limits = self._adaptive.get_limits(self._queues)
-        shares = self._allocate_slots(free)
-        requested = {queue: self._jobs_for_slots(queue, slots) for queue, slots in shares.items()}
-        limited = [queue for queue in shares if self._queues[queue].limits.is_limited]
+        self._queues = queues = self._services.queues.served
+        self._limits = self._adaptive.get_limits(queues)
+        plan = self._allocate_slots(free)
+        requested = {queue: self._jobs_for_slots(queue, slots) for queue, slots in plan.shares.items()}
+        limited = [queue for queue in requested if queues[queue].limits.is_limited]
         demands = [
             Demand(queue=queue, take=take) for queue, take in requested.items() if queue not in limited
         ]
         self._skipped_have_jobs = False
-        if not shares:
+        if not requested:
             self._ahead = {}
+            self._stays.give_way()
             return Counter(), {}
-        now = self._services.clock.now()
+        started, now = time.monotonic(), self._services.clock.now()
         round_ = ClaimRound(
             leased_by=f"{self._incarnation}:{self._rounds}",
             lease_until=now + self._services.options.lease_ttl,
         )
-        self._unconfirmed.append(round_)
         # Limited queues that were empty are first only checked for jobs, like the queues that got no slot.
         due = [queue for queue in limited if queue in self._busy_limited]
-        checked = [*(queue for queue in limited if queue not in due), *self._skipped]
+        checked = [*(queue for queue in limited if queue not in due), *plan.skipped]
         first = due.pop(0) if due else None
-        result = self._claim(round_, requested, demands, checked, first, now)
-        counts = Counter(job.queue for job in result.jobs)
         try:
+            result = self._claim(round_, requested, demands, checked, first, now)
+            counts = Counter(job.queue for job in result.jobs)
             for queue in limited:
                 if queue in due or queue in result.claimable:
                     counts.update(
                         job.queue for job in self._claim(round_, requested, [], [], queue, now).jobs
                     )
+        except BaseException:
+            self._unconfirmed.append(round_)
+            self.refills.turn_off()
+            raise
         finally:
             self._start_waiting()
-        self._unconfirmed.pop()
-        self._record_round(shares, counts, claimable=[*result.claimable, *due, *([first] if first else ())])
+        self._record_round(plan, counts, claimable=[*result.claimable, *due, *([first] if first else ())])
+        self._stays.give_way()
         is_backlog = not self._skipped_have_jobs and all(counts[name] == requested[name] for name in counts)
-        can_claim_ahead = is_backlog and self._are_short(result.jobs) and counts.keys().isdisjoint(limited)
+        is_backlog = is_backlog and bool(counts) and counts.keys().isdisjoint(limited)
+        can_claim_ahead = is_backlog and self._are_short(result.jobs)
         self._ahead = counts if can_claim_ahead and time.monotonic() >= self._ahead_paused_until else {}
+        can_overlap = is_backlog and not can_claim_ahead and queues.keys().isdisjoint(self._chunk_sizes)
+        self.refills.record_round(time.monotonic() - started, is_backlog=can_overlap)
         return counts, requested
 
     def _are_short(self, jobs: Sequence[Job]) -> bool:
@@ -270,15 +311,18 @@ class Producer:
         limited: str | None,
         now: datetime,
     ) -> Claimed:
-        """Write the deferred acks, claim for ``demands`` and from the ``limited`` queue, and start the jobs."""
+        """Claim for ``demands`` and from the ``limited`` queue, and start the jobs."""
         wanted = None if limited is None else self._build_limited_demand(limited, requested[limited])
-        acks = self._acks.take_deferred()
+        acks = [] if limited is None else self._acks.take_deferred()
         self._awaits_acks |= limited is not None and self._acks.pending > len(acks)
         results: Sequence[AckResult | None] = ()
+        # Another round would release the jobs of this one if it were unconfirmed.
+        may_overlap = self.refills.is_on and limited is None and not self._unconfirmed
         try:
-            results, claimed = self._services.storage.ack_and_claim(
-                acks, round_, demands=demands, limited=checked, limited_demand=wanted, now=now
-            )
+            with self._overlapping(requested) if may_overlap else nullcontext():
+                results, claimed = self._services.storage.ack_and_claim(
+                    acks, round_, demands=demands, limited=checked, limited_demand=wanted, now=now
+                )
         except Contended as error:
             if limited is None:
                 raise
@@ -293,8 +337,8 @@ class Producer:
         if limited is not None:
             self._awaits_acks |= not all(results)
             self._record_limited(limited, has_jobs=limited in counts)
-        if limited in counts or any(counts[demand.queue] == demand.take for demand in demands):
-            self._acks.defer()  # There may be a backlog, so another claim follows when these jobs finish.
+        is_full = any(counts[demand.queue] == demand.take for demand in demands)
+        self._acks.set_deferring(limited in counts or is_full)
         self._start_claimed(claimed.jobs, now)
         return claimed
 
@@ -326,7 +370,7 @@ class Producer:
             return slots
         return min(slots * size, max(MAX_ROWS, size)) + self.chunks.capacity(queue)
 
-    def _allocate_slots(self, free: int) -> dict[str, int]:
+    def _allocate_slots(self, free: int) -> _Plan:
         now = time.monotonic()
         self._throttled_until = {queue: at for queue, at in self._throttled_until.items() if at > now}
         paused = self._services.queues.paused
@@ -339,7 +383,8 @@ class Producer:
         ]
         quiet = {queue for queue in order if self._empty_rounds.get(queue, 0) >= QUIET_AFTER}
         capacities = get_capacities(self._limits, self._slots.running, order)
-        self._capacities = dict(capacities)
+        self._has_full_queue = any(capacity <= 0 for _, capacity in capacities)
+        by_queue = dict(capacities)
         capacities = rotate_queues(capacities, self._rounds, quiet=quiet)
         shares = share_slots(free, capacities, quiet=quiet)
         for queue in self._ahead.keys() & order:
@@ -347,12 +392,12 @@ class Producer:
                 shares[queue] = shares.get(queue, 0) + min(self._ahead[queue], running)
         # An open chunk already has a slot and can accept more jobs.
         shares |= {queue: 0 for queue in order if queue not in shares and self.chunks.capacity(queue)}
-        self._skipped = [
+        skipped = [
             queue
             for queue, capacity in capacities
             if (min(capacity, free) > 0 or self._ahead) and queue not in shares
         ]
-        return shares
+        return _Plan(self._queues, shares, by_queue, skipped)
 
     def _back_off(self, queue: str, error: Contended) -> None:
         pause_s = self._lock_backoffs[queue].next_s()
@@ -378,26 +423,24 @@ class Producer:
         rate = self._services.queues.get_limits(queue).rate
         return rate.period_s if rate is not None and rate.strict else math.inf
 
-    def _record_round(
-        self, shares: dict[str, int], counts: Counter[str], *, claimable: Sequence[str]
-    ) -> None:
+    def _record_round(self, plan: _Plan, counts: Counter[str], *, claimable: Sequence[str]) -> None:
         """Track which queues were empty in this round, and update adaptive concurrency."""
-        filled = {queue: -(-counts[queue] // self._chunk_sizes.get(queue, 1)) for queue in shares}
-        for queue, requested in shares.items():
+        filled = {queue: -(-counts[queue] // self._chunk_sizes.get(queue, 1)) for queue in plan.shares}
+        for queue, requested in plan.shares.items():
             self._empty_rounds[queue] = 0 if filled[queue] else self._empty_rounds.get(queue, 0) + 1
             if not requested:
                 continue
             self._adaptive.record_round(
                 queue,
-                self._queues[queue],
-                capacity=self._capacities.get(queue, 0),
+                plan.queues[queue],
+                capacity=plan.capacities.get(queue, 0),
                 requested=requested,
                 claimed=filled[queue],
                 is_idle=not filled[queue] and queue not in claimable,
             )
-        for queue in self._skipped:
+        for queue in plan.skipped:
             self._empty_rounds[queue] = 0 if queue in claimable else self._empty_rounds.get(queue, 0) + 1
-        self._skipped_have_jobs = any(queue in claimable for queue in self._skipped)
+        self._skipped_have_jobs = any(queue in claimable for queue in plan.skipped)
 
     def _start_claimed(self, jobs: list[Job], now: datetime) -> None:
         """Publish the leases of claimed jobs and start them. An invalid row fails only its own job."""
@@ -493,7 +536,7 @@ class Producer:
             # If a queue or the process is full, jobs may be waiting, so claim as soon as a slot is free.
             is_full = (
                 self._free_slots() <= 0
-                or any(capacity <= 0 for capacity in self._capacities.values())
+                or self._has_full_queue
                 or any(
                     self._slots.running.get(name)
                     for name, queue in self._queues.items()
@@ -517,24 +560,26 @@ class Producer:
             return
         # A claim costs about as much for one job as for ten. Let short jobs finish first, but do not keep
         # free slots waiting for longer than a round takes.
-        if self._slots.wait(min(round_s, MAX_CLAIM_DELAY_S), completions=self._slots.total):
+        if not self.refills.is_on and self._sleep(min(round_s, MAX_CLAIM_DELAY_S), self._slots.total):
             return
         if counts != requested or self._free_slots() <= 0:
             running = sum(self._slots.running.get(queue, 0) for queue in backlogged)
             self._pause(add_jitter(options.busy_poll_s), completions=max(running // 10, 1))
 
     def _pause(self, seconds: float, *, completions: int) -> None:
-        """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or something is due."""
-        if self._due and not self.is_down:
-            seconds = min(seconds, self._due[0] - time.monotonic())
+        """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or a chunk is due."""
         gathered_s = self.chunks.seconds_until_due()
         remaining_s = seconds if gathered_s is None else min(seconds, gathered_s)
         while (
-            not self._slots.wait(min(remaining_s, ALIVE_INTERVAL_S), completions=completions)
+            not self._sleep(min(remaining_s, ALIVE_INTERVAL_S), completions)
             and remaining_s > ALIVE_INTERVAL_S
         ):
             remaining_s -= ALIVE_INTERVAL_S
             self.report_alive()
+
+    def _sleep(self, seconds: float, completions: int) -> bool:
+        with self._unlocked():
+            return self._slots.wait(seconds, completions=completions)
 
     def _leave_time_to_renew(self) -> None:
         """Delay claims from queues with global or partition concurrency after a long outage.

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import heapq
 import threading
+import time
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from django_belay.engine.options import QueueOptions
+
+# Times for poke_in() that are further away than this, or beyond this many, are left to polling.
+MAX_TIMER_S = 60.0
+MAX_TIMERS = 1000
 
 
 class Slots:
     """The number of occupied slots per queue.
 
-    Any thread may call ``release()`` and ``poke()``. Only the claim loop updates the counts, so that short
+    Any thread may call ``release()``, ``poke()`` and ``poke_in()``. Only the producer updates the counts, so that short
     jobs do not contend for a lock.
+
+    Attributes:
+        on_unawaited: If set, it is called for each release that does not wake the claim loop.
     """
 
     def __init__(self) -> None:
@@ -23,16 +33,31 @@ class Slots:
         self._released: deque[str] = deque()
         self._wake = threading.Event()
         self._wake_after = 0
+        self._timers: list[float] = []  # A heap of monotonic times.
+        self.on_unawaited: Callable[[], None] | None = None
 
-    def take(self, queue: str) -> None:
-        self.running[queue] = self.running.get(queue, 0) + 1
-        self.total += 1
+    def take(self, queue: str, count: int = 1) -> None:
+        self.running[queue] = self.running.get(queue, 0) + count
+        self.total += count
+
+    @contextmanager
+    def reserve(self, counts: Mapping[str, int]) -> Iterator[None]:
+        """Count slots as occupied while jobs are being claimed for them."""
+        for queue, count in counts.items():
+            self.take(queue, count)
+        try:
+            yield
+        finally:
+            for queue, count in counts.items():
+                self.take(queue, -count)
 
     def release(self, queue: str) -> None:
         """Report that a job from this queue has finished."""
         self._released.append(queue)
         if 0 < self._wake_after <= len(self._released):
             self._wake.set()
+        elif callback := self.on_unawaited:
+            callback()
 
     def apply_releases(self) -> set[str]:
         """Subtract the released slots from the counts, and return the affected queues."""
@@ -50,15 +75,26 @@ class Slots:
         self._wake_after = completions
         if 0 < completions <= len(self._released):
             self._wake.set()
-        woken = self._wake.wait(timeout_s)
+        timer_s = self._timers[0] - time.monotonic() if self._timers else timeout_s
+        woken = self._wake.wait(min(timeout_s, timer_s))
         self._wake_after = 0
         if woken:  # Keep a wake-up that arrives just after the timeout for the next wait.
             self._wake.clear()
+        while self._timers and self._timers[0] <= time.monotonic():
+            heapq.heappop(self._timers)
+            woken = True
         return woken
 
     def poke(self) -> None:
         """Wake the claim loop."""
         self._wake.set()
+
+    def poke_in(self, seconds: float) -> None:
+        """Wake the claim loop after a delay."""
+        if 0 < seconds < MAX_TIMER_S and len(self._timers) < MAX_TIMERS:
+            heapq.heappush(self._timers, due := time.monotonic() + seconds + 0.001)  # The journal rounds up.
+            if due in self._timers[:1]:
+                self.poke()  # The current wait may be too long.
 
 
 class AdaptiveLimits:

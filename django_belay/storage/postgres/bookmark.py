@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -38,6 +39,8 @@ MAX_SIZE = 200
 class Bookmark:
     """One queue's scan positions in one worker process.
 
+    Claims from a queue without limits can overlap. At worst, a job then waits for the next scan from the start.
+
     Attributes:
         marks: The position at which to start reading each priority, or ``None`` to start at its first row.
         passed: The partition keys that have jobs before the marks.
@@ -62,10 +65,11 @@ class Bookmark:
         if self._is_rescan:
             self.marks, self.passed = dict.fromkeys(self.marks), ()
             self._scanned_at, self._entries = now, 0
-        while self._released:
-            priority, position = self._released.popleft()
-            if mark := self.marks.get(priority):
-                self.marks[priority] = min(mark, position)
+        with suppress(IndexError):  # An overlapping claim may take the last position.
+            while self._released:
+                priority, position = self._released.popleft()
+                if mark := self.marks.get(priority):
+                    self.marks[priority] = min(mark, position)
 
     def go_back(self, priority: int, position: Position) -> None:
         """Make the next claim read from a job that has become ready without moving to the end of the queue."""
@@ -108,7 +112,7 @@ def mark_params(bookmarks: Mapping[str, Bookmark]) -> dict[str, Any]:
     marks = [
         (queue, priority, *position)
         for queue, bookmark in bookmarks.items()
-        for priority, position in bookmark.marks.items()
+        for priority, position in bookmark.marks.copy().items()
         if position is not None
     ]
     names = ("mark_queues", "mark_priorities", "mark_ready_ats", "mark_ids")

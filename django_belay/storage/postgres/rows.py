@@ -10,7 +10,7 @@ from binascii import hexlify
 from collections.abc import Sequence
 from dataclasses import fields
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, TypeVar
 
 import orjson
@@ -47,13 +47,18 @@ class _JsonLoader(adapt.Loader):
 class _TimestampLoader(TimestamptzLoader):
     def load(self, data: Buffer) -> datetime:
         try:
-            return datetime.fromisoformat(str(data, "ascii")).astimezone(UTC)  # The fast path.
+            return _parse_timestamp(bytes(data))  # The fast path.
         except (ValueError, OverflowError):
             pass
         try:
             return super().load(data).astimezone(UTC)
         except (DataError, OverflowError):
             return EARLIEST if _is_early(bytes(data)) else LATEST
+
+
+@lru_cache(maxsize=16)  # The jobs of a claim share most of their timestamps.
+def _parse_timestamp(data: bytes) -> datetime:
+    return datetime.fromisoformat(str(data, "ascii")).astimezone(UTC)
 
 
 def _is_early(data: bytes) -> bool:
