@@ -11,6 +11,7 @@ from tests.app import (  # noqa: F401
     debounced_jobs,
     interrupted_jobs,
     isolated_jobs,
+    long_jobs,
     message_jobs,
     misbehaving_jobs,
     poison_jobs,

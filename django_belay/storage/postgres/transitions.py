@@ -204,7 +204,7 @@ def _signal_and_notify(
         ]
         transaction.send("signal_parents", {"scopes": list(scopes), "ids": waiting, "now": now})
         queues.update(rows[job_id].queue for job_id in waiting)
-        if any(rows[parent].state == "running" for parent in parents & rows.keys()):
+        if parents.difference(waiting):  # Such a parent may be waiting in place.
             queues.add(SIGNAL_POKE)
     notify.send(transaction.send, poke=poke, queues=queues, now=now)
 

@@ -1,16 +1,23 @@
-"""A worker process with a backlog writes acks together with its claims."""
+"""A worker process with a backlog writes its acks in groups, and overlaps its claims."""
 
+import itertools
+import math
+import random
 import threading
+import time
+from queue import Queue
 from unittest import mock
 
 import pytest
 
+from django_belay.contract.admission import Limits
 from django_belay.engine.options import QueueOptions
-from django_belay.engine.worker import acks
+from django_belay.engine.worker import acks, refills
 from django_belay.exceptions import StorageError, Unavailable
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
 ONE_SLOT = {"default": QueueOptions(limit=1)}
+LIMITED = {"default": QueueOptions(limit=1, limits=Limits(global_limit=5))}
 
 
 @pytest.fixture
@@ -25,9 +32,15 @@ def drain(worker, count):
     return ids
 
 
-def test_acks_are_written_with_the_next_claim(make_child, store, long_deferral):
+def test_acks_of_a_backlog_form_one_group(make_child, store, long_deferral):
+    with mock.patch.object(store, "ack_group", wraps=store.ack_group) as ack_group:
+        drain(make_child(lambda: 1, queues=ONE_SLOT), 30)
+    assert ack_group.call_count <= 3  # The writer may wake while the group is being queued.
+
+
+def test_acks_are_written_with_the_next_limited_claim(make_child, store, long_deferral):
     with mock.patch.object(store, "ack_and_claim", wraps=store.ack_and_claim) as ack_and_claim:
-        ids = drain(make_child(lambda: 1, queues=ONE_SLOT), 3)
+        ids = drain(make_child(lambda: 1, queues=LIMITED), 3)
     assert [ack.lease.job_id for call in ack_and_claim.call_args_list for ack in call.args[0]] == ids
 
 
@@ -47,7 +60,10 @@ def test_ack_that_a_receiver_waits_for_is_not_deferred(make_child, long_deferral
 @pytest.mark.parametrize(
     ("error", "commits"), [(Unavailable, True), (Unavailable, False), (StorageError, False)]
 )
-def test_failed_claim_loses_no_ack_or_attempt(make_child, store, monkeypatch, long_deferral, error, commits):
+@pytest.mark.parametrize("queues", [ONE_SLOT, LIMITED])
+def test_failed_claim_loses_no_ack_or_attempt(
+    make_child, store, monkeypatch, long_deferral, error, commits, queues
+):
     ack_and_claim, failures, ran = store.ack_and_claim, [error("failed")], []
 
     def fail_once(*args, **kwargs):
@@ -58,7 +74,7 @@ def test_failed_claim_loses_no_ack_or_attempt(make_child, store, monkeypatch, lo
         raise failures.pop()
 
     monkeypatch.setattr(store, "ack_and_claim", fail_once)
-    ids = drain(make_child(lambda ctx: ran.append(ctx.id), queues=ONE_SLOT), 3)
+    ids = drain(make_child(lambda ctx: ran.append(ctx.id), queues=queues), 3)
     assert (sorted(ran), failures) == (ids, [])
 
 
@@ -67,3 +83,62 @@ def test_jobs_of_one_claim_do_not_wait_for_each_other(make_child):
     worker = make_child(lambda: passed.append(barrier.wait()), idle_poll_s=DEADLINE_S, busy_poll_s=DEADLINE_S)
     drain(worker, 20)
     assert len(passed) == 20
+
+
+@pytest.fixture
+def scarce_slots(monkeypatch):
+    """Turn refills on for any backlog, whatever the machine's speed."""
+    for name, value in {"SAMPLE_S": 0, "MIN_CLAIMS_PER_JOB": 0, "MAX_CPU_SHARE": math.inf}.items():
+        monkeypatch.setattr(refills, name, value)
+
+
+def test_slot_is_refilled_during_another_claim(make_child, store, monkeypatch, scarce_slots):
+    ack_and_claim, calls, running = store.ack_and_claim, itertools.count(1), Queue()
+    is_blocked, may_return = threading.Event(), threading.Event()
+
+    def block_the_second(*args, **kwargs):
+        if next(calls) == 2:
+            is_blocked.set()
+            may_return.wait(DEADLINE_S)
+        return ack_and_claim(*args, **kwargs)
+
+    def wait():
+        running.put(may_finish := threading.Event())
+        may_finish.wait(DEADLINE_S)
+
+    monkeypatch.setattr(store, "ack_and_claim", block_the_second)
+    worker = make_child(wait, queues={"default": QueueOptions(limit=2)}, busy_poll_s=DEADLINE_S)
+    ids = [worker.add() for _ in range(5)]
+    worker.start()
+    first, second = running.get(timeout=DEADLINE_S), running.get(timeout=DEADLINE_S)
+    first.set()
+    assert is_blocked.wait(DEADLINE_S)
+    second.set()
+    running.get(timeout=DEADLINE_S / 2)
+    assert [worker.state(job_id) for job_id in ids[2:]] == ["running", "ready", "ready"]
+    may_return.set()
+
+
+def test_overlapping_claims_keep_the_limit_and_survive_lost_responses(
+    make_child, store, monkeypatch, scarce_slots
+):
+    ack_and_claim, rng, active, peaks, ran = store.ack_and_claim, random.Random(1), set(), [], []
+
+    def unreliable(*args, **kwargs):
+        result = ack_and_claim(*args, **kwargs)
+        time.sleep(rng.random() / 200)
+        if rng.random() < 0.05:
+            raise Unavailable("The response was lost.")
+        return result
+
+    def work(ctx):
+        active.add(ctx.id)
+        peaks.append(len(active))
+        time.sleep(rng.random() / 100)
+        active.remove(ctx.id)
+        ran.append(ctx.id)
+
+    monkeypatch.setattr(store, "ack_and_claim", unreliable)
+    ids = drain(make_child(work, queues={"default": QueueOptions(limit=4)}), 80)
+    assert sorted(ran) == ids
+    assert max(peaks) <= 4

@@ -1,5 +1,5 @@
 """Generated jobs return the result of plain Python, and never contradict an earlier run, whichever write they
-are interrupted at.
+are interrupted at, and whether they park or wait in place.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import math
 import os
 import random
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
 
@@ -20,6 +21,7 @@ from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Retry
 from django_belay.engine.durable.history import steps
 from django_belay.engine.durable.replay import replay
+from django_belay.engine.durable.waits import in_place
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.exceptions import ChildrenFailed, LeaseLost, SignalTimeout
@@ -292,8 +294,21 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
     """Check one execution of a program, and return whether it reached the crash."""
     storage = CrashingStorage(store, crash_at, interruption)
     bench, interpreter = Workbench(storage, clock), Interpreter(is_async, clock, random.Random(crash_at))
-    bench.runner = Runner(replace(bench.services, reuses_status=bool(crash_at % 2)))
     failed_children = set()
+
+    def let_time_pass():
+        world.act()
+        while world.has_due_job() and not storage.is_dead:
+            if (ack := bench.execute()) and not storage.is_dead:
+                bench.write(ack)
+        return not (storage.is_dead or store.get_job(world.job_id).cancel_requested)
+
+    def stay(run, *_):
+        with ThreadPoolExecutor(1) as pool:  # The caller may be an event loop.
+            return pool.submit(lambda: interpreter.rng.random() < 0.8 and let_time_pass())
+
+    changes = {"reuses_status": bool(crash_at % 2), "stay": stay if crash_at % 3 == 0 else None}
+    bench.runner = Runner(replace(bench.services, **changes))
 
     async def plain_job(ctx):
         return await interpreter.start(ctx, program)
@@ -384,6 +399,8 @@ def test_interrupted_program_returns_the_uninterrupted_result(
     request, monkeypatch, backend, clock, seed, is_async, interruption
 ):
     monkeypatch.setattr(steps, "STATUS_GAP_S", math.inf)  # Make the reuse of a status independent of timing.
+    monkeypatch.setattr(in_place, "MIN_RECORDS", 1)
+    monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", math.inf)
     store = request.getfixturevalue(f"{backend}_store")
     program = generate(random.Random(seed))
     for crash_at in itertools.count(1):

@@ -13,6 +13,7 @@ import pytest
 
 from django_belay.contract.job import Lease
 from django_belay.contract.names import job_scope
+from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Applied, ClaimRound, Demand, Storage
 from django_belay.storage.journal.rpc import dispatcher
@@ -129,7 +130,26 @@ def test_waking_job_notifies_queue(
     ack_job(store, clock, job, make_awaiting(job))
     read_notifications()
     store.put_signal(f"job:{job.id}", "go", 1, now=clock.advance(1))
-    assert read_notifications() == ['{"t":"p","q":"running"}']
+    assert read_notifications() == ['{"t":"p","q":"$signal"}', '{"t":"p","q":"running"}']
+
+
+def test_finished_child_notifies_a_running_parent(
+    store: Storage, clock: SimClock, read_notifications: Callable[[], list[str]]
+) -> None:
+    [parent] = add_running(store, clock)
+    [child] = add_running(store, clock, parent_id=parent.id)
+    read_notifications()
+    ack_job(store, clock, child, Succeeded())
+    assert read_notifications() == ['{"t":"p","q":"$signal"}']
+
+
+def test_check_waits_returns_statuses_and_signalled_jobs(store: Storage, clock: SimClock) -> None:
+    signalled, waiting, sleeping = add_running(store, clock, 3)
+    store.put_signal(f"job:{signalled.id}", "go", 1, now=clock.now())
+    waits = {job.id: make_awaiting(job) for job in (signalled, waiting)} | {sleeping.id: None, 7: None}
+    statuses, ids = store.check_waits(waits)
+    assert ids == [signalled.id]
+    assert statuses == {job.id: store.get_run_status(job.id) for job in (signalled, waiting, sleeping)}
 
 
 @pytest.mark.usefixtures("long_lock_timeouts")

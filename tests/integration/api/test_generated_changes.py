@@ -1,16 +1,24 @@
 """The data and the deployment change between the runs of generated jobs.
 
 A job whose work differs from that of plain Python has failed or is reported. A deterministic job never is.
+That holds whether its runs park or wait in place.
 """
 
 import os
 import random
 from collections import Counter
+from concurrent.futures import Future
+from contextvars import Context
+from functools import partial
+from unittest import mock
 
+import pytest
 from django.contrib.auth.models import Group
 from django.core.mail import EmailMessage
 
 from django_belay import client, step
+from django_belay.engine.durable.waits import in_place
+from django_belay.testing import _drain, drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, finish
 
@@ -136,6 +144,35 @@ class Durable(Plain):
             self.ctx.sleep(path, 5)
         else:
             self.ctx.wait_signal(path)
+
+
+@pytest.fixture(autouse=True)
+def stays(monkeypatch, clock):
+    """Let resumed runs wait in place for half of their waits, chosen at random."""
+    rng, stayed = random.Random(0), []
+
+    def stay(run, signal, limit_s, due_s, records):
+        result = Future()
+        result.set_result(run.job.kind == "programs.main" and rng.random() < 0.5)
+        if result.result():
+            stayed.append(run.job.id)
+            Context().run(end_wait, run.job.id, signal, due_s)
+        return result
+
+    def end_wait(job_id, signal, due_s):
+        if signal is None:
+            clock.advance(due_s)
+        elif signal.name == "$children":
+            with mock.patch.object(_drain._thread, "is_draining", False):
+                drain()
+        else:
+            client.signal(job_id, signal.name)
+
+    monkeypatch.setattr(in_place, "MIN_RECORDS", 1)
+    monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", 3600)
+    monkeypatch.setattr(_drain, "Services", partial(_drain.Services, stay=stay))
+    yield
+    assert len(set(stayed)) >= len(SEEDS) / 40
 
 
 def run(seed, is_deterministic):

@@ -19,6 +19,8 @@ from django.db import connection
 
 from django_belay import Budget, Cost, JobContext, Workflow, client, conf, db, job, step
 from django_belay.db.job_connections import JobConnections
+from django_belay.engine.durable.history import step_records
+from django_belay.engine.durable.waits.in_place import MIN_RECORDS
 from django_belay.engine.ipc import Channel
 from django_belay.engine.services import Services
 from django_belay.engine.worker.process import WorkerProcess, new_incarnation
@@ -31,6 +33,7 @@ from tests.integration.workers import eventually
 
 JOBS = 60
 STEPS = 10
+TURNS = 30
 #: The worker's settings. Jobs that use the ORM run one at a time, so that they need no new connections.
 SETTINGS = {
     "LEASE_TTL": 600,
@@ -46,6 +49,7 @@ SETTINGS = {
 CONSTANTS = {
     "django_belay.storage.postgres.coalescing.MAX_BATCH_SIZE": 1,
     "django_belay.engine.worker.acks.DEFER_S": 600,
+    "django_belay.engine.durable.waits.in_place.TOTAL_S_PER_RECORD": 600,
     "django_belay.engine.durable.history.steps.STATUS_GAP_S": 600,
     "django_belay.engine.durable.history.steps.STATUS_MAX_AGE": timedelta(minutes=10),
     "django_belay.db.job_connections.pool.IDLE_S": 600,
@@ -85,6 +89,22 @@ def echo(ctx: JobContext) -> None:
     for _ in range(STEPS):
         message = ctx.receive()
         ctx.reply(message, message.payload)
+
+
+@job(kind="lockstep.long", queue="plain")
+def long(ctx: JobContext, shape: str) -> None:
+    for number in range(MIN_RECORDS):
+        double(number)
+    ctx.wait_signal("go")
+    for number in range(TURNS):
+        if shape == "chat":
+            message = ctx.receive()
+            ctx.reply(message, double(message.payload))
+        elif shape == "calls":
+            ctx.call(noop)
+        else:
+            double(number)
+            ctx.sleep("pause", 0.03)
 
 
 def _groups() -> Any:
@@ -156,11 +176,15 @@ def drain(process: WorkerProcess) -> None:
             return
 
 
-def measure(services: Services, distance: Distance, queue: str, enqueue: Callable[[], object]) -> float:
-    services = replace(services, options=services.options.with_queues({queue: None}))
+def create_process(services: Services, queue: str, **options: Any) -> WorkerProcess:
+    services = replace(services, options=replace(services.options, **options).with_queues({queue: None}))
     ours, supervisors = socket.socketpair()
     threading.Thread(target=lambda: [*iter(lambda: supervisors.recv(2**16), b"")], daemon=True).start()
-    process = WorkerProcess(services, Channel(ours), incarnation=new_incarnation("lockstep"))
+    return WorkerProcess(services, Channel(ours), incarnation=new_incarnation("lockstep"))
+
+
+def measure(services: Services, distance: Distance, queue: str, enqueue: Callable[[], object]) -> float:
+    process = create_process(services, queue)
     for _ in ("open connections and prepare statements", "count"):
         with connection.cursor() as cursor:
             cursor.execute("DELETE FROM belay_jobs")
@@ -171,6 +195,51 @@ def measure(services: Services, distance: Distance, queue: str, enqueue: Callabl
         states = [handle.job.state for handle in client.list_jobs(limit=1000)]
         assert set(states) == {"succeeded"}, states
     return round_trips / len(states)
+
+
+def measure_turns(services: Services, distance: Distance, shape: str) -> tuple[float, int]:
+    """Return a long job's round trips per turn, including the client's, and the records that all its runs read."""
+    process = create_process(services, "plain", wait_in_place_s=600, busy_poll_s=600, idle_poll_s=600)
+
+    def settle() -> int:
+        """Wait until every job has finished or waits in place, and return how many wait."""
+        eventually(lambda: len(process.executor.active()) == len(process.stays._stays))
+        return len(process.stays._stays)
+
+    def claim() -> None:
+        process.slots.poke()
+        process.producer.run_once()
+        settle()
+
+    def write_acks() -> None:
+        process.acks.wake()
+        process.acks.run_once()
+
+    with mock.patch.object(step_records, "History", wraps=step_records.History) as history:
+        handle = long.enqueue(shape)
+        claim()
+        write_acks()
+        handle.signal("go")
+        claim()
+        before = distance.round_trips
+        for number in range(TURNS):
+            [stay] = process.stays._stays
+            process.stays.run_once()
+            if shape == "chat":
+                receipt = handle.send(number)
+            elif shape == "calls":
+                claim()
+                write_acks()
+            while not stay.result.done():
+                if shape != "polls":
+                    process.stays.poke()
+                process.stays.run_once()
+            settle()
+            assert shape != "chat" or receipt.reply(timeout=0) == 2 * number
+        round_trips = distance.round_trips - before
+    drain(process)
+    assert handle.refresh().state == "succeeded"
+    return round_trips / TURNS, sum(len(call.args[0]) for call in history.call_args_list)
 
 
 def main() -> None:
@@ -192,5 +261,7 @@ def main() -> None:
         )
         _groups().create(name="row")
         counts = {name: measure(services, distance, *shape) for name, shape in SHAPES.items()}
+        turns = {shape: measure_turns(services, distance, shape) for shape in ("chat", "calls", "polls")}
+        print(f"Turns: {json.dumps(turns)}")
         print(f"Round trips: {json.dumps(counts)}", flush=True)
         os._exit(0)  # The job threads are still waiting for work.

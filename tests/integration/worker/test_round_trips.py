@@ -10,7 +10,7 @@ import pytest
 from tests.integration.worker import lockstep
 from tests.integration.workers import StartWorker
 
-#: The most round trips per job. A batch of ten jobs is claimed together with the previous batch's acks.
+#: The most round trips per job. Ten jobs share a claim, and their acks share a claim or a larger group.
 BOUNDS = {
     "plain": 0.2,
     "global": 0.22,
@@ -26,6 +26,8 @@ BOUNDS = {
     "orm": 5,  # Two queries, and the reset of the connection.
     "aorm": 5,
 }
+#: The most round trips per turn of a long job. A call includes its child's claim and ack.
+TURN_BOUNDS = {"chat": 12, "calls": 12, "polls": 5}
 
 
 @pytest.mark.slow
@@ -37,3 +39,8 @@ def test_workloads_stay_within_their_round_trips(start_worker: StartWorker) -> N
     counts = json.loads(re.findall(r"Round trips: (.*)", worker.log)[0])
     assert counts.keys() == BOUNDS.keys()
     assert {name: count for name, count in counts.items() if not 0 < count <= BOUNDS[name]} == {}, counts
+    turns = json.loads(re.findall(r"Turns: (.*)", worker.log)[0])
+    for shape, bound in TURN_BOUNDS.items():
+        round_trips, records = turns[shape]
+        assert 0 < round_trips <= bound, (turns, counts)
+        assert records == lockstep.MIN_RECORDS + 1, turns  # One resume reads its history, and no turn does.

@@ -148,11 +148,10 @@ class StepCall:
             with self._attempt.in_step(frame):
                 self._attempt.admit(self._definition.function)
                 self._check_streams()
-                data = self._steps.perform(self._spec, body)
+                return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
             self._retry(error)
             raise
-        return self._decode(data)
 
     def create_coroutine(self, function: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
         """Return the call's coroutine, which must be awaited unless an earlier run has done so."""
@@ -198,11 +197,10 @@ class StepCall:
             with self._attempt.in_step(frame):
                 await self._attempt.admit_async(self._definition.function)
                 self._check_streams()
-                data = await self._attempt.perform_async(self._spec, body)
+                return self._decode(await self._attempt.perform_async(self._spec, body))
         except Exception as error:
             await call(partial(self._retry, error))
             raise
-        return self._decode(data)
 
     def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""

@@ -1,0 +1,105 @@
+"""Jobs that have a long history when they wait."""
+
+from __future__ import annotations
+
+import uuid
+
+from django.contrib.auth.models import Group
+from django.db import connection, transaction
+
+from django_belay import approvals, client, job, step
+from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.durable.context.sync_context import get_context
+from django_belay.engine.durable.waits.in_place import MIN_RECORDS
+
+
+@step
+def work(number: int) -> int:
+    return number
+
+
+@step
+def read_name() -> str:
+    return Group.objects.get().name
+
+
+@job(queue="unserved")
+def mail() -> None:
+    pass
+
+
+def resume(ctx) -> None:
+    """Make the job continue in a run that has replayed enough to wait in place."""
+    for number in range(MIN_RECORDS):
+        work(number)
+    ctx.sleep("resume", 0.05)
+
+
+def pause(ctx) -> None:
+    ctx.sleep("pause", 0.2)
+
+
+@step
+def reads_and_pauses() -> None:
+    Group.objects.exists()
+    pause(get_context(current_attempt.get()))
+
+
+def in_transaction(ctx) -> None:
+    with transaction.atomic():
+        pause(ctx)
+
+
+def sends(ctx) -> None:
+    client.signal(mail.enqueue().id, "go")
+    client.send(ctx.id, "hello")
+    pause(ctx)
+
+
+#: What a job does after ``resume()``.
+CASES = {
+    "nothing": pause,
+    "query in a step": lambda ctx: (read_name(), pause(ctx)),
+    "enqueue, signal and message": sends,
+    "query": lambda ctx: (Group.objects.exists(), pause(ctx)),
+    "query in the waiting step": lambda ctx: reads_and_pauses(),
+    "transaction": in_transaction,
+    "approval": lambda ctx: approvals.request("Go on?", timeout=0.2),
+}
+
+
+@job(queue="work")
+def stays(ctx, case: str) -> bool:
+    """Return whether one run got past the case's wait."""
+    token = uuid.uuid4().hex
+    resume(ctx)
+    before = ctx.step("token", lambda: token)
+    CASES[case](ctx)
+    return before == token
+
+
+@job(queue="work")
+def polls(ctx) -> str:
+    group = Group.objects.get()
+    resume(ctx)
+    while group.name != "ready":
+        ctx.sleep("poll", 0.05)
+    return group.name
+
+
+@job(queue="work")
+def holds_lock(ctx) -> None:
+    resume(ctx)
+    ctx.step("lock", lambda: connection.cursor().execute("SELECT pg_advisory_lock(48)") and None)
+    ctx.publish("locked")
+    ctx.wait_signal("go")
+
+
+@job(queue="work", backoff=[0.1])
+async def chat(ctx) -> list[int]:
+    """Reply to each message with the number so far and this run's identity, until one is ``None``."""
+    token, seen = uuid.uuid4().hex, []
+    while (message := await ctx.receive()).payload is not None:
+        seen.append(await ctx.step(f"turn {len(seen)}", int, message.payload))
+        await ctx.reply(message, token)
+    return seen

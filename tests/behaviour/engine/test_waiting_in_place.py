@@ -1,0 +1,272 @@
+"""A run with a long history waits in place, and parks whenever the job or anyone else could tell."""
+
+import asyncio
+import itertools
+import threading
+import time
+from unittest import mock
+
+import pytest
+
+from django_belay.contract import envelope
+from django_belay.contract.actions import Cancel
+from django_belay.contract.admission import Limits
+from django_belay.contract.job import Lease
+from django_belay.engine.durable.context.sync_context import get_attempt
+from django_belay.engine.durable.waits import in_place
+from django_belay.engine.options import QueueOptions
+from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
+from django_belay.exceptions import SignalTimeout, Unavailable
+from django_belay.records.messages import Inbox
+from django_belay.records.reserved import DIVERGED, SIGNAL_POKE
+from django_belay.storage.base import NewStep
+from tests.behaviour.supervised import DEADLINE_S, eventually
+
+LONG_S = 10 * DEADLINE_S
+NO_POLLS = {"busy_poll_s": LONG_S, "idle_poll_s": LONG_S}
+
+
+class Job:
+    """A job in a worker process. It has ``records`` in its history, and its first run counts as a resume."""
+
+    def __init__(
+        self, make_child, function, definition=None, *, records=10, max_attempts=5, copies=1, **options
+    ):
+        self.runs = 0
+        hooks = {"wants_start": lambda: True, "job_started": self.count_run}
+        self.worker = make_child(function, definition, hooks=hooks, **{"wait_in_place_s": LONG_S, **options})
+        self.worker.bench.define(lambda value: value, "echo")
+        self.store, self.now = self.worker.bench.storage, self.worker.bench.clock.now
+        ids = [self.worker.add(max_attempts=max_attempts) for _ in range(copies)]
+        self.id = ids[0]
+        for job_id, number in itertools.product(ids, range(records)):
+            self.store.put_step(job_id, NewStep(name=f"earlier {number}", value=b"null"), now=self.now())
+        self.store.release([Lease.from_job(self.worker.bench.claim()[0]) for _ in ids], now=self.now())
+        time.sleep(0.002)  # A claim in the same millisecond would look like the job's first.
+        self.worker.start()
+
+    def count_run(self, ctx):
+        self.runs += ctx.id == self.id
+
+    @property
+    def state(self):
+        return self.worker.state(self.id)
+
+    def is_staying(self):
+        return any(stay.run.job.id == self.id for stay in list(self.worker.process.stays._stays))
+
+    def signal(self, name="go"):
+        self.store.put_signal(f"job:{self.id}", name, name, now=self.now())
+
+    def result(self):
+        job = eventually(lambda: (job := self.store.get_job(self.id)).finished_at and job)
+        assert (job.state, job.attempt) == ("succeeded", 1), job.errors
+        return envelope.decode(job.result)
+
+
+@pytest.fixture
+def start(make_child, monkeypatch):
+    monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", LONG_S)
+    return lambda *args, **options: Job(make_child, *args, **options)
+
+
+def waits(ctx):
+    return ctx.wait_signal("go")
+
+
+async def waits_async(ctx):
+    return await ctx.wait_signal("go")
+
+
+async def waits_in_tasks(ctx):
+    return (await ctx.first(go=ctx.wait_signal("go"), late=ctx.sleep("late", 3600)))[1]
+
+
+def waits_in_a_race(ctx):
+    return ctx.first(go=lambda: ctx.wait_signal("go"), other=ctx.receive)[1]
+
+
+WAITS = pytest.mark.parametrize("function", [waits, waits_async, waits_in_tasks, waits_in_a_race])
+
+
+@WAITS
+def test_run_continues_when_it_is_notified_of_its_signal(start, function):
+    job = start(function, **NO_POLLS)
+    eventually(job.is_staying)
+    job.signal()
+    job.worker.channel.send({"t": "poke", "q": [SIGNAL_POKE]})
+    assert (job.result(), job.runs) == ("go", 1)
+
+
+def every_wait(ctx):
+    ctx.sleep("pause", 0.02)
+    with pytest.raises(SignalTimeout):
+        ctx.wait_signal("never", timeout=0.02)
+    return [ctx.map_children(f"child {n}", "echo", [{"value": n}])[0] for n in range(3)]
+
+
+async def every_wait_async(ctx):
+    await asyncio.gather(ctx.sleep("pause", 0.02), ctx.sleep("longer", 0.04))
+    return [(await ctx.map_children(f"child {n}", "echo", [{"value": n}]))[0] for n in range(3)]
+
+
+@pytest.mark.parametrize("function", [every_wait, every_wait_async])
+def test_sleeps_and_child_jobs_need_no_poll_or_notification(start, function):
+    job = start(function, **NO_POLLS)
+    assert (job.result(), job.runs) == ([0, 1, 2], 1)
+
+
+def test_parked_job_is_claimed_when_it_is_due_without_a_poll(start):
+    job = start(every_wait, wait_in_place_s=0, **NO_POLLS)
+    assert job.result() == [0, 1, 2]
+    assert job.runs >= 3
+
+
+def test_message_arrives_without_a_notification(start):
+    job = start(lambda ctx: ctx.receive().payload)
+    eventually(job.is_staying)
+    job.store.put_message(Inbox.of_id(job.id), "0" * 32, "hello", now=job.now())
+    assert (job.result(), job.runs) == ("hello", 1)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"records": 9},
+        {"max_attempts": 1},
+        {"wait_in_place_s": 0},
+        {"wait_in_place_s": 0.05},
+        {"queues": {"default": QueueOptions(limit=1)}},
+        {"concurrency": 1},
+        {"queues": {"default": QueueOptions(limits=Limits(global_limit=5))}},
+    ],
+    ids=["short", "last attempt", "off", "too long", "one slot", "one thread", "shared limit"],
+)
+def test_run_parks(start, options):
+    job = start(waits, **options)
+    eventually(lambda: job.state == "awaiting")
+    job.signal()
+    assert (job.result(), job.runs) == ("go", 2)
+
+
+def test_sleep_beyond_the_limit_parks_at_once(start):
+    job = start(lambda ctx: ctx.sleep("long", 2 * LONG_S))
+    eventually(lambda: job.runs and job.state == "ready")
+
+
+def test_run_that_has_left_its_history_parks_and_is_reported(start):
+    def main(ctx):
+        if not spawned:
+            spawned.append(ctx.map_children("once", "echo", [{"value": 1}]))
+            ctx.snooze(0)
+        ctx.wait_signal("go")
+
+    spawned = []
+    job = start(main)
+    eventually(lambda: job.state == "awaiting" and job.store.find_signal([f"job:{job.id}"], DIVERGED))
+
+
+def test_code_outside_steps_runs_again_eventually(start, monkeypatch):
+    def main(ctx):
+        is_ready = bool(started)
+        started.append(None)
+        while not is_ready:
+            ctx.sleep("poll", 0.01)
+
+    started = []
+    monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", 0.005)
+    job = start(main)
+    assert (job.result(), job.runs) == (None, 2)
+
+
+@WAITS
+def test_cancellation_ends_the_wait(start, function):
+    job = start(function)
+    eventually(job.is_staying)
+    job.store.control(Cancel(), [job.id], now=job.now())
+    eventually(lambda: job.state == "cancelled")
+
+
+def test_job_that_is_cancelled_before_its_signal_does_not_continue(start):
+    continued = []
+    job = start(lambda ctx: continued.append(ctx.wait_signal("go")), **NO_POLLS)
+    eventually(job.is_staying)
+    job.store.control(Cancel(), [job.id], now=job.now())
+    job.signal()
+    job.worker.channel.send({"t": "poke"})
+    eventually(lambda: job.state == "cancelled")
+    assert not continued
+
+
+def pause_queue(job):
+    job.store.pause_queue("default", now=job.now())
+    job.worker.sync()
+
+
+def lose_storage(job):
+    job.store.check_waits = mock.Mock(side_effect=Unavailable("down"))
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        lambda job: job.worker.channel.send({"t": "drain"}),
+        lambda job: job.worker.channel.send({"t": "hold", "on": True}),
+        pause_queue,
+        lose_storage,
+    ],
+    ids=["shutdown", "paused process", "paused queue", "outage"],
+)
+@pytest.mark.parametrize("function", [waits, waits_in_tasks])
+def test_waiting_run_parks_without_using_an_attempt(start, function, event):
+    job = start(function)
+    eventually(job.is_staying)
+    event(job)
+    eventually(lambda: job.state == "awaiting")
+    vars(job.store).pop("check_waits", None)
+    assert job.store.get_job(job.id).attempt == 0
+
+
+@pytest.mark.parametrize("options", [{"queues": {"default": QueueOptions(limit=2)}}, {"concurrency": 2}])
+def test_run_gives_its_slot_to_other_jobs(start, options):
+    job, together = start(waits, **options), threading.Barrier(2, timeout=DEADLINE_S)
+    job.worker.bench.define(lambda: together.wait(), "pair")
+    eventually(job.is_staying)
+    pair = [job.worker.add(kind="pair", max_attempts=1) for _ in range(2)]
+    eventually(lambda: {job.worker.state(job_id) for job_id in pair} == {"succeeded"})
+    eventually(lambda: job.state == "awaiting")
+
+
+@pytest.mark.slow
+def test_waiting_does_not_count_toward_the_timeout(start):
+    job = start(waits, {"timeout": 1})
+    eventually(lambda: any(message["t"] == "extend" for message in job.worker.messages))
+    job.signal()
+    assert (job.result(), job.runs) == ("go", 1)
+
+
+def test_timeout_starts_again_after_a_wait(start):
+    def main(ctx):
+        began = time.monotonic()
+        time.sleep(0.2)
+        worked_s = time.monotonic() - began
+        ctx.sleep("pause", 0.02)
+        return get_attempt(ctx).run.waited_s > worked_s
+
+    assert start(main).result()
+
+
+def test_asyncio_timeout_around_a_wait_is_still_refused(start):
+    async def main(ctx):
+        async with asyncio.timeout(LONG_S):
+            await ctx.wait_signal("go")
+
+    job = start(main)
+    errors = eventually(lambda: job.store.get_job(job.id).errors)
+    assert "cannot fire while the job is suspended" in errors[0]["error"]
+
+
+def test_async_runs_wait_without_threads(start):
+    count = MAX_BLOCKING_THREADS + 1
+    job = start(waits_async, copies=count, queues={"default": QueueOptions(limit=2 * count)})
+    eventually(lambda: len(job.worker.process.stays._stays) == count)

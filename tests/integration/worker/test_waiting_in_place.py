@@ -1,0 +1,62 @@
+"""Waiting in place with real workers and Django's database connections."""
+
+from __future__ import annotations
+
+import pytest
+from django.contrib.auth.models import Group
+from django.db import connection
+
+from tests.app import long_jobs
+from tests.integration.workers import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+
+PATIENT = {"WAIT_IN_PLACE": 600, "constants": {"engine.durable.waits.in_place.TOTAL_S_PER_RECORD": 600}}
+
+
+def test_only_a_run_whose_queries_a_replay_would_skip_waits_in_place(start_worker):
+    Group.objects.create(name="waiting")
+    handles = {case: long_jobs.stays.enqueue(case) for case in long_jobs.CASES}
+    polling = long_jobs.polls.enqueue()
+    start_worker(**PATIENT)
+    stayed = {case for case, handle in handles.items() if handle.result(timeout=60)}
+    assert stayed == {"nothing", "query in a step", "enqueue, signal and message"}
+    eventually(lambda: "$sleep:poll" in [step.name for step in polling.steps()])
+    Group.objects.update(name="ready")
+    assert polling.result(timeout=60) == "ready"
+
+
+@pytest.mark.postgres
+def test_waiting_run_releases_its_connection(start_worker):
+    def try_lock():
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT pg_try_advisory_xact_lock(48)")
+            return cursor.fetchone()[0]
+
+    handle = long_jobs.holds_lock.enqueue()
+    start_worker(**PATIENT)
+    eventually(handle.published)
+    eventually(try_lock)
+    assert handle.refresh().state == "running"
+
+
+def test_conversation_survives_a_kill_and_a_shutdown_while_it_waits_in_place(start_worker):
+    handle, sent = long_jobs.chat.enqueue(), []
+
+    def talk_until_it_stays():
+        tokens = []
+        while len(tokens) < 3 or len(set(tokens[-3:])) > 1 or len(sent) < 15:
+            eventually(lambda: handle.refresh().state == "awaiting" or len(sent) > 3)
+            sent.append(len(sent))
+            tokens.append(handle.send(sent[-1]).reply(timeout=60))
+
+    worker = start_worker(**PATIENT)
+    talk_until_it_stays()
+    worker.kill_all()
+    worker = start_worker(**PATIENT, SHUTDOWN_GRACE=600)
+    talk_until_it_stays()
+    worker.terminate()
+    assert (worker.wait(), handle.refresh().state, len(handle.job.errors)) == (0, "awaiting", 1)
+    start_worker()
+    handle.send(None)
+    assert handle.result(timeout=60) == sent
