@@ -66,6 +66,7 @@ class Run:
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the claim loop has already read it.
         queried_in: The steps in which the job's code has used a database. The job's function is an empty name.
+        stayed_s: The total time for which the run has waited in place.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
@@ -98,6 +99,7 @@ class Run:
         "prefetched_steps",
         "queried_in",
         "resources",
+        "stayed_s",
         "timed_steps",
     )
 
@@ -124,6 +126,7 @@ class Run:
         self._sent = False
         self.has_ended = False
         self.queried_in: set[str] = set()
+        self.stayed_s = 0.0
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
         self.keeps_process = False

@@ -62,6 +62,7 @@ CASES = {
     "query in a step": lambda ctx: (read_name(), pause(ctx)),
     "enqueue, signal and message": sends,
     "query": lambda ctx: (Group.objects.exists(), pause(ctx)),
+    "steering": lambda ctx: (ctx.steering(), pause(ctx)),
     "query in the waiting step": lambda ctx: reads_and_pauses(),
     "transaction": in_transaction,
     "approval": lambda ctx: approvals.request("Go on?", timeout=0.2),

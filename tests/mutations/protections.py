@@ -146,4 +146,18 @@ PROTECTIONS: Final = (
         "if False:",
         "tests/integration/storage/test_pool.py::test_one_lost_connection_discards_the_others",
     ),
+    Protection(
+        "no waiting in place after a query outside steps",
+        "db/job_connections/binding.py",
+        "            note_query(run)\n",
+        "",
+        "tests/integration/worker/test_waiting_in_place.py::test_only_a_run_whose_queries_a_replay_would_skip_waits_in_place",
+    ),
+    Protection(
+        "slots reserved during overlapping claims",
+        "engine/worker/producer.py",
+        "self._slots.reserve(requested), ",
+        "",
+        "tests/behaviour/engine/test_backlog.py::test_slot_is_refilled_during_another_claim[journal]",
+    ),
 )

@@ -57,7 +57,6 @@ class Attempt:
         variables: The context variables of an async job's function, if ``caller`` depends on them.
         debits: The run's rate limit debits, once it has made any.
         parked_on: The waits for which the run was suspended.
-        stayed_s: The total time for which the run has waited in place.
         saved: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
         spawned_at: When a first run last began a spawn whose insert then added every child job.
         succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.
@@ -66,7 +65,7 @@ class Attempt:
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
         "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "saved", "spawned_at",
-        "started", "stayed_s", "succeeded", "variables",
+        "started", "succeeded", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -81,7 +80,6 @@ class Attempt:
         self.contexts: dict[type, Any] = {}
         self.debits: Debits | None = None
         self.parked_on: Sequence[Wait[object]] = ()
-        self.stayed_s = 0.0
         self.saved: tuple[int, object] | None = None
         self.spawned_at: datetime | None = None
         self.succeeded: dict[int, ChildOutcome] | None = None

@@ -15,6 +15,7 @@ from django_belay.contract.job import Lease
 from django_belay.engine.durable.context.sync_context import get_attempt
 from django_belay.engine.durable.waits import in_place
 from django_belay.engine.options import QueueOptions
+from django_belay.engine.rollups import Recorder
 from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
 from django_belay.exceptions import SignalTimeout, Unavailable
 from django_belay.records.messages import Inbox
@@ -243,6 +244,15 @@ def test_waiting_does_not_count_toward_the_timeout(start):
     eventually(lambda: any(message["t"] == "extend" for message in job.worker.messages))
     job.signal()
     assert (job.result(), job.runs) == ("go", 1)
+
+
+def test_waiting_does_not_count_as_run_time(start):
+    started = time.perf_counter()
+    with mock.patch.object(Recorder, "count_run") as count_run:
+        job = start(lambda ctx: ctx.sleep("pause", 0.5))
+        job.result()
+    assert job.runs == 1
+    assert count_run.call_args.args[2] < time.perf_counter() - started - 0.1
 
 
 def test_timeout_starts_again_after_a_wait(start):

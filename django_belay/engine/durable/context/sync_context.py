@@ -147,7 +147,8 @@ class JobContext(DeprecatedMethods):
 
         If the signal has not been sent yet, the job parks: it stops and frees its thread, slot and
         connection. When the signal arrives, the job runs again from the start and this call returns. The
-        deadline and the outcome are recorded, so later runs get the same result.
+        deadline and the outcome are recorded, so later runs get the same result. A job with a long
+        history first waits in place for up to ``WAIT_IN_PLACE`` seconds.
 
         A signal remains until it is cleared or replaced, so a second wait for the same name returns it again.
         A second wait after a timeout has its own deadline.

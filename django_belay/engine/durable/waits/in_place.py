@@ -85,7 +85,7 @@ def _get_allowance(attempt: Attempt, waits: Sequence[Wait[object]]) -> float:
         or history.find_unreached()  # Parking reports that the run has left its history.
         or (calls.effects and calls.effects.is_unsettled)
     )
-    left_s = min(services.options.wait_in_place_s, history.loaded * TOTAL_S_PER_RECORD - attempt.stayed_s)
+    left_s = min(services.options.wait_in_place_s, history.loaded * TOTAL_S_PER_RECORD - run.stayed_s)
     return 0 if must_park else max(left_s, 0)
 
 
@@ -101,5 +101,5 @@ def _stay(attempt: Attempt, waits: Sequence[Wait[object]], seconds: float) -> It
             yield result
     finally:
         result.cancel()
-        attempt.stayed_s += monotonic() - started
+        run.stayed_s += monotonic() - started
         run.restart_timeout()
