@@ -232,7 +232,7 @@ class _Request:
 class _AnswerWait(SignalWait):
     """A wait that also ends if the request has an answer whose signal was lost."""
 
-    must_park = True
+    must_park = True  # pending() lists the requests of parked jobs.
 
     @staticmethod
     def _get_recipient(attempt: Attempt) -> Job:

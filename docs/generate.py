@@ -68,7 +68,7 @@ PLACES = {
     Place.KEY: ("Unique keys", "Values of a job's `unique_key`."),
     Place.RATE: ("Rate limits", "Buckets in `belay_rate`, and flags in `belay_x_queues`."),
     Place.VALUE: ("Marked values", "Keys that give a stored JSON object a special meaning."),
-    Place.QUEUE: ("Notifications", "Queue names that appear only in notifications, and are not stored."),
+    Place.QUEUE: ("Notifications", "Queue names that appear only in notifications."),
 }
 NOTES = {
     Trait.HIDDEN: "Hidden from lists.",

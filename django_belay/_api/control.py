@@ -9,7 +9,7 @@ from typing import TypeVar, cast
 from django.utils.functional import SimpleLazyObject
 
 from django_belay import conf
-from django_belay._api import legacy
+from django_belay._api import legacy, parking
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
 from django_belay.contract import payloads
@@ -95,7 +95,7 @@ def follow_up(action: Action, results: list[Controlled]) -> list[Controlled]:
             after_commit(lambda: send_cancellations(ids), description="sending job_finished")
         except BelayError:
             logger.exception("Could not send job_finished for cancelled jobs (%d affected).", len(ids))
-    return results
+    return parking.complete(action, results)
 
 
 def signal(

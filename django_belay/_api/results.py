@@ -206,7 +206,7 @@ def check_seconds(name: str, value: float | None, *, minimum: float = 0.0) -> fl
 
 
 def _get_delays(timeout: float | None, is_notified: bool) -> Iterator[float]:
-    """Without notifications, poll more often, so that an answer is seen at most a quarter late."""
+    """Without notifications, poll more often, which adds at most 25% to the wait."""
     first_s, growth = (FIRST_POLL_S, 2.0) if is_notified else (FIRST_POLL_S / 5, 1.25)
     return poll_delays(timeout, first_s=first_s, last_s=LAST_POLL_S, growth=growth)
 

@@ -65,8 +65,10 @@ class Run:
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the claim loop has already read it.
-        queried_in: The steps in which the job's code has used a database. The job's function is an empty name.
-        stayed_s: The total time for which the run has waited in place.
+        parks_until: The steps that must finish before the run can wait in place. An empty name, which stands for
+            code outside steps, never does.
+        in_place_s: The total time for which the run has waited in place.
+        has_marker: Whether clients can see that the run waits in place, and so can ask it to park.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
@@ -88,6 +90,8 @@ class Run:
         "claimed_at",
         "definition",
         "has_ended",
+        "has_marker",
+        "in_place_s",
         "is_abandoned",
         "is_first",
         "job",
@@ -95,11 +99,10 @@ class Run:
         "lease",
         "on_paused",
         "on_stuck",
+        "parks_until",
         "pending",
         "prefetched_steps",
-        "queried_in",
         "resources",
-        "stayed_s",
         "timed_steps",
     )
 
@@ -125,8 +128,9 @@ class Run:
         self.pending: Interruption | None = None
         self._sent = False
         self.has_ended = False
-        self.queried_in: set[str] = set()
-        self.stayed_s = 0.0
+        self.parks_until: set[str] = set()
+        self.in_place_s = 0.0
+        self.has_marker = False
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
         self.keeps_process = False
@@ -223,7 +227,8 @@ class Run:
 
     def restart_timeout(self) -> None:
         """Give the job its whole timeout again, as a new run would."""
-        self._waited = (time.monotonic() - self._started, None)
+        now = time.monotonic()
+        self._waited = (now - self._started, self._waited[1] and now)
 
     def user_code(self) -> AbstractContextManager[None]:
         """Return a context manager that allows interrupts again inside engine code."""

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from django_belay.contract.outcome import Awaiting
 from django_belay.engine.clock import Clock
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.rollups import Recorder
-from django_belay.engine.run import Run
 from django_belay.engine.telemetry import Hooks
 from django_belay.exceptions import Shutdown
 from django_belay.registry import Registry
 from django_belay.storage.base import Storage
+
+if TYPE_CHECKING:
+    from django_belay.engine.worker.in_place_waits import InPlaceWaits
 
 
 class WriteGate:
@@ -60,17 +60,6 @@ class CrashTest(Protocol):
         """Compare the state of the job's code with its state at the same call in earlier runs."""
 
 
-class Stay(Protocol):
-    def __call__(
-        self, run: Run, signal: Awaiting | None, limit_s: float, due_s: float | None, records: int
-    ) -> Future[bool]:
-        """Let a run that replayed ``records`` wait in place for a signal, or until ``due_s`` have passed.
-
-        The result is true if the wait may have ended. It is false if the run must park, at the latest after
-        ``limit_s``. The caller may cancel it.
-        """
-
-
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Services:
     """The storage backend, clock, registry, options, hooks, write gate, recorder and queues of one process.
@@ -80,7 +69,7 @@ class Services:
             depends on timing, so the testing tools leave it off.
         shares_connection: Whether the storage uses the jobs' own connection, as in ``drain()``.
         crash_test: Set by ``drain(interrupt=True)``.
-        stay: Set in a worker process, where runs can wait in place.
+        in_place_waits: Set in a worker process. Without it, every run parks.
         wake_claims: Tells the process's claim loop that a job has become ready.
     """
 
@@ -94,7 +83,7 @@ class Services:
     reuses_status: bool = False
     shares_connection: bool = False
     crash_test: CrashTest | None = None
-    stay: Stay | None = None
+    in_place_waits: InPlaceWaits | None = None
     wake_claims: Callable[[], None] = lambda: None
     queues: QueueTable = field(default=None)  # type: ignore[assignment]  # Defaults to the options' queues.
 

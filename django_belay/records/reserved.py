@@ -24,6 +24,7 @@ class Lifetime(Enum):
     LIMIT = "It counts toward a rate limit"
     QUEUE = "Its queue has the option"
     ALWAYS = "The database exists"
+    NEVER = "It is not stored"
 
 
 class Trait(Enum):
@@ -111,6 +112,8 @@ WAIT_LIST = _signal("$waits", "The signals that a job parked on `$any` waits for
 #: It has the new ``ready_at``, and the ``next_seq`` of the steps, which tells current waits from later ones.
 FORCED_TIMEOUT = _signal("$timeout", "An operator rescheduled the job while it was waiting.", _HIDDEN)
 CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job.")
+IN_PLACE = _signal("$in_place", "The lease holder of the latest run that waited in place.", _HIDDEN)
+PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to park.", _HIDDEN)
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
 DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
 MESSAGE_SIGNAL = _signal("$message", "Wakes a recipient, in `$inbox:<address>`.", _HIDDEN, kept=Lifetime.TTL)
@@ -175,7 +178,9 @@ _value("celery", "An event that records the progress of a Celery task's attempt.
 UNREADABLE_MARKER = _value("$unreadable", "A value that the journal's index could not copy.")
 
 # The queues that are only named in notifications.
-SIGNAL_POKE = _declare(Place.QUEUE, "$signal", "A signal was sent that a running job may be waiting for.")
+SIGNAL_POKE = _declare(
+    Place.QUEUE, "$signal", "A signal was sent that a running job may be waiting for.", kept=Lifetime.NEVER
+)
 
 HIDDEN_STEPS: Final = select(Place.STEP, Trait.HIDDEN)
 HIDDEN_SIGNALS: Final = select(Place.SIGNAL, Trait.HIDDEN)

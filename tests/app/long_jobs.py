@@ -11,6 +11,7 @@ from django_belay import approvals, client, job, step
 from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.context.sync_context import get_context
 from django_belay.engine.durable.waits.in_place import MIN_RECORDS
+from django_belay.exceptions import SignalTimeout
 
 
 @step
@@ -62,6 +63,7 @@ CASES = {
     "query in a step": lambda ctx: (read_name(), pause(ctx)),
     "enqueue, signal and message": sends,
     "query": lambda ctx: (Group.objects.exists(), pause(ctx)),
+    "client": lambda ctx: (client.get(ctx.id).state, pause(ctx)),
     "steering": lambda ctx: (ctx.steering(), pause(ctx)),
     "query in the waiting step": lambda ctx: reads_and_pauses(),
     "transaction": in_transaction,
@@ -83,6 +85,7 @@ def stays(ctx, case: str) -> bool:
 def polls(ctx) -> str:
     group = Group.objects.get()
     resume(ctx)
+    work(0)
     while group.name != "ready":
         ctx.sleep("poll", 0.05)
     return group.name
@@ -104,3 +107,12 @@ async def chat(ctx) -> list[int]:
         seen.append(await ctx.step(f"turn {len(seen)}", int, message.payload))
         await ctx.reply(message, token)
     return seen
+
+
+@job(queue="work")
+def waits(ctx) -> str:
+    resume(ctx)
+    try:
+        return ctx.wait_signal("go", timeout=3600)
+    except SignalTimeout:
+        return "timed out"

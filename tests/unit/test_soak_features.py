@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -45,13 +46,34 @@ def add_feature_jobs(snapshot: Snapshot) -> Snapshot:
         add("Soak.Half", parent_id=dispatcher)
         add("Soak.Notice", [dispatcher, number])
     add("Soak.Atomic", None, "write 0", "write 1", "write 2")
+    numbers = range(features.LONG_ROUNDS)
+    rounds = [
+        f"round {number} 100 run-{min(number, 6)} {'stayed' if number > 6 else 'new'}" for number in numbers
+    ]
+    loop = add("Soak.Loop", [f"{number / 2:.1f}" for number in numbers[::3]], *rounds)
+    for _ in numbers[::3]:
+        add("Soak.LoopChild", parent_id=loop)  # A kind of its own lets a test select it.
+    texts = [f"question {number}" for number in range(10)]  # The sender skips the last two.
+    sent = [*texts[: len(numbers) - 1], "bye"]
+    add("Soak.Conversation", sent, *rounds, unique_key="long")
+    asker = add("Soak.Asker", dict(zip(sent, numbers, strict=True)))
+    snapshot.ledger.append(LedgerEntry(asker, "Soak.Asker", {"room": "long", "texts": texts}))
     return snapshot
 
 
-def add_effect(kind: str, name: str, *, index: int = 0) -> Callable[[Snapshot], object]:
+def add_effect(kind: str, name: str, *, index: int = 0, attempt: int = 1) -> Callable[[Snapshot], object]:
     def apply(snapshot: Snapshot) -> None:
         job = [job for job in snapshot.jobs.values() if job.kind == kind][index]
-        snapshot.effects.append(Effect(job.id, name, 1))
+        snapshot.effects.append(Effect(job.id, name, attempt))
+
+    return apply
+
+
+def rename_rounds(rename: Callable[[str], str]) -> Callable[[Snapshot], object]:
+    def apply(snapshot: Snapshot) -> None:
+        for index, effect in enumerate(snapshot.effects):
+            if snapshot.jobs[effect.job_id].kind in features.LONG_KINDS:
+                snapshot.effects[index] = replace(effect, step=rename(effect.step))
 
     return apply
 
@@ -87,12 +109,33 @@ def test_valid_data_passes_the_checks_of_both_workloads() -> None:
         ("publish", add_effect("Soak.Dispatcher", "saw 2 3 2")),
         ("atomic-step", add_effect("Soak.Atomic", "write 2")),
         ("atomic-step", remove_effects("Soak.Atomic")),
+        ("long-loop", duplicate("Soak.LoopChild")),
+        ("long-loop", remove("Soak.LoopChild")),
+        ("long-loop", change("Soak.Loop", result=b'["0.0"]')),
+        ("long-conversation", change("Soak.Conversation", result=b'["question 1", "question 0"]')),
+        ("long-conversation", change("Soak.Asker", result=b'{"question 0": 0, "bye": 1}')),
+        ("long-steps", add_effect("Soak.Loop", "round 8 100 run-6 new")),
+        ("long-steps", add_effect("Soak.Loop", "round 8 100 run-7 new")),
+        ("long-steps", add_effect("Soak.Conversation", "round 5 200 run-7 new", attempt=2)),
+        ("long-steps", rename_rounds(lambda name: name.replace("round 2", "round 1"))),
+        ("wait-in-place", rename_rounds(lambda name: name.replace("stayed", "new"))),
     ],
 )
 def test_check_detects_violation(check: str, corrupt: Callable[[Snapshot], object]) -> None:
     snapshot = add_feature_jobs(valid_snapshot())
     corrupt(snapshot)
     assert find_failures(snapshot) == {check}
+
+
+@pytest.mark.parametrize(
+    ("number", "pid", "attempt"),
+    [(8, 100, 2), (8, 200, 1), (6, 200, 1)],
+    ids=["later attempt", "released", "recorded late"],
+)
+def test_interrupted_step_may_be_repeated(number: int, pid: int, attempt: int) -> None:
+    snapshot = add_feature_jobs(valid_snapshot())
+    add_effect("Soak.Loop", f"round {number} {pid} run-7 new", attempt=attempt)(snapshot)
+    assert find_failures(snapshot) == set()
 
 
 def test_checks_fail_without_feature_jobs() -> None:

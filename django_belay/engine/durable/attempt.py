@@ -22,7 +22,7 @@ from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
 from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
 from django_belay.engine.durable.concurrency.coordinator import Coordinator
-from django_belay.engine.durable.concurrency.tasks import find_frame, track_tasks
+from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller, track_tasks
 from django_belay.engine.durable.history.steps import Steps, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import encode_exception
 from django_belay.engine.durable.waits import in_place
@@ -255,6 +255,8 @@ class Attempt:
                 yield
         except BaseException as error:
             note_step(error, frame.parents)
+            if frame.header is None and isinstance(error, Exception):  # A new run calls this step again.
+                self.run.parks_until.add(frame.path)
             self.steps.untrack_name(frame.path)
             if isinstance(error, Exception) and self.steps.defers_cancel and frame.header is None:
                 self._keep_error(frame, error)
@@ -396,7 +398,8 @@ class Attempt:
             return coordinator.wait_in_thread(lambda: waits)
         while (first := self._try_to_end(waits)) is None:
             with self.run.engine():
-                if find_frame(self.calls.frame).is_task or not in_place.wait(self, waits):
+                frame = find_frame(self.calls.frame)
+                if frame.is_task or not is_caller(frame) or not in_place.wait(self, waits):
                     self._suspend(waits)
         return first
 

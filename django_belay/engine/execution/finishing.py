@@ -93,7 +93,7 @@ class Finisher:
         if run.is_abandoned:
             call_hook(self._hooks.after_job)
             return []
-        duration_s = time.perf_counter() - started - run.stayed_s
+        duration_s = time.perf_counter() - started - run.in_place_s
         for result in results:
             # An event loop reports a timeout, a shutdown or a lost lease as a cancellation.
             if isinstance(result.error, CancelledError) and run.pending is not None:
@@ -133,7 +133,7 @@ class Finisher:
             acks = [Ack(lease=run.lease, outcome=_success(result.value))]
         except BaseException:  # finish() encodes the value again and reports the error.
             return []
-        self._services.rollups.count_run(run, acks[0].outcome, time.perf_counter() - started - run.stayed_s)
+        self._services.rollups.count_run(run, acks[0].outcome, time.perf_counter() - started - run.in_place_s)
         self.submit(acks, False)
         return acks
 

@@ -25,8 +25,8 @@ from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, St
 
 MAX_GROUP_SIZE = 200
 IDLE_WAIT_S = 0.5
-#: Under load, wait this long for more acks, because each group costs a commit. During a backlog, simple acks
-#: have been deferred instead. An ack that may release other jobs waits only then, because other jobs run meanwhile.
+#: Under load, wait this long for more acks, because each group costs a commit. Without a backlog, only simple acks
+#: wait. With one, those are already grouped, and only the others wait, because the worker has jobs to run meanwhile.
 GATHER_S = 0.002
 #: The longest that an ack is deferred during a backlog.
 DEFER_S = 0.01

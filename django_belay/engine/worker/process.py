@@ -25,11 +25,11 @@ from django_belay.engine.telemetry import format_count, lease_log, worker_log
 from django_belay.engine.worker import refills
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
+from django_belay.engine.worker.in_place_waits import InPlaceWaits
 from django_belay.engine.worker.isolated_executor import IsolatedExecutor, Spawn
 from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.producer import Producer
 from django_belay.engine.worker.slots import Slots
-from django_belay.engine.worker.stays import Stays
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import LeaseLost, Shutdown, StorageError, Unavailable
 from django_belay.records.reserved import SIGNAL_POKE
@@ -62,8 +62,10 @@ class WorkerProcess:
         once: bool = False,
         spawn_isolated: Spawn | None = None,
     ) -> None:
-        self.slots, self.stays = Slots(), Stays(services)
-        services = self._services = replace(services, stay=self.stays.add, wake_claims=self.slots.poke)
+        self.slots, self.in_place_waits = Slots(), InPlaceWaits(services)
+        services = self._services = replace(
+            services, in_place_waits=self.in_place_waits, wake_claims=self.slots.poke
+        )
         self._options = services.options
         self._channel = channel
         self._stop = threading.Event()
@@ -102,19 +104,19 @@ class WorkerProcess:
             acks=self.acks,
             leases=self.leases,
             slots=self.slots,
-            stays=self.stays,
             watchdog=self.watchdog,
             incarnation=incarnation,
         )
         self.producer.report_alive = self._send_status
+        self.in_place_waits.has_room = self.producer.has_room
         self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)
         self._claim_loops = [self._claim_loop] + [
-            Loop("refill", self.producer.refill_once, wake=self.producer.refills.wake)
+            Loop("refill", self.producer.refill_once, wake=self.producer.refills.close)
             for _ in range(0 if once else refills.THREADS)
         ]
         self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
         self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)
-        self._stay_loop = Loop("stay", self.stays.run_once, wake=self.stays.close)
+        self._wait_loop = Loop("wait", self.in_place_waits.run_once, wake=self.in_place_waits.close)
         self._receive_loop = Loop("link", self._receive)
         self._rollup_loop = Loop("history", services.rollups.flush, interval_s=rollups.FLUSH_S)
         self._renew_loop = Loop(
@@ -125,7 +127,7 @@ class WorkerProcess:
         )
 
     def _poke(self) -> None:
-        self.stays.poke()
+        self.in_place_waits.poke()
         self.slots.poke()
 
     def _acks_done(self, leases: Sequence[Lease]) -> None:
@@ -137,7 +139,7 @@ class WorkerProcess:
         for loop in (
             self._ack_loop,
             self._timeout_loop,
-            self._stay_loop,
+            self._wait_loop,
             self._receive_loop,
             self._rollup_loop,
         ):
@@ -159,9 +161,9 @@ class WorkerProcess:
         """Stop claiming and shut down, giving running jobs ``grace_s`` to finish (unlimited if ``None``)."""
         if grace_s is not None:
             self._deadline = min(self._deadline, time.monotonic() + grace_s)
-        for loop in (*self._claim_loops, self._stay_loop):
+        self._stop.set()  # First, so that _check_loops() does not report the loops.
+        for loop in (*self._claim_loops, self._wait_loop):
             loop.stop()
-        self._stop.set()
 
     def leave(self, grace_s: float | None) -> None:
         """Notify the supervisor and shut down, for example after this process receives a signal."""
@@ -234,7 +236,7 @@ class WorkerProcess:
 
     def _check_loops(self) -> None:
         self._check_event_loop()
-        for loop in (self._claim_loop, self._ack_loop, self._timeout_loop):
+        for loop in (*self._claim_loops, self._ack_loop, self._timeout_loop, self._wait_loop):
             if not loop.is_alive and not self._stop.is_set():
                 # Loops catch their own errors, so the process cannot recover from one that has died.
                 worker_log.critical(
@@ -265,7 +267,7 @@ class WorkerProcess:
         match message:
             case {"t": "poke", "q": queues}:
                 if SIGNAL_POKE in queues:
-                    self.stays.poke()
+                    self.in_place_waits.poke()
                 if any(queue in self._services.queues.served for queue in queues):
                     self.slots.poke()
             case {"t": "poke"}:
@@ -277,7 +279,7 @@ class WorkerProcess:
                 self._apply_queues(rows_from_json(rows), from_supervisor=True)
             case {"t": "hold", "on": is_on}:
                 self.producer.set_paused(is_on)
-                self.stays.set_paused(is_on)
+                self.in_place_waits.set_paused(is_on)
             case {"t": "drain"}:
                 self.stop(None)
             case {"t": "stop", "grace": grace_s}:

@@ -7,7 +7,7 @@ import math
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -34,7 +34,6 @@ from django_belay.engine.worker.slots import (
     rotate_queues,
     share_slots,
 )
-from django_belay.engine.worker.stays import Stays
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import (
@@ -99,7 +98,6 @@ class Producer:
         acks: AckWriter,
         leases: LeaseTracker,
         slots: Slots,
-        stays: Stays,
         watchdog: Watchdog,
         incarnation: str,
     ) -> None:
@@ -109,7 +107,6 @@ class Producer:
         self._acks = acks
         self._leases = leases
         self._slots = slots
-        self._stays, stays.has_room = stays, self._has_room
         self._watchdog = watchdog
         self._incarnation = incarnation
         self._queues: Mapping[str, QueueOptions] = {}  # A snapshot for the current round.
@@ -188,15 +185,19 @@ class Producer:
         """Wait for a free slot that ``run_once()`` is not waiting for, and run a claim round for it."""
         if not self.refills.wait():
             return
+        needs_round = True  # The claim loop may be asleep, and does not see the slots that this leaves free.
         with self._lock:
             try:
-                if self.refills.is_on and self._apply_releases():
-                    self._claim_round(self._free_slots())
+                if self.refills.is_on and not self._apply_releases():
+                    needs_round = False
+                elif self.refills.is_on:
+                    counts, requested = self._claim_round(free := self._free_slots())
+                    needs_round = not self.refills.is_on or counts.total() < free <= sum(requested.values())
             except Unavailable as error:
                 self._begin_outage(error)
             finally:
-                if not self.refills.is_on:
-                    self._slots.poke()  # The claim loop has not seen this round's free slots.
+                if needs_round:
+                    self._slots.poke()
 
     @contextmanager
     def _unlocked(self) -> Iterator[None]:
@@ -241,7 +242,7 @@ class Producer:
         self._skipped_have_jobs = False
         if not requested:
             self._ahead = {}
-            self._stays.give_way()
+            self._make_room()
             return Counter(), {}
         started, now = time.monotonic(), self._services.clock.now()
         round_ = ClaimRound(
@@ -267,7 +268,7 @@ class Producer:
         finally:
             self._start_waiting()
         self._record_round(plan, counts, claimable=[*result.claimable, *due, *([first] if first else ())])
-        self._stays.give_way()
+        self._make_room()
         is_backlog = not self._skipped_have_jobs and all(counts[name] == requested[name] for name in counts)
         is_backlog = is_backlog and bool(counts) and counts.keys().isdisjoint(limited)
         can_claim_ahead = is_backlog and self._are_short(result.jobs)
@@ -275,6 +276,10 @@ class Producer:
         can_overlap = is_backlog and not can_claim_ahead and queues.keys().isdisjoint(self._chunk_sizes)
         self.refills.record_round(time.monotonic() - started, is_backlog=can_overlap)
         return counts, requested
+
+    def _make_room(self) -> None:
+        if self._services.in_place_waits:
+            self._services.in_place_waits.park_if_full()
 
     def _are_short(self, jobs: Sequence[Job]) -> bool:
         isolation = self._executor.isolation
@@ -288,10 +293,10 @@ class Producer:
         full_queues: set[str] = set()
         for run in runs:
             self._apply_releases()
-            while not self._has_room(run.job.queue) and (wait_s := deadline - time.monotonic()) > 0:
+            while not self.has_room(run.job.queue) and (wait_s := deadline - time.monotonic()) > 0:
                 self._slots.wait(wait_s, completions=1)
                 self._apply_releases()
-            if self._has_room(run.job.queue) and run.job.queue not in full_queues:
+            if self.has_room(run.job.queue) and run.job.queue not in full_queues:
                 self._start(run)
                 self.start_due()
             else:  # It keeps its place in the queue, so the runs behind it are released too.
@@ -316,7 +321,7 @@ class Producer:
         acks = [] if limited is None else self._acks.take_deferred()
         self._awaits_acks |= limited is not None and self._acks.pending > len(acks)
         results: Sequence[AckResult | None] = ()
-        # Another round would release the jobs of this one if it were unconfirmed.
+        # A round is unconfirmed while it retries after contention, and another round would release its jobs.
         may_overlap = self.refills.is_on and limited is None and not self._unconfirmed
         try:
             with self._overlapping(requested) if may_overlap else nullcontext():
@@ -339,7 +344,7 @@ class Producer:
             self._record_limited(limited, has_jobs=limited in counts)
         is_full = any(counts[demand.queue] == demand.take for demand in demands)
         self._acks.set_deferring(limited in counts or is_full)
-        self._start_claimed(claimed.jobs, now)
+        self._start_claimed(claimed.jobs, now, ahead=() if may_overlap else self._ahead)
         return claimed
 
     def _build_limited_demand(self, queue: str, take: int) -> LimitedDemand:
@@ -442,7 +447,7 @@ class Producer:
             self._empty_rounds[queue] = 0 if queue in claimable else self._empty_rounds.get(queue, 0) + 1
         self._skipped_have_jobs = any(queue in claimable for queue in plan.skipped)
 
-    def _start_claimed(self, jobs: list[Job], now: datetime) -> None:
+    def _start_claimed(self, jobs: list[Job], now: datetime, *, ahead: Container[str]) -> None:
         """Publish the leases of claimed jobs and start them. An invalid row fails only its own job."""
         if not jobs:
             return
@@ -454,7 +459,7 @@ class Producer:
         for item in prepared:
             if not isinstance(item, Run):
                 self._acks.put(item)
-            elif item.job.queue in self._ahead:
+            elif item.job.queue in ahead:
                 self._waiting.append(item)
             elif _needs_history(item):
                 resumed.append(item)
@@ -494,9 +499,10 @@ class Producer:
 
         Claims from a chunk queue exceed the free slots, and may include jobs of other kinds moved there.
         """
-        return queue not in self._chunk_sizes or self._has_room(queue)
+        return queue not in self._chunk_sizes or self.has_room(queue)
 
-    def _has_room(self, queue: str) -> bool:
+    def has_room(self, queue: str) -> bool:
+        """Return whether another job could start in a queue. Any thread may ask."""
         has_room = self._slots.running.get(queue, 0) < self._limits.get(queue, 1)
         return has_room and self._slots.total < self._services.options.concurrency
 

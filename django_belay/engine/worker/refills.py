@@ -32,7 +32,7 @@ class Refills:
 
     @property
     def is_on(self) -> bool:
-        return self._slots.on_unawaited is not None
+        return self._slots.on_release is not None
 
     def record_round(self, round_s: float, *, is_backlog: bool) -> None:
         """Turn refills on or off after a claim round."""
@@ -43,16 +43,18 @@ class Refills:
             self._are_slots_scarce = has_cpu and job_s > MIN_CLAIMS_PER_JOB * median(self._rounds_s)
             self._start_sample()
         is_on = is_backlog and self._are_slots_scarce
-        self._slots.on_unawaited = partial(self._requests.put, True) if is_on else None
+        self._slots.on_release = partial(self._requests.put, True) if is_on else None
 
     def turn_off(self) -> None:
-        self._slots.on_unawaited = None
+        self._slots.on_release = None
 
     def wait(self) -> bool:
-        """Block until a slot needs a refill, or return false after ``wake()``."""
-        return self._requests.get()
+        """Block until a slot needs a refill, or return false after ``close()``."""
+        if not (is_needed := self._requests.get()):
+            self.close()  # Wake the next thread too.
+        return is_needed
 
-    def wake(self) -> None:
+    def close(self) -> None:
         self._requests.put(False)
 
     def _start_sample(self) -> None:

@@ -23,7 +23,7 @@ class Slots:
     jobs do not contend for a lock.
 
     Attributes:
-        on_unawaited: If set, it is called for each release that does not wake the claim loop.
+        on_release: If set, it is called for each release that does not wake the claim loop.
     """
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Slots:
         self._wake = threading.Event()
         self._wake_after = 0
         self._timers: list[float] = []  # A heap of monotonic times.
-        self.on_unawaited: Callable[[], None] | None = None
+        self.on_release: Callable[[], None] | None = None
 
     def take(self, queue: str, count: int = 1) -> None:
         self.running[queue] = self.running.get(queue, 0) + count
@@ -56,7 +56,7 @@ class Slots:
         self._released.append(queue)
         if 0 < self._wake_after <= len(self._released):
             self._wake.set()
-        elif callback := self.on_unawaited:
+        elif callback := self.on_release:
             callback()
 
     def apply_releases(self) -> set[str]:
@@ -98,7 +98,7 @@ class Slots:
 
 
 class AdaptiveLimits:
-    """The current concurrency of each queue in this process. Only the claim loop may use it.
+    """The current concurrency of each queue in this process. Only the producer may use it.
 
     A queue whose limit has a minimum and a maximum starts at the minimum (§3). Its concurrency doubles when a
     claim fills all of its free slots, and halves when a claim finds it empty.

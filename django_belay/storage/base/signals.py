@@ -19,8 +19,10 @@ class SignalStorage(Protocol):
         """Return the named signal from the first of ``scopes`` that contains it."""
 
     @read()
-    def check_waits(self, waits: Mapping[int, Awaiting | None]) -> tuple[Mapping[int, RunStatus], list[int]]:
-        """Return the statuses of running jobs by ID, and the IDs of those whose awaited signal exists."""
+    def check_waits(
+        self, job_ids: Sequence[int], waits: Sequence[Awaiting | None]
+    ) -> tuple[Mapping[int, RunStatus], list[int]]:
+        """Return the statuses of jobs by ID, and the indices of the waits whose signal exists."""
 
     @read()
     def list_signals(self, scope: str) -> list[Signal]: ...

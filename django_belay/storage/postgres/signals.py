@@ -47,13 +47,15 @@ class SignalMixin(PinMixin):
             return self._signal_reader.submit(query)
         return _find_signal(self.session, query)
 
-    def check_waits(self, waits: Mapping[int, Awaiting | None]) -> tuple[Mapping[int, RunStatus], list[int]]:
+    def check_waits(
+        self, job_ids: Sequence[int], waits: Sequence[Awaiting | None]
+    ) -> tuple[Mapping[int, RunStatus], list[int]]:
         def operation(transaction: Transaction) -> tuple[Reply, Reply]:
-            present = find_present_signals(transaction, {pk: wait for pk, wait in waits.items() if wait})
-            return transaction.send("get_run_statuses", {"job_ids": list(waits)}), present
+            present = find_present_signals(transaction, {n: wait for n, wait in enumerate(waits) if wait})
+            return transaction.send("get_run_statuses", {"job_ids": list(job_ids)}), present
 
         statuses, present = atomically(self.session, operation)
-        return {row[0]: RunStatus(*row[1:]) for row in statuses()}, [job_id for (job_id,) in present()]
+        return {row[0]: RunStatus(*row[1:]) for row in statuses()}, [index for (index,) in present()]
 
     def list_signals(self, scope: str) -> list[Signal]:
         return [from_row(Signal, row) for row in self.session.run("list_signals", {"scope": scope})]

@@ -29,7 +29,7 @@ def store_waits(
 
 
 def find_present_signals(transaction: Transaction, parks: Mapping[int, Awaiting]) -> Reply:
-    """Queue a read of the IDs of the jobs whose awaited signal exists."""
+    """Queue a read of the keys, such as job IDs, of the waits whose signal exists."""
     lookups = [(job_id, *signal) for job_id, park in parks.items() for signal in park.list_signals()]
     if not lookups:
         return list

@@ -5,6 +5,8 @@ import math
 import random
 import threading
 import time
+from concurrent import futures
+from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
 from unittest import mock
 
@@ -13,7 +15,9 @@ import pytest
 from django_belay.contract.admission import Limits
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.worker import acks, refills
+from django_belay.engine.worker.slots import Slots
 from django_belay.exceptions import StorageError, Unavailable
+from django_belay.storage.base import JobFilter
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
 ONE_SLOT = {"default": QueueOptions(limit=1)}
@@ -33,9 +37,12 @@ def drain(worker, count):
 
 
 def test_acks_of_a_backlog_form_one_group(make_child, store, long_deferral):
-    with mock.patch.object(store, "ack_group", wraps=store.ack_group) as ack_group:
-        drain(make_child(lambda: 1, queues=ONE_SLOT), 30)
-    assert ack_group.call_count <= 3  # The writer may wake while the group is being queued.
+    def count_finished():
+        finished.append(sum(job.state == "succeeded" for job in store.list_jobs(JobFilter(), limit=9)))
+
+    finished = []
+    drain(make_child(count_finished, queues=ONE_SLOT), 5)
+    assert finished == [0] * 5
 
 
 def test_acks_are_written_with_the_next_limited_claim(make_child, store, long_deferral):
@@ -124,10 +131,12 @@ def test_overlapping_claims_keep_the_limit_and_survive_lost_responses(
 ):
     ack_and_claim, rng, active, peaks, ran = store.ack_and_claim, random.Random(1), set(), [], []
 
+    calls = itertools.count(1)
+
     def unreliable(*args, **kwargs):
         result = ack_and_claim(*args, **kwargs)
         time.sleep(rng.random() / 200)
-        if rng.random() < 0.05:
+        if next(calls) % 15 == 0:
             raise Unavailable("The response was lost.")
         return result
 
@@ -142,3 +151,14 @@ def test_overlapping_claims_keep_the_limit_and_survive_lost_responses(
     ids = drain(make_child(work, queues={"default": QueueOptions(limit=4)}), 80)
     assert sorted(ran) == ids
     assert max(peaks) <= 4
+    assert next(calls) > 15
+
+
+def test_one_close_wakes_every_refill_thread():
+    waiting = refills.Refills(Slots())
+    waiting.close()
+    with ThreadPoolExecutor(2) as pool:
+        calls = [pool.submit(waiting.wait) for _ in range(2)]
+        _, blocked = futures.wait(calls, DEADLINE_S)
+        waiting.close()
+    assert not blocked

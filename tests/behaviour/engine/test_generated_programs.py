@@ -13,6 +13,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
@@ -307,7 +308,10 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
         with ThreadPoolExecutor(1) as pool:  # The caller may be an event loop.
             return pool.submit(lambda: interpreter.rng.random() < 0.8 and let_time_pass())
 
-    changes = {"reuses_status": bool(crash_at % 2), "stay": stay if crash_at % 3 == 0 else None}
+    changes = {
+        "reuses_status": bool(crash_at % 2),
+        "in_place_waits": None if crash_at % 3 else Mock(add=stay),
+    }
     bench.runner = Runner(replace(bench.services, **changes))
 
     async def plain_job(ctx):

@@ -4,10 +4,14 @@ import asyncio
 import itertools
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
 from unittest import mock
 
 import pytest
 
+from django_belay import step
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel
 from django_belay.contract.admission import Limits
@@ -16,7 +20,9 @@ from django_belay.engine.durable.context.sync_context import get_attempt
 from django_belay.engine.durable.waits import in_place
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.rollups import Recorder
+from django_belay.engine.services import Services
 from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
+from django_belay.engine.worker.in_place_waits import InPlaceWaits
 from django_belay.exceptions import SignalTimeout, Unavailable
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import DIVERGED, SIGNAL_POKE
@@ -43,7 +49,8 @@ class Job:
         for job_id, number in itertools.product(ids, range(records)):
             self.store.put_step(job_id, NewStep(name=f"earlier {number}", value=b"null"), now=self.now())
         self.store.release([Lease.from_job(self.worker.bench.claim()[0]) for _ in ids], now=self.now())
-        time.sleep(0.002)  # A claim in the same millisecond would look like the job's first.
+        claimed_at = self.now()  # A claim in the same millisecond would look like the job's first.
+        eventually(lambda: self.now() - claimed_at > timedelta(milliseconds=1))
         self.worker.start()
 
     def count_run(self, ctx):
@@ -53,8 +60,8 @@ class Job:
     def state(self):
         return self.worker.state(self.id)
 
-    def is_staying(self):
-        return any(stay.run.job.id == self.id for stay in list(self.worker.process.stays._stays))
+    def is_in_place(self):
+        return any(entry.run.job.id == self.id for entry in list(self.worker.process.in_place_waits._entries))
 
     def signal(self, name="go"):
         self.store.put_signal(f"job:{self.id}", name, name, now=self.now())
@@ -93,7 +100,7 @@ WAITS = pytest.mark.parametrize("function", [waits, waits_async, waits_in_tasks,
 @WAITS
 def test_run_continues_when_it_is_notified_of_its_signal(start, function):
     job = start(function, **NO_POLLS)
-    eventually(job.is_staying)
+    eventually(job.is_in_place)
     job.signal()
     job.worker.channel.send({"t": "poke", "q": [SIGNAL_POKE]})
     assert (job.result(), job.runs) == ("go", 1)
@@ -107,7 +114,7 @@ def every_wait(ctx):
 
 
 async def every_wait_async(ctx):
-    await asyncio.gather(ctx.sleep("pause", 0.02), ctx.sleep("longer", 0.04))
+    await ctx.first(pause=ctx.sleep("pause", 0.02), never=ctx.wait_signal("never"))
     return [(await ctx.map_children(f"child {n}", "echo", [{"value": n}]))[0] for n in range(3)]
 
 
@@ -118,14 +125,14 @@ def test_sleeps_and_child_jobs_need_no_poll_or_notification(start, function):
 
 
 def test_parked_job_is_claimed_when_it_is_due_without_a_poll(start):
-    job = start(every_wait, wait_in_place_s=0, **NO_POLLS)
-    assert job.result() == [0, 1, 2]
-    assert job.runs >= 3
+    snoozes = [0.3]
+    job = start(lambda ctx: ctx.snooze(snoozes.pop()) if snoozes else "done", **NO_POLLS)
+    assert (job.result(), job.runs) == ("done", 2)
 
 
 def test_message_arrives_without_a_notification(start):
     job = start(lambda ctx: ctx.receive().payload)
-    eventually(job.is_staying)
+    eventually(job.is_in_place)
     job.store.put_message(Inbox.of_id(job.id), "0" * 32, "hello", now=job.now())
     assert (job.result(), job.runs) == ("hello", 1)
 
@@ -150,6 +157,28 @@ def test_run_parks(start, options):
     assert (job.result(), job.runs) == ("go", 2)
 
 
+def sleeps_twice(ctx):
+    ctx.sleep("poll", 0)
+    ctx.sleep("poll", LONG_S / 2)
+
+
+def catches_an_error(ctx):
+    with suppress(ValueError):
+        ctx.step("parse", int, "x")
+    ctx.sleep("poll", LONG_S / 2)
+
+
+def waits_in_a_thread(ctx):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(ctx.sleep, "poll", LONG_S / 2).result()
+
+
+@pytest.mark.parametrize("function", [sleeps_twice, catches_an_error, waits_in_a_thread])
+def test_sleep_parks(start, function):
+    job = start(function)
+    eventually(lambda: job.runs and job.state == "ready")
+
+
 def test_sleep_beyond_the_limit_parks_at_once(start):
     job = start(lambda ctx: ctx.sleep("long", 2 * LONG_S))
     eventually(lambda: job.runs and job.state == "ready")
@@ -172,7 +201,8 @@ def test_code_outside_steps_runs_again_eventually(start, monkeypatch):
         is_ready = bool(started)
         started.append(None)
         while not is_ready:
-            ctx.sleep("poll", 0.01)
+            with suppress(SignalTimeout):
+                ctx.wait_signal("never", timeout=0.01)
 
     started = []
     monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", 0.005)
@@ -183,7 +213,7 @@ def test_code_outside_steps_runs_again_eventually(start, monkeypatch):
 @WAITS
 def test_cancellation_ends_the_wait(start, function):
     job = start(function)
-    eventually(job.is_staying)
+    eventually(job.is_in_place)
     job.store.control(Cancel(), [job.id], now=job.now())
     eventually(lambda: job.state == "cancelled")
 
@@ -191,7 +221,7 @@ def test_cancellation_ends_the_wait(start, function):
 def test_job_that_is_cancelled_before_its_signal_does_not_continue(start):
     continued = []
     job = start(lambda ctx: continued.append(ctx.wait_signal("go")), **NO_POLLS)
-    eventually(job.is_staying)
+    eventually(job.is_in_place)
     job.store.control(Cancel(), [job.id], now=job.now())
     job.signal()
     job.worker.channel.send({"t": "poke"})
@@ -221,7 +251,7 @@ def lose_storage(job):
 @pytest.mark.parametrize("function", [waits, waits_in_tasks])
 def test_waiting_run_parks_without_using_an_attempt(start, function, event):
     job = start(function)
-    eventually(job.is_staying)
+    eventually(job.is_in_place)
     event(job)
     eventually(lambda: job.state == "awaiting")
     vars(job.store).pop("check_waits", None)
@@ -232,10 +262,20 @@ def test_waiting_run_parks_without_using_an_attempt(start, function, event):
 def test_run_gives_its_slot_to_other_jobs(start, options):
     job, together = start(waits, **options), threading.Barrier(2, timeout=DEADLINE_S)
     job.worker.bench.define(lambda: together.wait(), "pair")
-    eventually(job.is_staying)
+    eventually(job.is_in_place)
     pair = [job.worker.add(kind="pair", max_attempts=1) for _ in range(2)]
     eventually(lambda: {job.worker.state(job_id) for job_id in pair} == {"succeeded"})
     eventually(lambda: job.state == "awaiting")
+
+
+def test_run_with_the_shortest_history_gives_way():
+    waits = InPlaceWaits(Services(storage=None, clock=None, registry=None))
+    waits.has_room = lambda queue: True
+    run = mock.Mock(is_interrupted=False, **{"job.queue": "default"})
+    results = [waits.add(run, None, LONG_S, LONG_S, records) for records in (20, 10, 30)]
+    waits.has_room = lambda queue: False
+    waits.park_if_full()
+    assert [result.done() for result in results] == [False, True, False]
 
 
 @pytest.mark.slow
@@ -247,12 +287,37 @@ def test_waiting_does_not_count_toward_the_timeout(start):
 
 
 def test_waiting_does_not_count_as_run_time(start):
-    started = time.perf_counter()
+    def main(ctx):
+        began = time.perf_counter()
+        ctx.sleep("pause", 0.5)
+        return time.perf_counter() - began
+
     with mock.patch.object(Recorder, "count_run") as count_run:
-        job = start(lambda ctx: ctx.sleep("pause", 0.5))
-        job.result()
-    assert job.runs == 1
-    assert count_run.call_args.args[2] < time.perf_counter() - started - 0.1
+        waited_s = start(main).result()
+    assert count_run.call_args.args[2] < waited_s
+
+
+def test_wait_inside_a_step_with_a_timeout_parks(start):
+    job = start(lambda ctx: step(name="timed", timeout=LONG_S)(lambda: ctx.wait_signal("go"))())
+    eventually(lambda: job.state == "awaiting")
+
+
+def test_wake_ups_do_not_extend_the_limit_of_a_wait(start, store):
+    check_waits = store.check_waits
+    with mock.patch.object(store, "check_waits", lambda *args: (check_waits(*args)[0], [0])):
+        job = start(waits, wait_in_place_s=0.05)
+        eventually(lambda: job.state == "awaiting")
+
+
+def test_run_that_has_lost_its_lease_does_not_continue(start):
+    continued = []
+    job = start(lambda ctx: continued.append(ctx.wait_signal("go")), **NO_POLLS)
+    eventually(job.is_in_place)
+    job.store.release([Lease.from_job(job.store.get_job(job.id))], now=job.now() + timedelta(hours=1))
+    job.signal()
+    job.worker.channel.send({"t": "poke"})
+    eventually(lambda: not job.worker.process.leases.all())
+    assert (continued, job.state) == ([], "ready")
 
 
 def test_timeout_starts_again_after_a_wait(start):
@@ -279,4 +344,4 @@ def test_asyncio_timeout_around_a_wait_is_still_refused(start):
 def test_async_runs_wait_without_threads(start):
     count = MAX_BLOCKING_THREADS + 1
     job = start(waits_async, copies=count, queues={"default": QueueOptions(limit=2 * count)})
-    eventually(lambda: len(job.worker.process.stays._stays) == count)
+    eventually(lambda: len(job.worker.process.in_place_waits._entries) == count)

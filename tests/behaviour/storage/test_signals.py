@@ -146,9 +146,9 @@ def test_finished_child_notifies_a_running_parent(
 def test_check_waits_returns_statuses_and_signalled_jobs(store: Storage, clock: SimClock) -> None:
     signalled, waiting, sleeping = add_running(store, clock, 3)
     store.put_signal(f"job:{signalled.id}", "go", 1, now=clock.now())
-    waits = {job.id: make_awaiting(job) for job in (signalled, waiting)} | {sleeping.id: None, 7: None}
-    statuses, ids = store.check_waits(waits)
-    assert ids == [signalled.id]
+    waits = [make_awaiting(waiting), None, make_awaiting(signalled)]
+    statuses, indices = store.check_waits([signalled.id, waiting.id, sleeping.id, 7], waits)
+    assert indices == [2]
     assert statuses == {job.id: store.get_run_status(job.id) for job in (signalled, waiting, sleeping)}
 
 

@@ -170,7 +170,7 @@ def stays(monkeypatch, clock):
 
     monkeypatch.setattr(in_place, "MIN_RECORDS", 1)
     monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", 3600)
-    monkeypatch.setattr(_drain, "Services", partial(_drain.Services, stay=stay))
+    monkeypatch.setattr(_drain, "Services", partial(_drain.Services, in_place_waits=mock.Mock(add=stay)))
     yield
     assert len(set(stayed)) >= len(SEEDS) / 40
 

@@ -203,8 +203,8 @@ def measure_turns(services: Services, distance: Distance, shape: str) -> tuple[f
 
     def settle() -> int:
         """Wait until every job has finished or waits in place, and return how many wait."""
-        eventually(lambda: len(process.executor.active()) == len(process.stays._stays))
-        return len(process.stays._stays)
+        eventually(lambda: len(process.executor.active()) == len(process.in_place_waits._entries))
+        return len(process.in_place_waits._entries)
 
     def claim() -> None:
         process.slots.poke()
@@ -223,17 +223,17 @@ def measure_turns(services: Services, distance: Distance, shape: str) -> tuple[f
         claim()
         before = distance.round_trips
         for number in range(TURNS):
-            [stay] = process.stays._stays
-            process.stays.run_once()
+            [entry] = process.in_place_waits._entries
+            process.in_place_waits.run_once()
             if shape == "chat":
                 receipt = handle.send(number)
             elif shape == "calls":
                 claim()
                 write_acks()
-            while not stay.result.done():
+            while not entry.result.done():
                 if shape != "polls":
-                    process.stays.poke()
-                process.stays.run_once()
+                    process.in_place_waits.poke()
+                process.in_place_waits.run_once()
             settle()
             assert shape != "chat" or receipt.reply(timeout=0) == 2 * number
         round_trips = distance.round_trips - before

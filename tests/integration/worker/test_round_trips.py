@@ -27,7 +27,8 @@ BOUNDS = {
     "aorm": 5,
 }
 #: The most round trips per turn of a long job. A call includes its child's claim and ack.
-TURN_BOUNDS = {"chat": 12, "calls": 12, "polls": 5}
+#: The first turn also marks the run as one that waits in place.
+TURN_BOUNDS = {"chat": 12.1, "calls": 12.1, "polls": 5.1}
 
 
 @pytest.mark.slow

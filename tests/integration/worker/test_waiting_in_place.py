@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 from django.contrib.auth.models import Group
-from django.db import connection
+from django.db import connection, transaction
 
+from django_belay import client
+from django_belay._api import parking
+from django_belay.db import storage_for_client
+from django_belay.records.reserved import IN_PLACE
 from tests.app import long_jobs
 from tests.integration.workers import eventually
 
@@ -24,6 +30,24 @@ def test_only_a_run_whose_queries_a_replay_would_skip_waits_in_place(start_worke
     eventually(lambda: "$sleep:poll" in [step.name for step in polling.steps()])
     Group.objects.update(name="ready")
     assert polling.result(timeout=60) == "ready"
+
+
+def test_actions_treat_a_job_that_waits_in_place_as_parked(start_worker, monkeypatch):
+    monkeypatch.setattr(parking, "TIMEOUT_S", 60)
+    handles = [long_jobs.waits.using(unique=f"key {n}").enqueue() for n in range(5)]
+    start_worker(**PATIENT)
+    storage = storage_for_client().storage
+    eventually(lambda: all(storage.find_signal([f"job:{one.id}"], IN_PLACE) for one in handles))
+    cancelled, frozen, moved, rescheduled, deferred = (handle.id for handle in handles)
+    assert client.cancel(cancelled).state == "cancelled"
+    assert not long_jobs.waits.using(unique="key 0").enqueue().duplicate
+    assert client.freeze(frozen).state == "paused"
+    assert client.move(moved, queue="other").done
+    assert client.reschedule(rescheduled, timedelta(0)).done
+    assert client.await_result(rescheduled, timeout=60) == "timed out"
+    with transaction.atomic():
+        result = client.freeze(deferred)
+    assert result.get().state == "paused"
 
 
 @pytest.mark.postgres

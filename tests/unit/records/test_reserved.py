@@ -43,6 +43,7 @@ def test_each_lifetime_is_one_that_pruning_implements_for_its_place():
     implemented = {
         Place.SIGNAL: {Lifetime.JOB, Lifetime.UNFINISHED, Lifetime.TTL},
         Place.SCOPE: {Lifetime.UNFINISHED, Lifetime.RECIPIENT, Lifetime.TTL},
+        Place.QUEUE: {Lifetime.NEVER},
         Place.RATE: {Lifetime.LIMIT, Lifetime.QUEUE, Lifetime.ALWAYS},
     }
     assert [one for one in RECORDS if one.lifetime not in implemented.get(one.place, {Lifetime.JOB})] == []

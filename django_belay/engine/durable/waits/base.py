@@ -42,7 +42,8 @@ class Wait(ABC, Generic[T_co]):
         is_implied: Whether a history may show only through its later records that the wait has ended.
         is_exclusive: Whether ``record()`` consumes something, so that the job must then receive the result.
         is_cancelled: Whether the wait ends with ``Cancel`` once the job waits for nothing else.
-        must_park: Whether the job may not wait in place, because people find the wait among the parked jobs.
+        must_park: Whether the run may not wait for it in place.
+        in_place_s: The time for which the run has waited for it in place.
     """
 
     name: str = ""
@@ -54,6 +55,7 @@ class Wait(ABC, Generic[T_co]):
     is_exclusive = False
     is_cancelled = False
     must_park = False
+    in_place_s = 0.0
 
     def has_ended(self) -> bool:
         """Return whether the history has the outcome."""

@@ -1,7 +1,7 @@
 """Decide whether a run may wait in place, which saves replaying a long history after a short wait.
 
-The job must not be able to tell. It parks as usual if a new run could see other data, and after a time that is
-limited by its history, so that code outside steps always runs again eventually.
+A run parks as usual if a new run would read its data from a database again. The total time is limited by its
+history, so that code outside steps always runs again eventually, whatever else it reads.
 """
 
 from __future__ import annotations
@@ -27,79 +27,84 @@ MIN_RECORDS = 10
 #: The total time for which a run may wait in place, per record that it replayed.
 TOTAL_S_PER_RECORD = 0.05
 
-_is_own_query: ContextVar[bool] = ContextVar("belay_is_own_query", default=False)
+_is_ignored: ContextVar[bool] = ContextVar("belay_is_ignored", default=False)
 
 
 def note_query(run: Run) -> None:
-    """Note that the job has used a database, and in which step."""
-    if not _is_own_query.get():
+    """Note that the job has used a database. Until the step finishes, a new run would repeat the query."""
+    if not _is_ignored.get():
         frame = current_frame.get()
-        run.queried_in.add(frame.parents[-1] if frame and frame.parents else "")
+        run.parks_until.add(frame.parents[-1] if frame and frame.parents else "")
 
 
 @contextmanager
-def own_queries() -> Iterator[None]:
+def ignore_queries() -> Iterator[None]:
     """Ignore the queries of an enqueue, signal or message, which a later run does not repeat."""
-    token = _is_own_query.set(True)
+    token = _is_ignored.set(True)
     try:
         yield
     finally:
-        _is_own_query.reset(token)
+        _is_ignored.reset(token)
 
 
 def wait(attempt: Attempt, waits: Sequence[Wait[object]]) -> bool:
     """Block until one of the waits may have ended. Return false if the job must park instead."""
-    if not (seconds := _get_allowance(attempt, waits)):
+    if not (seconds := _get_time_limit(attempt, waits)):
         return False
     if attempt.run.resources:
         call_hook(attempt.services.hooks.after_job)  # Release the connections, as parking would.
-    with _stay(attempt, waits, seconds) as result:
+    with _add(attempt, waits, seconds) as result:
         return result.result()
 
 
 async def wait_async(attempt: Attempt, waits: Sequence[Wait[object]], changed: asyncio.Event) -> bool:
     """Like ``wait()``, but also return true as soon as ``changed`` is set."""
-    if not (seconds := _get_allowance(attempt, waits)):
+    if not (seconds := _get_time_limit(attempt, waits)):
         return False
     if attempt.run.resources:
         release = attempt.services.hooks.after_job
         await attempt.coordinator.call(lambda: call_hook(release), in_job_thread=True)
-    with _stay(attempt, waits, seconds) as result:
+    with _add(attempt, waits, seconds) as result:
         asyncio.wrap_future(result).add_done_callback(lambda _: changed.set())
         await changed.wait()
         return not result.done() or result.result()
 
 
-def _get_allowance(attempt: Attempt, waits: Sequence[Wait[object]]) -> float:
+def _get_time_limit(attempt: Attempt, waits: Sequence[Wait[object]]) -> float:
     """Return the seconds for which the run may wait in place now, or 0 if it must park."""
     run, calls, services = attempt.run, attempt.calls, attempt.services
     history = calls.history
-    if services.stay is None or history.loaded < MIN_RECORDS:
+    if services.in_place_waits is None or history.loaded < MIN_RECORDS:
         return 0
-    run.queried_in -= {step for step in list(run.queried_in) if step in history.steps}
+    run.parks_until -= {step for step in list(run.parks_until) if step in history.steps}
     must_park = (
-        run.queried_in  # A new run repeats the queries outside finished steps, and the job may rely on that.
+        run.parks_until
         or run.job.attempt >= run.job.max_attempts  # A crash would fail the job, but not if it is parked.
         or any(wait.must_park for wait in waits)
         or calls.cleanup.is_requested
         or history.find_unreached()  # Parking reports that the run has left its history.
         or (calls.effects and calls.effects.is_unsettled)
     )
-    left_s = min(services.options.wait_in_place_s, history.loaded * TOTAL_S_PER_RECORD - run.stayed_s)
-    return 0 if must_park else max(left_s, 0)
+    wait_s = services.options.wait_in_place_s - min(wait.in_place_s for wait in waits)
+    total_s = history.loaded * TOTAL_S_PER_RECORD - run.in_place_s
+    return 0 if must_park else max(min(wait_s, total_s), 0)
 
 
 @contextmanager
-def _stay(attempt: Attempt, waits: Sequence[Wait[object]], seconds: float) -> Iterator[Future[bool]]:
+def _add(attempt: Attempt, waits: Sequence[Wait[object]], seconds: float) -> Iterator[Future[bool]]:
     run, services, started = attempt.run, attempt.services, monotonic()
-    assert services.stay is not None
+    assert services.in_place_waits is not None
     deadline = get_deadline(waits)
     due_s = None if deadline is None else (deadline - services.clock.now()).total_seconds()
-    result = services.stay(run, merge_signals(waits), seconds, due_s, attempt.calls.history.loaded)
+    result = services.in_place_waits.add(
+        run, merge_signals(waits), seconds, due_s, attempt.calls.history.loaded
+    )
     try:
         with run.timeout_paused():
             yield result
     finally:
         result.cancel()
-        run.stayed_s += monotonic() - started
+        run.in_place_s += (waited_s := monotonic() - started)
+        for one in waits:
+            one.in_place_s += waited_s
         run.restart_timeout()

@@ -15,7 +15,7 @@ from django_belay.contract.job import JSON, Signal
 from django_belay.contract.outcome import iso
 from django_belay.contract.payloads import check_payload
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.waits.in_place import own_queries
+from django_belay.engine.durable.waits.in_place import ignore_queries
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.exceptions import NoRecipient, SignalTimeout, Snooze
 from django_belay.records.messages import Inbox
@@ -151,7 +151,7 @@ def reply(attempt: Attempt, message: Message, value: JSON) -> None:
             effects.replies[call] = False
 
 
-@own_queries()
+@ignore_queries()
 def send_once(
     attempt: Attempt, description: str, content: str, send: Callable[[str], T], skip: Callable[[str], T]
 ) -> T:

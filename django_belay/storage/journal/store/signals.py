@@ -40,10 +40,10 @@ class SignalOperations(StepOperations):
 
     @locked
     def check_waits(
-        self, txn: Transaction, waits: Mapping[int, Awaiting | None]
+        self, txn: Transaction, job_ids: Sequence[int], waits: Sequence[Awaiting | None]
     ) -> tuple[Mapping[int, RunStatus], list[int]]:
-        signalled = [job_id for job_id, wait in waits.items() if wait and transitions.has_signal(txn, wait)]
-        return self.get_run_statuses(list(waits)), signalled
+        signalled = [index for index, wait in enumerate(waits) if wait and transitions.has_signal(txn, wait)]
+        return self.get_run_statuses(job_ids), signalled
 
     @locked
     def list_signals(self, txn: Transaction, scope: str) -> list[Signal]:
