@@ -83,6 +83,8 @@ class Soak:
         self.events = Events(rng, time.monotonic)
         self._waves = 0
         self._signals: list[tuple[float, int, int]] = []
+        duration_s = 60 * plan.minutes
+        self._wind_down_at = time.time() + max(duration_s - features.WIND_DOWN_S, duration_s / 2)
 
     def run(self) -> float:
         """Enqueue jobs and inject faults, then return the seconds that the remaining jobs took to finish."""
@@ -123,7 +125,8 @@ class Soak:
         self._backend.inject_faults(events, self._workers, plan)
         self._workers.restart_exited()
         if events.is_due("features", plan.feature_wave_s):
-            self._insert(features.make_wave(self._rng, has_transactions=self._backend.has_transactions))
+            has_transactions, until = self._backend.has_transactions, self._wind_down_at
+            self._insert(features.make_wave(self._rng, has_transactions=has_transactions, until=until))
         if self._is_wave_due(elapsed_s):
             self._waves += 1
             for jobs in make_wave(self._waves, self._rng):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 import random
+import secrets
 import time
 
 from django_belay import Cost, job, step
+from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.engine.rollups import Recorder, StoringRecorder
 
 
@@ -90,3 +92,13 @@ def echo(ctx, turns: int) -> None:
         message = ctx.receive()
         ctx.reply(message, message.payload)
     ctx.continue_as_new(turns=turns)
+
+
+@job(queue="bench")
+def open_chat(ctx: JobContext) -> None:
+    """Keep a 10 kB step for each message, and reply with a token that identifies the run."""
+    token, answers = secrets.token_hex(8), []
+    while True:
+        message = ctx.receive()
+        answers.append(ctx.step(f"answer {len(answers)}", secrets.token_hex, 5_000))
+        ctx.reply(message, token)

@@ -1,6 +1,6 @@
 """The workload and checks for django_belay's features beyond the wire contract.
 
-The jobs are in ``soak/worker/features.py``. They have their own queue, which other SDKs' workers do not serve.
+The jobs are in ``soak/worker/features.py``. They have their own queues, which other SDKs' workers do not serve.
 """
 
 from __future__ import annotations
@@ -10,23 +10,37 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
 
 from .checks import LEASE_EXPIRED, Check, Findings
 from .rows import Effect, Job, NewJob, Snapshot
 from .values import read_value
 
 QUEUE: Final = "features"
+#: A run waits in place only while its queue has a free slot, and on a busy machine ``QUEUE`` has none.
+STAYS_QUEUE: Final = "stays"
 #: The kinds that wait for the driver's signal.
 SIGNALLED: Final = ("Soak.Race", "Soak.AsyncRace", "Soak.Gather")
 ROUNDS: Final = 3
+#: The kinds that have enough history to wait in place.
+LONG_KINDS: Final = ("Soak.Loop", "Soak.Conversation")
+#: The most rounds of a job that waits in place.
+LONG_ROUNDS: Final = 9
+#: Those jobs stop this long before the faults do, because their rounds take seconds on a busy machine.
+WIND_DOWN_S: Final = 10.0
 
 
-def make_wave(rng: random.Random, *, has_transactions: bool) -> list[NewJob]:
-    """Return the jobs of one wave. ``has_transactions`` is whether effects are rows in the jobs' database."""
+def make_wave(rng: random.Random, *, has_transactions: bool, until: float) -> list[NewJob]:
+    """Return the jobs of one wave.
 
-    def make(kind: str, expected: Any = None, **arguments: Any) -> NewJob:
-        return NewJob(kind=kind, queue=QUEUE, max_attempts=25, input=arguments, expected=expected)
+    Args:
+        has_transactions: Whether effects are rows in the jobs' database.
+        until: The Unix time after which the jobs that wait in place stop early.
+    """
+
+    def make(kind: str, expected: Any = None, queue: str = QUEUE, **arguments: Any) -> NewJob:
+        return NewJob(kind=kind, queue=queue, max_attempts=25, input=arguments, expected=expected)
 
     room = f"soak-room-{rng.getrandbits(64):x}"
     jobs = [make(kind, delays=[round(rng.uniform(0.1, 3), 2) for _ in range(3)]) for kind in SIGNALLED]
@@ -36,6 +50,9 @@ def make_wave(rng: random.Random, *, has_transactions: bool) -> list[NewJob]:
         jobs.append(make("Soak.Sender", expected, room=room, total=8, texts=texts, use_keys=name == "keyed"))
     jobs += [make("Soak.Canceller", when_parked=when_parked) for when_parked in (False, True)]
     jobs.append(make("Soak.Dispatcher", rounds=ROUNDS))
+    expected = {"room": f"{room}-long", "texts": [f"question {index}" for index in range(LONG_ROUNDS - 1)]}
+    jobs.append(make("Soak.Asker", expected, STAYS_QUEUE, **expected, until=until))
+    jobs.append(make("Soak.Loop", queue=STAYS_QUEUE, total=LONG_ROUNDS, until=until))
     if has_transactions:
         return [*jobs, make("Soak.Atomic", rounds=ROUNDS)]
     return [*jobs, make("Soak.AtomicStep", rounds=ROUNDS, crashes=rng.random() < 0.15)]
@@ -43,7 +60,7 @@ def make_wave(rng: random.Random, *, has_transactions: bool) -> list[NewJob]:
 
 def split(snapshot: Snapshot) -> tuple[Snapshot, Snapshot]:
     """Return the data of the contract's workload and of this one."""
-    ids = {job.id for job in snapshot.jobs.values() if job.queue == QUEUE}
+    ids = {job.id for job in snapshot.jobs.values() if job.queue in (QUEUE, STAYS_QUEUE)}
 
     def select(is_feature: bool) -> Snapshot:
         return replace(
@@ -61,13 +78,18 @@ def _of_kind(snapshot: Snapshot, *kinds: str) -> list[Job]:
     return [job for job in snapshot.jobs.values() if job.kind in kinds]
 
 
+def _group_effects(snapshot: Snapshot) -> defaultdict[int, list[Effect]]:
+    effects = defaultdict(list)
+    for effect in snapshot.effects:
+        effects[effect.job_id].append(effect)
+    return effects
+
+
 def _check_each(
     jobs: list[Job], snapshot: Snapshot, check: Callable[[Job, list[Effect]], Iterator[str]]
 ) -> Findings:
     """Call ``check`` with each job and its effects."""
-    effects = defaultdict(list)
-    for effect in snapshot.effects:
-        effects[effect.job_id].append(effect)
+    effects = _group_effects(snapshot)
     return len(jobs), [f"job {job.id} {problem}" for job in jobs for problem in check(job, effects[job.id])]
 
 
@@ -182,6 +204,82 @@ def _atomic(snapshot: Snapshot) -> Findings:
     return _check_each(_of_kind(snapshot, "Soak.Atomic", "Soak.AtomicStep"), snapshot, check)
 
 
+def _loops(snapshot: Snapshot) -> Findings:
+    """Check that each call of a loop ran one child job and got its result."""
+    children = Counter(job.parent_id for job in snapshot.jobs.values())
+
+    def check(job: Job, effects: list[Effect]) -> Iterator[str]:
+        result = read_value(job.result)
+        numbers = sorted({each.number for each in _read_rounds(effects)})
+        halves = [f"{number / 2:.1f}" for number in numbers if number % 3 == 0]
+        if not halves or (children[job.id], result) != (len(halves), halves):
+            yield f"returned {result!r} with {children[job.id]} children"
+
+    return _check_each(_of_kind(snapshot, "Soak.Loop"), snapshot, check)
+
+
+def _conversations(snapshot: Snapshot) -> Findings:
+    """Check that one job received all of a sender's messages, once and in order, and replied to each."""
+    rooms = defaultdict(list)
+    for job in _of_kind(snapshot, "Soak.Conversation"):
+        rooms[job.unique_key].append(read_value(job.result))
+    askers = [entry for entry in snapshot.ledger if entry.kind == "Soak.Asker"]
+    violations = []
+    for entry in askers:
+        received, replies = (
+            rooms[entry.expected["room"]],
+            read_value(snapshot.jobs[entry.job_id].result) or {},
+        )
+        texts = [*entry.expected["texts"][: len(replies) - 1], "bye"]
+        if received != [texts]:
+            violations.append(f"job {entry.job_id} sent {texts}, but its room's jobs received {received}")
+        if replies != {text: position for position, text in enumerate(texts)}:
+            violations.append(f"job {entry.job_id} got the replies {replies}")
+    return len(askers), violations
+
+
+class _Round(NamedTuple):
+    """One execution of a step of a job that waits in place. ``run`` is a token that each run makes anew."""
+
+    number: int
+    attempt: int
+    pid: str
+    run: str
+    has_stayed: bool
+
+
+def _read_rounds(effects: list[Effect]) -> list[_Round]:
+    """Return the executions run by run. A run that lost its lease may record an effect after the next run."""
+    runs = defaultdict(list)
+    for effect in effects:
+        _, number, pid, run, state = effect.step.split()
+        runs[run].append(_Round(int(number), effect.attempt, pid, run, state == "stayed"))
+    ordered = sorted(runs.values(), key=lambda rounds: (rounds[0].attempt, rounds[0].number, len(rounds)))
+    return [each for rounds in ordered for each in rounds]
+
+
+def _rounds(snapshot: Snapshot) -> Findings:
+    """Check that the steps ran in order, and that only an interrupted one was repeated."""
+
+    def check(job: Job, effects: list[Effect]) -> Iterator[str]:
+        rounds = _read_rounds(effects)
+        if rounds and rounds[0].number:
+            yield f"started with {rounds[0]}"
+        for before, after in pairwise(rounds):
+            # A stopping worker releases its jobs to other processes without consuming an attempt.
+            may_repeat = (before.attempt, before.pid) != (after.attempt, after.pid)
+            if after.number - before.number not in ((0, 1) if may_repeat else (1,)):
+                yield f"ran {after} after {before}"
+
+    return _check_each(_of_kind(snapshot, *LONG_KINDS), snapshot, check)
+
+
+def _waited_in_place(snapshot: Snapshot) -> Findings:
+    """Count the jobs that ran a step after waiting in place. Without any, the check fails."""
+    effects, jobs = _group_effects(snapshot), _of_kind(snapshot, *LONG_KINDS)
+    return sum(any(each.has_stayed for each in _read_rounds(effects[job.id])) for job in jobs), []
+
+
 CHECKS: Final[dict[str, Check]] = {
     "feature-outcomes": _outcomes,
     "races": _replays("Soak.Race", "Soak.AsyncRace"),
@@ -193,4 +291,8 @@ CHECKS: Final[dict[str, Check]] = {
     "enqueue-once": _enqueues,
     "publish": _published,
     "atomic-step": _atomic,
+    "long-loop": _loops,
+    "long-conversation": _conversations,
+    "long-steps": _rounds,
+    "wait-in-place": _waited_in_place,
 }

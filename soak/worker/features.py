@@ -6,17 +6,21 @@ An effect whose name starts with "saw" is recorded outside a step, so it shows w
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from decimal import Decimal
 from functools import partial
 from typing import Any
+from uuid import uuid4
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
 from django_belay import client, job, step
+from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.context.async_context import AsyncJobContext
 from django_belay.engine.durable.context.sync_context import JobContext
+from django_belay.engine.durable.waits.in_place import MIN_RECORDS
 from django_belay.exceptions import Cancel
 
 from .effects import record_effect
@@ -188,3 +192,79 @@ def atomic(ctx: JobContext, rounds: int) -> None:
             time.sleep(0.2)
             if (number, ctx.attempt) == (1, 1):
                 raise RuntimeError("Planned rollback.")
+
+
+class Rounds:
+    """The steps of one run. Their effects identify the run and show whether it has waited in place.
+
+    To wait in place, a job must replay ``MIN_RECORDS`` records, which its filler steps provide. It must record no
+    effect outside a step, because a query there makes it park.
+    """
+
+    def __init__(self, ctx: JobContext | AsyncJobContext) -> None:
+        self._ctx, self._token = ctx, uuid4().hex
+
+    def record(self, number: int) -> int:
+        # Two rounds in one run prove nothing, because a wait can be over before a slow job looks at it.
+        attempt = current_attempt.get()
+        assert attempt is not None
+        note(
+            self._ctx,
+            f"round {number} {os.getpid()} {self._token} {'stayed' if attempt.run.in_place_s else 'new'}",
+        )
+        return number
+
+
+@step
+def is_past(until: float) -> bool:
+    return time.time() > until
+
+
+@feature_job(kind="Soak.Loop", queue="stays")
+def loop(ctx: JobContext, total: int, until: float) -> list[str]:
+    """Wait and run a step in each round. Every third wait is for a child job, and the others are sleeps.
+
+    The job stops early after ``until``, but only once it has had the chance to wait in place.
+    """
+    rounds, halves, child = Rounds(ctx), [], half.using(queue="stays")
+    for number in range(MIN_RECORDS):
+        ctx.step(f"filler {number}", int)
+    for number in range(total):
+        if number % 3 == 0:
+            if number and is_past(until):
+                break
+            halves.append(f"{ctx.call(child, number):.1f}")
+        else:
+            ctx.sleep("pause", 0.3)
+        ctx.step(f"round {number}", rounds.record, number)
+    return halves
+
+
+@feature_job(kind="Soak.Conversation", queue="stays")
+async def conversation(ctx: AsyncJobContext) -> list[str]:
+    """Reply to each message with its position, up to the message "bye"."""
+    rounds, received = Rounds(ctx), []
+    for number in range(MIN_RECORDS):
+        await ctx.step(f"filler {number}", int)
+    while "bye" not in received:
+        message, number = await ctx.receive(), len(received)
+        await ctx.reply(message, await ctx.step(f"round {number}", rounds.record, number))
+        received.append(message.payload)
+    return received
+
+
+@step(max_attempts=300, backoff=[1.0])
+def ask(room: str, text: str) -> int:
+    return int(conversation.using(unique=room).send(text, key=text, input={}).reply(timeout=5))
+
+
+@feature_job(kind="Soak.Asker", queue="stays")
+def asker(ctx: JobContext, room: str, texts: list[str], until: float) -> dict[str, int]:
+    """Pause after each reply, so that the recipient has to wait. Skip the remaining texts after ``until``."""
+    replies = {}
+    for text in texts:
+        if is_past(until):
+            break
+        replies[text] = ask(room, text)
+        ctx.sleep("pause", 0.1)
+    return {**replies, "bye": ask(room, "bye")}
