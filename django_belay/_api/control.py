@@ -95,7 +95,7 @@ def follow_up(action: Action, results: list[Controlled]) -> list[Controlled]:
             after_commit(lambda: send_cancellations(ids), description="sending job_finished")
         except BelayError:
             logger.exception("Could not send job_finished for cancelled jobs (%d affected).", len(ids))
-    return parking.complete(action, results)
+    return parking.complete(action, results)  # Last, because workers report the jobs that this cancels.
 
 
 def signal(

@@ -68,7 +68,6 @@ class Run:
         parks_until: The steps that must finish before the run can wait in place. An empty name, which stands for
             code outside steps, never does.
         in_place_s: The total time for which the run has waited in place.
-        has_marker: Whether clients can see that the run waits in place, and so can ask it to park.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
@@ -90,7 +89,6 @@ class Run:
         "claimed_at",
         "definition",
         "has_ended",
-        "has_marker",
         "in_place_s",
         "is_abandoned",
         "is_first",
@@ -130,7 +128,6 @@ class Run:
         self.has_ended = False
         self.parks_until: set[str] = set()
         self.in_place_s = 0.0
-        self.has_marker = False
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
         self.keeps_process = False
@@ -228,7 +225,7 @@ class Run:
     def restart_timeout(self) -> None:
         """Give the job its whole timeout again, as a new run would."""
         now = time.monotonic()
-        self._waited = (now - self._started, self._waited[1] and now)
+        self._waited = (now - self._started, None if self._waited[1] is None else now)
 
     def user_code(self) -> AbstractContextManager[None]:
         """Return a context manager that allows interrupts again inside engine code."""

@@ -112,7 +112,7 @@ WAIT_LIST = _signal("$waits", "The signals that a job parked on `$any` waits for
 #: It has the new ``ready_at``, and the ``next_seq`` of the steps, which tells current waits from later ones.
 FORCED_TIMEOUT = _signal("$timeout", "An operator rescheduled the job while it was waiting.", _HIDDEN)
 CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job.")
-IN_PLACE = _signal("$in_place", "The lease holder of the latest run that waited in place.", _HIDDEN)
+IN_PLACE = _signal("$in_place", "The lease holder of a run that waits in place, or just has.", _HIDDEN)
 PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to park.", _HIDDEN)
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
 DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)

@@ -158,6 +158,6 @@ PROTECTIONS: Final = (
         "engine/worker/producer.py",
         "self._slots.reserve(requested), ",
         "",
-        "tests/behaviour/engine/test_backlog.py::test_slot_is_refilled_during_another_claim[journal]",
+        "tests/behaviour/engine/test_backlog.py::test_slot_is_refilled_during_another_claim[postgres]",
     ),
 )

@@ -50,7 +50,7 @@ class AckWriter:
     are retried for ``retry_s``, or without limit while the journal's disk is full. A rejected ack is replaced
     by a failure ack, and dropped if that is rejected too. It does not delay other acks.
 
-    While there is a backlog, simple acks are deferred, to form larger groups or to go with a limited claim.
+    While there is a backlog, simple acks are deferred, to form larger groups or to go with the next claim.
     """
 
     def __init__(

@@ -18,6 +18,9 @@ from django_belay.engine.services import Services
 from django_belay.exceptions import StorageError
 from django_belay.records.reserved import IN_PLACE, PARK_REQUEST
 
+#: How long a run keeps its marker after a wait.
+MARKER_S = 0.1
+
 
 @dataclass(eq=False)
 class _Entry:
@@ -44,6 +47,7 @@ class InPlaceWaits:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._entries: set[_Entry] = set()
+        self._marked: dict[Run, float] = {}  # When each run that has a marker was last seen waiting.
         self._changed = threading.Event()
         self._backoff = ExponentialBackoff(services.options.busy_poll_s, services.options.idle_poll_s)
         self._is_paused = self._is_closed = False
@@ -90,7 +94,10 @@ class InPlaceWaits:
 
     def run_once(self) -> None:
         """Wait until a check is due, and end the waits that are over."""
-        delays = [entry.until - monotonic() for entry in list(self._entries)]
+        entries = list(self._entries)
+        delays = [entry.until - monotonic() for entry in entries]
+        if self._marked.keys() - {entry.run for entry in entries}:
+            delays.append(MARKER_S)
         if self._changed.wait(min(self._backoff.next_s(), *delays) if delays else None):
             self._changed.clear()
             self._backoff.reset()
@@ -100,14 +107,25 @@ class InPlaceWaits:
                 parking = self._check(parking) if parking else []
         finally:
             _resolve(parking, False)
+        with suppress(StorageError):  # Without a marker, actions treat the job as running.
+            self._update_markers()
+
+    def _update_markers(self) -> None:
+        """Show clients which runs they can ask to park. A marker outlasts a short turn, to save two writes."""
+        storage, now = self._services.storage, self._services.clock.now()
+        waiting = {entry.run for entry in list(self._entries)}
+        for run in waiting - self._marked.keys():
+            storage.write_signal(job_scope(run.job.id), IN_PLACE, run.lease.leased_by, now=now)
+        self._marked |= dict.fromkeys(waiting, monotonic())
+        for run in self._marked.keys() - waiting:
+            if run.has_ended or monotonic() - self._marked[run] > MARKER_S:
+                del self._marked[run]
+                if not run.has_ended:
+                    storage.clear_signal_in_run(run.lease, job_scope(run.job.id), IN_PLACE, now=now)
 
     def _check(self, entries: list[_Entry]) -> list[_Entry]:
         """Continue the runs whose wait may have ended, and return those that must park."""
         storage, parking = self._services.storage, []
-        for run in {entry.run for entry in entries if not entry.run.has_marker}:
-            now = self._services.clock.now()
-            storage.write_signal(job_scope(run.job.id), IN_PLACE, run.lease.leased_by, now=now)
-            run.has_marker = True
         checked_at, job_ids = monotonic(), [entry.run.job.id for entry in entries]
         signals = [*(entry.signal for entry in entries), *(_get_park_request(entry.run) for entry in entries)]
         statuses, signalled = storage.check_waits(job_ids, signals)

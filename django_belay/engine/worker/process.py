@@ -22,7 +22,6 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, lease_log, worker_log
-from django_belay.engine.worker import refills
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.in_place_waits import InPlaceWaits
@@ -112,7 +111,7 @@ class WorkerProcess:
         self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)
         self._claim_loops = [self._claim_loop] + [
             Loop("refill", self.producer.refill_once, wake=self.producer.refills.close)
-            for _ in range(0 if once else refills.THREADS)
+            for _ in range(0 if once else self.producer.refills.threads)
         ]
         self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
         self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)

@@ -26,7 +26,7 @@ from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.isolated_executor import SHORT_S, START_S
 from django_belay.engine.worker.leases import LeaseTracker
-from django_belay.engine.worker.refills import Refills
+from django_belay.engine.worker.refills import THREADS, Refills
 from django_belay.engine.worker.slots import (
     AdaptiveLimits,
     Slots,
@@ -82,8 +82,9 @@ class Producer:
     """Claims jobs from all queues to fill the free slots, and starts them.
 
     One storage call claims from the queues without shared limits and from one busy queue with limits, and reports
-    which other limited queues have jobs. Each of those then gets a call of its own. A call for a limited queue first
-    writes the deferred acks, which make room. Rounds run one at a time, but ``Refills`` lets their calls overlap.
+    which other limited queues have jobs. Each of those then gets a call of its own. The call also writes the
+    deferred acks if they make room under a limit, or if the storage could not write them meanwhile. Rounds run one at
+    a time, but ``Refills`` lets their calls overlap.
 
     A claim takes about as long as a short isolated task, so such tasks are claimed ahead, while their
     predecessors run. Only an extension's tasks wait for a slot, because a crash does not use up their retries.
@@ -135,7 +136,8 @@ class Producer:
         self._ahead_paused_until = 0.0
         self._waiting: list[Run] = []  # This round's runs from those queues.
         self._lock = threading.Lock()  # Held by a thread that runs a round, except in _unlocked().
-        self.refills = Refills(slots)
+        self._has_parallel_writes = services.storage.capabilities.parallel_writes
+        self.refills = Refills(slots, threads=THREADS if self._has_parallel_writes else 0)
         self._rounds = 0
         # Rounds whose response was lost. They may have leased jobs that this process never received.
         self._unconfirmed: list[ClaimRound] = []
@@ -188,11 +190,11 @@ class Producer:
         needs_round = True  # The claim loop may be asleep, and does not see the slots that this leaves free.
         with self._lock:
             try:
-                if self.refills.is_on and not self._apply_releases():
-                    needs_round = False
-                elif self.refills.is_on:
-                    counts, requested = self._claim_round(free := self._free_slots())
-                    needs_round = not self.refills.is_on or counts.total() < free <= sum(requested.values())
+                if self.refills.is_on:
+                    free = self._free_slots() if self._apply_releases() else 0
+                    counts, requested = self._claim_round(free) if free else (Counter(), {})
+                    left_slots_free = counts.total() < free <= sum(requested.values())
+                    needs_round = left_slots_free or not self.refills.is_on
             except Unavailable as error:
                 self._begin_outage(error)
             finally:
@@ -318,7 +320,7 @@ class Producer:
     ) -> Claimed:
         """Claim for ``demands`` and from the ``limited`` queue, and start the jobs."""
         wanted = None if limited is None else self._build_limited_demand(limited, requested[limited])
-        acks = [] if limited is None else self._acks.take_deferred()
+        acks = [] if limited is None and self._has_parallel_writes else self._acks.take_deferred()
         self._awaits_acks |= limited is not None and self._acks.pending > len(acks)
         results: Sequence[AckResult | None] = ()
         # A round is unconfirmed while it retries after contention, and another round would release its jobs.
@@ -502,7 +504,7 @@ class Producer:
         return queue not in self._chunk_sizes or self.has_room(queue)
 
     def has_room(self, queue: str) -> bool:
-        """Return whether another job could start in a queue. Any thread may ask."""
+        """Return whether another job could start in a queue. Any thread may call this."""
         has_room = self._slots.running.get(queue, 0) < self._limits.get(queue, 1)
         return has_room and self._slots.total < self._services.options.concurrency
 

@@ -21,18 +21,16 @@ class Refills:
 
     A claim costs almost as much for one job as for ten, so refills are on only while slots limit the throughput:
     there is a backlog, a job takes as long as ``MIN_CLAIMS_PER_JOB`` claims, and the process uses less than
-    ``MAX_CPU_SHARE`` of a core.
+    ``MAX_CPU_SHARE`` of a core. The claim loop then doesn't wait for more jobs to finish either.
     """
 
-    def __init__(self, slots: Slots) -> None:
+    def __init__(self, slots: Slots, *, threads: int) -> None:
         self._slots = slots
+        self.threads = threads
+        self.is_on = False
         self._requests: SimpleQueue[bool] = SimpleQueue()
         self._are_slots_scarce = False
         self._start_sample()
-
-    @property
-    def is_on(self) -> bool:
-        return self._slots.on_release is not None
 
     def record_round(self, round_s: float, *, is_backlog: bool) -> None:
         """Turn refills on or off after a claim round."""
@@ -42,11 +40,11 @@ class Refills:
             has_cpu = time.process_time() - self._cpu_s < MAX_CPU_SHARE * elapsed_s
             self._are_slots_scarce = has_cpu and job_s > MIN_CLAIMS_PER_JOB * median(self._rounds_s)
             self._start_sample()
-        is_on = is_backlog and self._are_slots_scarce
-        self._slots.on_release = partial(self._requests.put, True) if is_on else None
+        self.is_on = is_backlog and self._are_slots_scarce
+        self._slots.on_release = partial(self._requests.put, True) if self.is_on and self.threads else None
 
     def turn_off(self) -> None:
-        self._slots.on_release = None
+        self.is_on, self._slots.on_release = False, None
 
     def wait(self) -> bool:
         """Block until a slot needs a refill, or return false after ``close()``."""

@@ -95,6 +95,7 @@ class Capabilities:
     transactional_enqueue: bool  # Whether inserts join the caller's database transaction.
     notifications: bool  # Whether listener() can return a listener.
     resolution: timedelta  # The precision to which stored timestamps are truncated.
+    parallel_writes: bool = False  # Whether concurrent writes run side by side, rather than in turn.
 
 
 class Listener(Protocol):

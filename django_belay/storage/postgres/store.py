@@ -83,6 +83,7 @@ class PostgresStore(
             transactional_enqueue=True,
             notifications=self._listen_params is not None,
             resolution=timedelta(microseconds=1),
+            parallel_writes=True,
         )
 
     def check_schema(self) -> None:

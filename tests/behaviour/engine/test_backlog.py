@@ -36,7 +36,7 @@ def drain(worker, count):
     return ids
 
 
-def test_acks_of_a_backlog_form_one_group(make_child, store, long_deferral):
+def test_acks_of_a_backlog_form_one_group(make_child, store, long_deferral, postgres_server):
     def count_finished():
         finished.append(sum(job.state == "succeeded" for job in store.list_jobs(JobFilter(), limit=9)))
 
@@ -93,7 +93,7 @@ def test_jobs_of_one_claim_do_not_wait_for_each_other(make_child):
 
 
 @pytest.fixture
-def scarce_slots(monkeypatch):
+def scarce_slots(monkeypatch, postgres_server):
     """Turn refills on for any backlog, whatever the machine's speed."""
     for name, value in {"SAMPLE_S": 0, "MIN_CLAIMS_PER_JOB": 0, "MAX_CPU_SHARE": math.inf}.items():
         monkeypatch.setattr(refills, name, value)
@@ -155,7 +155,7 @@ def test_overlapping_claims_keep_the_limit_and_survive_lost_responses(
 
 
 def test_one_close_wakes_every_refill_thread():
-    waiting = refills.Refills(Slots())
+    waiting = refills.Refills(Slots(), threads=2)
     waiting.close()
     with ThreadPoolExecutor(2) as pool:
         calls = [pool.submit(waiting.wait) for _ in range(2)]

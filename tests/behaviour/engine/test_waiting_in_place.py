@@ -25,7 +25,7 @@ from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
 from django_belay.engine.worker.in_place_waits import InPlaceWaits
 from django_belay.exceptions import SignalTimeout, Unavailable
 from django_belay.records.messages import Inbox
-from django_belay.records.reserved import DIVERGED, SIGNAL_POKE
+from django_belay.records.reserved import DIVERGED, IN_PLACE, SIGNAL_POKE
 from django_belay.storage.base import NewStep
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
@@ -227,6 +227,19 @@ def test_job_that_is_cancelled_before_its_signal_does_not_continue(start):
     job.worker.channel.send({"t": "poke"})
     eventually(lambda: job.state == "cancelled")
     assert not continued
+
+
+def test_marker_is_removed_once_the_run_is_busy(start):
+    def has_marker():
+        return job.store.find_signal([f"job:{job.id}"], IN_PLACE) is not None
+
+    may_finish = threading.Event()
+    job = start(lambda ctx: ctx.wait_signal("go") and may_finish.wait(LONG_S))
+    eventually(has_marker)
+    job.signal()
+    eventually(lambda: not has_marker())
+    assert job.state == "running"
+    may_finish.set()
 
 
 def pause_queue(job):

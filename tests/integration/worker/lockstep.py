@@ -49,6 +49,7 @@ SETTINGS = {
 CONSTANTS = {
     "django_belay.storage.postgres.coalescing.MAX_BATCH_SIZE": 1,
     "django_belay.engine.worker.acks.DEFER_S": 600,
+    "django_belay.engine.worker.in_place_waits.MARKER_S": 600,
     "django_belay.engine.durable.waits.in_place.TOTAL_S_PER_RECORD": 600,
     "django_belay.engine.durable.history.steps.STATUS_GAP_S": 600,
     "django_belay.engine.durable.history.steps.STATUS_MAX_AGE": timedelta(minutes=10),

@@ -213,7 +213,7 @@ class JobContext(DeprecatedMethods):
         """Suspend the job without holding a thread or consuming an attempt.
 
         The job records its wake-up time and stops. It then runs again from the start and this call returns.
-        A job with a long history waits in place instead if the sleep is shorter than ``WAIT_IN_PLACE``.
+        A job with a long history may wait in place instead if the sleep is shorter than ``WAIT_IN_PLACE``.
 
         Args:
             name: A name for the step history. Calls with the same name are numbered, so each one sleeps.

@@ -50,7 +50,7 @@ class Sleep(Timer):
         self.name = WOKE + self.start
         self._header = Header(parents=attempt.calls.frame.parents)
         step = steps.find(self.start)
-        # A loop without steps can only be polling, and may rely on a new run to read its data again.
+        # Consecutive sleeps may be a polling loop, which relies on a new run to read its data again.
         self.must_park = step is None and steps.history.get_last_call().startswith(SLEEP)
         # The job may have got past this call under a version that did not repeat sleeps.
         may_be_old = (
