@@ -404,7 +404,8 @@ def test_result_notification_requires_waiter(
 
     store.ack_group([make_ack(waited), make_ack(other)], now=clock.now())
 
-    assert read_notifications() == [f'{{"t":"r","id":{waited.id}}}']
+    for_parent = ['{"t":"p","q":"$signal"}'] if parent else []
+    assert read_notifications() == [f'{{"t":"r","id":{waited.id}}}', *for_parent]
 
 
 def test_snooze_notifies_queue_only_if_job_is_due(
