@@ -64,6 +64,7 @@ def test_waiting_run_releases_its_connection(start_worker):
     assert handle.refresh().state == "running"
 
 
+@pytest.mark.full
 def test_conversation_survives_a_kill_and_a_shutdown_while_it_waits_in_place(start_worker):
     handle, sent = long_jobs.chat.enqueue(), []
 
