@@ -10,7 +10,7 @@ from typing import Any
 from django_belay import conf
 from django_belay._api.enqueue import build_foreign_job, make_row_builder
 from django_belay._options import merge_options
-from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.validation import check_name
@@ -119,23 +119,11 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
         raise InvalidCron(f"The schedule's input must be a JSON object, got {type(value).__name__}.")
     if definition is None:
         return build_foreign_job(entry.kind, value, options, now)
-    if is_encrypted(value):
-        return _build_encrypted(definition, replace(options, encrypted=False), value, now)
+    if is_encrypted(value):  # Its size was checked before it was encrypted.
+        return make_row_builder(definition.kind, replace(options, encrypted=False), now=now).make(value, b"")
     definition.codec.decode(value)
-    rows = make_row_builder(definition.kind, options, now=now, decode=definition.codec.decode)
+    rows = make_row_builder(definition.kind, options, now=now)
     return rows.make(value, dump_jsonb(value, path="input", max_depth=conf.get().max_depth))
-
-
-def _build_encrypted(
-    definition: JobDefinition, options: JobOptions, value: dict[str, Any], now: datetime
-) -> NewJob:
-    """Build a job from an already encrypted input, decrypting it only to call a key callable."""
-
-    def decode(encrypted: dict[str, Any]) -> Mapping[str, Any]:
-        return definition.codec.decode(decrypt_if_needed(encrypted, conf.get().encryption_keys))
-
-    # The input's size was checked before it was encrypted.
-    return make_row_builder(definition.kind, options, now=now, decode=decode).make(value, b"")
 
 
 def _options(entry: CronRow, definition: JobDefinition | None) -> JobOptions:

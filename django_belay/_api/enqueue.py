@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -17,10 +16,8 @@ from django.utils.crypto import salted_hmac
 from django_belay import conf
 from django_belay._api import saved_models
 from django_belay._compat.django import has_receivers, is_test_block
-from django_belay.contract.encryption import decrypt_if_needed, is_encrypted, keyed_digest
 from django_belay.contract.job import NewJob
-from django_belay.contract.json_value import dump_jsonb, json_text
-from django_belay.contract.uniqueness import DERIVED_PREFIX
+from django_belay.contract.json_value import dump_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.durable.attempt import Attempt, current_attempt
@@ -28,13 +25,13 @@ from django_belay.engine.durable.calls import enqueues
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.durable.waits.in_place import ignore_queries
-from django_belay.engine.rows import Decode, RowBuilder, wrap_insert
+from django_belay.engine.keys import Decode
+from django_belay.engine.rows import RowBuilder, wrap_insert
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput, Unavailable
-from django_belay.inputs.signatures import omit_defaults, read_signature
 from django_belay.records.debounce import is_next
 from django_belay.records.reserved import ENQUEUED
-from django_belay.registry import JobDefinition, JobOptions, registry
+from django_belay.registry import JobDefinition, JobOptions
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted
 from django_belay.storage.base.writes import Enqueue
@@ -43,41 +40,13 @@ from django_belay.storage.base.writes import Enqueue
 _KEY_SALT = "django_belay._api.replayed_enqueues"
 
 
-def make_row_builder(kind: str, options: JobOptions, *, now: datetime, decode: Decode = dict) -> RowBuilder:
+def make_row_builder(
+    kind: str, options: JobOptions, *, now: datetime, decode: Decode | None = None
+) -> RowBuilder:
     """Return a row builder that applies the project's settings."""
     return RowBuilder(
-        kind,
-        options,
-        limits=conf.get(),
-        meta_sources=conf.meta_sources(),
-        now=now,
-        decode=decode,
-        derive_key=partial(_derive_key, kind, encrypted=options.encrypted),
+        kind, options, limits=conf.get(), meta_sources=conf.meta_sources(), now=now, decode=decode
     )
-
-
-def _derive_key(kind: str, input: dict[str, Any], *, encrypted: bool) -> str:
-    """Return the key for ``unique=True`` (§5.2). Keys are stored, so their format must not change."""
-    keys = conf.get().encryption_keys
-    arguments = decrypt_if_needed(input, keys)
-    if definition := registry.find(kind):
-        kind = definition.kind
-        # Tasks and call_kind() can enqueue arguments that do not match the signature.
-        with suppress(InvalidInput, TypeError):
-            arguments = _normalize_arguments(definition, arguments)
-    data = json_text([kind, arguments]).encode()
-    is_secret = encrypted or is_encrypted(input)
-    return DERIVED_PREFIX + (keyed_digest(data, keys) if is_secret else hashlib.sha256(data).hexdigest())
-
-
-def _normalize_arguments(definition: JobDefinition, input: dict[str, Any]) -> dict[str, Any]:
-    task = getattr(definition.function, "task", None)
-    if task is None:
-        return definition.codec.normalize(input)
-    signature = read_signature(task.func)
-    context = [None] if task.takes_context else []
-    bound = signature.bind(*context, *input.get("args", ()), **input.get("kwargs", {}))
-    return omit_defaults(signature, bound.arguments)
 
 
 def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:

@@ -86,6 +86,10 @@ def _read_paths(root: Section, key: str, default: tuple[str, ...]) -> tuple[str,
     return root.names(key, default, hint="Use a list of dotted paths.")
 
 
+def _read_meta_keys(root: Section, key: str, default: None) -> tuple[str, ...] | None:
+    return root.names(key, (), hint="Use a list of keys of meta.") if key in root.values else default
+
+
 @dataclass(slots=True, kw_only=True, frozen=True)
 class BaseSettings:
     """The top-level settings, which both ``conf.Settings`` and ``WorkerOptions`` inherit.
@@ -120,6 +124,7 @@ class BaseSettings:
     encryption_keys: tuple[Key, ...] = setting((), _read_encryption_keys, key="ENCRYPTION_KEYS", secret=True)
     middleware_paths: tuple[str, ...] = setting((), _read_paths, key="MIDDLEWARE")
     meta_paths: tuple[str, ...] = setting((), _read_paths, key="META")
+    identity_meta: tuple[str, ...] | None = setting(None, _read_meta_keys, key="IDENTITY_META")
     autodiscover: str = setting("jobs", Section.text, key="AUTODISCOVER")
     clock_path: str | None = setting(None, Section.text, key="CLOCK")
     node_name: str = setting("node", Section.text, key="NODE_NAME")

@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, dump_jsonb
 from django_belay.contract.uniqueness import window_key
+from django_belay.engine.keys import CallKeys, Decode
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 from django_belay.parsing.settings import as_seconds
 from django_belay.records.debounce import make_call
 from django_belay.records.reserved import SHARED_KEY
 from django_belay.records.shared_budget import without_budget_keys
-from django_belay.registry import JobDefinition, JobOptions, Registry
+from django_belay.registry import JobDefinition, JobOptions, Registry, registry
 from django_belay.storage.base import Inserted
-
-#: The limit for unique keys. An index entry holds 2,704 bytes, and a time window adds a suffix.
-MAX_KEY_BYTES = 2_000
-
-Decode: TypeAlias = Callable[[dict[str, Any]], Mapping[str, Any]]
 
 
 def collect_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
@@ -71,8 +67,7 @@ def wrap_insert(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterat
 class RowBuilder:
     """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
-    ``decode`` converts an input back to the arguments that callable keys receive. ``derive_key`` returns
-    the default unique or debounce key of an input.
+    See ``CallKeys`` for ``decode``.
     """
 
     def __init__(
@@ -83,14 +78,12 @@ class RowBuilder:
         limits: BaseSettings,
         meta_sources: Iterable[MetaSource],
         now: datetime,
-        decode: Decode = dict,
-        derive_key: Callable[[dict[str, Any]], str] | None = None,
+        registry: Registry = registry,
+        decode: Decode | None = None,
     ) -> None:
         self._limits = limits
         self._options = options
         self._now = now
-        self._decode = decode
-        self._derive_key = derive_key
         budget = options.budget
         self._shared: dict[str, Any] = {
             "kind": kind,
@@ -104,6 +97,9 @@ class RowBuilder:
         }
         if budget and budget.include_children:
             self._shared["meta"][SHARED_KEY] = True
+        self._keys = CallKeys(
+            kind, registry, self._shared["meta"], limits, encrypted=options.encrypted, decode=decode
+        )
         self._is_plain = not (
             options.unique or options.debounce or options.partition_key or options.encrypted
         )
@@ -124,47 +120,24 @@ class RowBuilder:
         unique = self._unique_columns(value)
         job = NewJob(
             input=encrypt(data, self._limits.encryption_keys) if options.encrypted else value,
-            partition_key=self._resolve_key("partition_key", options.partition_key, value),
+            partition_key=self._keys.evaluate("partition_key", options.partition_key, value),
             **unique,
             **self._shared,
             **fields,
         )
-        if (debounce := options.debounce) and (key := self._resolve_key("debounce", debounce.key, value)):
+        if (debounce := options.debounce) and (key := self._keys.get("debounce", debounce.key, value)):
             delay, max_delay = as_seconds(debounce.delay) or 0, as_seconds(debounce.max_delay)
             return make_call(job, key, delay=delay, max_delay=max_delay)
         return job
 
     def _unique_columns(self, value: dict[str, Any]) -> dict[str, Any]:
         unique = self._options.unique
-        if unique is None or (key := self._resolve_key("unique", unique.key, value)) is None:
+        if unique is None or (key := self._keys.get("unique", unique.key, value)) is None:
             return {}
         if unique.within is not None:
             key = window_key(key, window=unique.within, now=self._now)
             return {"unique_key": key, "unique_mode": "window"}
         return {"unique_key": key, "unique_mode": unique.scope}
-
-    def _resolve_key(
-        self, name: str, key: str | Callable[..., str] | Literal[True] | None, value: dict[str, Any]
-    ) -> str | None:
-        """Evaluate and validate a key. A callable may return ``None`` for no key."""
-        if key is True:
-            assert self._derive_key is not None
-            return self._derive_key(value)
-        if callable(key):
-            key = key(**self._decode(value))
-            if key is not None and not (isinstance(key, str) and key):
-                actual = "an empty string" if isinstance(key, str) else type(key).__name__
-                raise InvalidInput(
-                    f"the callable must return a non-empty string or None, got {actual}", path=name
-                )
-        if key is not None:
-            check_json(key, path=name)
-            if name == "unique" and (size := len(key.encode())) > MAX_KEY_BYTES:
-                raise InvalidInput(
-                    f"the key is {size:,} bytes long, but the limit is {MAX_KEY_BYTES:,}; use a hash instead",
-                    path=name,
-                )
-        return key
 
 
 @runtime_checkable
@@ -210,9 +183,14 @@ class ChildRowBuilder:
                 f"Remove the option, or pass job.using({option}=None) instead."
             )
         self._defaults = job.input if isinstance(job, ForeignSpawnable) else {}
-        decode: Decode = dict if self._definition is None else self._definition.codec.decode
         self._rows = RowBuilder(
-            self.kind, job_options, limits=options, meta_sources=options.meta_sources, now=now, decode=decode
+            self.kind,
+            job_options,
+            limits=options,
+            meta_sources=options.meta_sources,
+            now=now,
+            registry=registry,
+            decode=self._definition.codec.decode if self._definition else dict,
         )
 
     def make(self, arguments: Mapping[str, Any], *, path: str, **fields: Any) -> NewJob:

@@ -76,6 +76,11 @@ class InputCodec:
                 )
         return cls(function, signature.replace(parameters=inputs), takes_context=takes_context)
 
+    @property
+    def call_signature(self) -> inspect.Signature:
+        """The signature that callers pass their arguments to."""
+        return self._signature
+
     def compile(self) -> _Compiled:
         """Resolve the annotations once. Raise ``ConfigurationError`` if any is undefined or unsupported."""
         # No lock is needed, because threads that compile concurrently produce equivalent results.

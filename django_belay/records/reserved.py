@@ -157,6 +157,7 @@ _key(CLEANUP + "<job>:<n>", "A cleanup job, of kind `$cleanup:<kind>`. With `:ab
 ON_FAILURE_KEY = _key("$on_failure:<job>:<handler>", "An `on_failure` job. The attempt may follow.")
 _key(CELERY_TASK + "<id>", "A Celery task.")
 BEAT_RUN = _key("celery-beat:<previous>:<entry>", "A run of a Celery beat entry.")
+IDENTITY_PREFIX = _key("$for:<digest>:<key>", "A job with its own key and values for `IDENTITY_META`.")
 _key(uniqueness.DERIVED_PREFIX + "<digest>", "A job with `unique=True`.")
 
 # The buckets of belay_rate, and the rows of belay_x_queues that hold the flags of a rate limit or a receipt.

@@ -20,8 +20,8 @@ from django_belay.db import storage_for_client
 from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.execution.runner import snooze_for_newer_code
 from django_belay.exceptions import StorageError
-from django_belay.inputs import InputCodec
 from django_belay.inputs.signatures import read_signature
+from django_belay.inputs.tasks import TaskCodec
 from django_belay.records.reserved import ATTEMPT_STEP
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
@@ -54,7 +54,7 @@ def register(task: AnyTask, options: JobOptions, get_sender: GetSender) -> None:
         function = _make_job_function(task, get_sender)
         registry.register(
             JobDefinition(
-                kind=path, function=function, codec=InputCodec.for_function(function), options=options
+                kind=path, function=function, codec=TaskCodec.for_function(function), options=options
             )
         )
         _tasks[path] = task

@@ -40,7 +40,7 @@ from django_belay.contrib.celery.runner import CHORD_UNLOCK
 from django_belay.contrib.celery.worker import Worker
 from django_belay.exceptions import ConfigurationError
 from django_belay.extensions import Extension, WorkerState
-from django_belay.inputs import InputCodec
+from django_belay.inputs.tasks import TaskCodec
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import Storage
 
@@ -206,7 +206,7 @@ class Bridge(Extension):
             JobDefinition(
                 kind=task.name,
                 function=run_task,
-                codec=InputCodec.for_function(run_task),
+                codec=TaskCodec.for_function(run_task),
                 options=options,
                 extension=self,
             )

@@ -63,7 +63,7 @@ def _build_follow_up(services: Services, job_id: int, kind: str, on_failure: str
         limits=services.options,
         meta_sources=(),
         now=services.clock.now(),
-        decode=definition.codec.decode,
+        registry=services.registry,
     )
     return builder.make(
         value,
