@@ -15,6 +15,7 @@ nav:
       - how-to/jobs.md
       - how-to/retries.md
       - how-to/debounce.md
+      - how-to/serial.md
       - how-to/steps.md
       - how-to/budgets.md
       - how-to/approvals.md

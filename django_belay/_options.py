@@ -19,8 +19,8 @@ from django_belay.registry import Chunk, Debounce, Isolation, JobOptions, Unique
 
 #: Options that are stored with each job, so ``.using()`` can override them.
 OF_THE_ROW = (
-    "queue", "priority", "max_attempts", "unique", "debounce", "budget", "meta", "partition_key",
-    "run_after", "encrypted",
+    "queue", "priority", "max_attempts", "unique", "debounce", "serial", "budget", "meta",
+    "partition_key", "run_after", "encrypted",
 )  # fmt: skip
 
 #: Options that have no column. Workers read them from the job's definition.
@@ -52,9 +52,10 @@ def merge_options(
         debounce = replace(base.debounce, delay=overrides["debounce"])
         cleaned["debounce"] = _check_debounce(f"{where}: debounce", debounce)
     merged = replace(base, **cleaned)
-    if merged.unique is not None and merged.debounce is not None:
+    if merged.debounce is not None and (merged.unique or merged.serial):
+        other = "unique" if merged.unique else "serial"
         raise ConfigurationError(
-            f"{where}: unique cannot be combined with debounce. Set one of them to None."
+            f"{where}: {other} cannot be combined with debounce. Set one of them to None."
         )
     if merged.expires is not None and merged.debounce is not None:
         raise ConfigurationError(
@@ -132,6 +133,13 @@ def _check_debounce(label: str, value: Any) -> Debounce | None:
     return debounce
 
 
+def _check_serial(label: str, value: Any) -> Any:
+    if value is None or value is False:
+        return None
+    _check_key(label, value)
+    return value
+
+
 def _check_budget(label: str, value: Any) -> Budget | None:
     if value is None or isinstance(value, Budget):
         return value
@@ -206,6 +214,7 @@ _CHECKS: dict[str, Callable[[str, Any], Any]] = {
     "expires": _check_seconds,
     "unique": _check_unique,
     "debounce": _check_debounce,
+    "serial": _check_serial,
     "budget": _check_budget,
     "meta": _check_meta,
     "partition_key": _check_partition_key,

@@ -107,8 +107,8 @@ class JobFunction(Generic[P, R_co]):
         """Return a copy of this job function that enqueues with different options.
 
         Args:
-            **options: ``queue``, ``priority``, ``max_attempts``, ``unique``, ``debounce``, ``budget``,
-                ``meta``, ``partition_key``, ``run_after`` or ``encrypted``, as described for ``@job``.
+            **options: ``queue``, ``priority``, ``max_attempts``, ``unique``, ``debounce``, ``serial``,
+                ``budget``, ``meta``, ``partition_key``, ``run_after`` or ``encrypted``, as described for ``@job``.
 
         Raises:
             ConfigurationError: An option is unknown or invalid, or can only be set in ``@job``.
@@ -249,6 +249,7 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
       computes such a key from the arguments, or a ``Unique``.
     - ``debounce``: Collapse calls with the same arguments into one job, which starts this many seconds after
       the last call. A call after the start causes one more run. A ``Debounce`` sets a key and a maximum delay.
+    - ``serial``: Run the jobs with the same key one at a time, in order. The key is given as for ``unique``.
     - ``budget``: A ``Budget`` that limits the cost of the job's steps.
     - ``meta``: A JSON-serializable dictionary to store with the job.
     - ``partition_key``: A string to store with the job, or a callable that computes one from the arguments.

@@ -89,6 +89,7 @@ class JobOptions:
     expires: float | None = None
     unique: Unique | None = None
     debounce: Debounce | None = None
+    serial: str | Callable[..., str] | Literal[True] | None = None
     budget: Budget | None = None
     meta: Mapping[str, JSON] = field(default_factory=dict)
     partition_key: str | Callable[..., str] | None = None

@@ -18,6 +18,7 @@ from django_belay.engine.durable.waits.child_waits import encode_outcome
 from django_belay.exceptions import InvalidInput
 from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
 from django_belay.records.fork import cut_history
+from django_belay.records.lines import join_line
 from django_belay.records.reserved import CHILD, CLEANUP, ORIGIN_KEY, SHARED_KEY, Place, Trait, select
 from django_belay.records.shared_budget import get_ancestors, shares_budget
 from django_belay.storage.base import NewStep
@@ -48,7 +49,7 @@ def prepare_fork(job_id: int, from_step: str | None, budget: Budget | None) -> t
     # The copies have no cost, because the original paid for them.
     copies = [NewStep(name=step.name, value=step.value or b"null") for step in kept]
     history = [*_copy_child_outcomes(job_id, steps, kept), *copies]
-    return _build_row(job, point, budget or Budget()), history
+    return join_line(_build_row(job, point, budget or Budget())), history
 
 
 def _build_row(job: Job, point: str | None, budget: Budget) -> NewJob:

@@ -23,6 +23,7 @@ from django_belay.engine.run import active_run
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 from django_belay.inputs import return_codec
+from django_belay.records.lines import get_serial_key, list_held_keys
 from django_belay.registry import registry
 
 T = TypeVar("T")
@@ -106,6 +107,7 @@ def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: 
             job, waiter.job_id = found, found.id
             if index == 0:
                 _reject_uncommitted_job(job.id)
+                _reject_own_line(job)
                 if timeout is None:
                     reject_wait_for_test_job(job.id)
             waiter.wait(delay)
@@ -123,6 +125,7 @@ async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_not
             job, waiter.job_id = found, found.id
             if index == 0:
                 await sync_to_async(_reject_uncommitted_job)(job.id)
+                _reject_own_line(job)
             if index == ASYNC_TEST_POLLS and timeout is None:
                 await sync_to_async(reject_wait_for_test_job)(job.id)
             await waiter.wait(delay)
@@ -156,6 +159,14 @@ def _reject_uncommitted_job(job_id: int) -> None:
         raise ConfigurationError(
             f"Cannot wait for job {job_id} inside the transaction that enqueued or changed it, because no "
             "worker can finish the job before the commit. Wait after the atomic() block."
+        )
+
+
+def _reject_own_line(job: Job) -> None:
+    if (run := active_run()) and get_serial_key(job.meta) in list_held_keys(run.job):
+        raise ConfigurationError(
+            f"Job {run.job.id} cannot wait for job {job.id}, which has the same serial key and so starts only "
+            "after it has finished."
         )
 
 

@@ -87,7 +87,7 @@ class Transition(BaseAction):
 class Subject(NamedTuple):
     """The job that a transition applies to. The fields about its wait are set only for ``resumes_wait``.
 
-    ``has_deps`` is also true for a debounced job that was waiting for the previous run.
+    ``has_deps`` is also true for a debounced or serial job that must wait for its turn.
     """
 
     has_deps: bool = False

@@ -22,7 +22,7 @@ class NewJob:
     """A job to insert (§5.1). The storage backend assigns its ID and timestamps.
 
     ``input`` and ``meta`` must already be validated. If ``ready_at`` is ``None``, the job is due immediately.
-    ``state`` is ``held`` for a workflow member with dependencies, and for a call of a debounced job.
+    ``state`` is ``held`` for a workflow member with dependencies, a call of a debounced job and a serial job.
     """
 
     kind: str

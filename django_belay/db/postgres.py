@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, lru_cache, partial
 from inspect import ismethod
 from threading import Lock
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -55,6 +55,8 @@ from django_belay.storage.postgres.session import (
 from django_belay.storage.postgres.statements import is_unprepared, statement
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.utils.masking import mask_secrets
+
+T = TypeVar("T")
 
 #: A statement is prepared the third time it runs on a connection.
 PREPARE_AFTER = 2
@@ -174,6 +176,22 @@ class DjangoSession(CallersTransaction, Transaction):
         connection = self.connection
         with without_execute_wrappers(connection), _storage_errors(), connection.cursor() as cursor:
             cursor.execute(statement("set_read_committed"))
+
+    def after_commit(self, work: Callable[[], object]) -> None:
+        if self.is_commit_immediate():
+            work()
+        else:
+            self.defer(work, "releasing serial jobs")
+
+    def is_commit_immediate(self) -> bool:
+        """Return whether there is no commit to wait for. A ``TestCase`` never commits, and ``run_inline()`` doesn't wait."""
+        return not self.is_joined() or is_test_block(self.connection, 0) or bool(db.after_insert_hooks)
+
+    def defer(self, work: Callable[[], T], description: str) -> JoiningDeferred[T] | None:
+        """Call ``work`` after the commit. Without autocommit there is no commit hook, so return ``None``."""
+        if not (self.connection.in_atomic_block and self.connection.commit_on_exit):
+            return None
+        return JoiningDeferred.until_commit(work, using=self.alias, description=description)
 
     def pause(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -327,20 +345,17 @@ class PostgresClient:
 
     def _merge_calls(self, jobs: Sequence[NewJob], calls: list[Inserted], then: InsertCallback) -> Insertion:
         """Merge the calls of a debounced job after the commit, so that an open transaction locks no job."""
-        connection, results = self.session.connection, [replace(call, duplicate=None) for call in calls]
+        results = [replace(call, duplicate=None) for call in calls]
 
         def merge() -> list[Inserted]:
             results[:] = self.storage.merge_calls(jobs, calls, now=conf.clock().now())
             then(results)
             return results
 
-        # A TestCase never commits, and run_inline() does not wait for the commit.
-        if not self.session.is_joined() or is_test_block(connection, 0) or db.after_insert_hooks:
+        if self.session.is_commit_immediate():
             return Insertion(merge())
         description = f"debouncing {jobs[0].kind}"
-        if connection.in_atomic_block and connection.commit_on_exit:
-            deferred = JoiningDeferred.until_commit(merge, using=connection.alias, description=description)
-        else:  # Without autocommit there is no commit hook, so the sweeper merges the calls.
+        if (deferred := self.session.defer(merge, description)) is None:  # The sweeper merges the calls.
             then(calls)
             deferred = JoiningDeferred(merge, description)
         return Insertion(results, deferred, is_debounced=True)

@@ -17,8 +17,8 @@ from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 from django_belay.parsing.settings import as_seconds
 from django_belay.records.debounce import make_call
-from django_belay.records.reserved import SHARED_KEY
-from django_belay.records.shared_budget import without_budget_keys
+from django_belay.records.lines import make_serial
+from django_belay.records.reserved import SHARED_KEY, copy_meta
 from django_belay.registry import JobDefinition, JobOptions, Registry, registry
 from django_belay.storage.base import Inserted
 
@@ -88,7 +88,7 @@ class RowBuilder:
         self._shared: dict[str, Any] = {
             "kind": kind,
             "queue": options.queue,
-            "meta": without_budget_keys({**collect_meta(meta_sources), **options.meta}),
+            "meta": copy_meta({**collect_meta(meta_sources), **options.meta}),
             "priority": options.priority,
             "max_attempts": options.max_attempts or self._limits.max_attempts,
             "ready_at": _ready_at(options.run_after, now),
@@ -101,7 +101,7 @@ class RowBuilder:
             kind, registry, self._shared["meta"], limits, encrypted=options.encrypted, decode=decode
         )
         self._is_plain = not (
-            options.unique or options.debounce or options.partition_key or options.encrypted
+            options.unique or options.debounce or options.serial or options.partition_key or options.encrypted
         )
 
     def make(self, value: dict[str, Any], data: bytes, *, path: str = "input", **fields: Any) -> NewJob:
@@ -109,7 +109,7 @@ class RowBuilder:
 
         Raises:
             PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
-            InvalidInput: The unique, debounce or partition key is invalid.
+            InvalidInput: A key is invalid.
         """
         if len(data) > self._limits.max_input_bytes:
             limit = self._limits.max_input_bytes
@@ -128,6 +128,8 @@ class RowBuilder:
         if (debounce := options.debounce) and (key := self._keys.get("debounce", debounce.key, value)):
             delay, max_delay = as_seconds(debounce.delay) or 0, as_seconds(debounce.max_delay)
             return make_call(job, key, delay=delay, max_delay=max_delay)
+        if key := self._keys.get("serial", options.serial, value):
+            return make_serial(job, key)
         return job
 
     def _unique_columns(self, value: dict[str, Any]) -> dict[str, Any]:

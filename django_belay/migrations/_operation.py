@@ -100,5 +100,5 @@ def _ddl(connection: BaseDatabaseWrapper, index: str | None, table: str | None) 
         return [script for script in scripts if f"CREATE TABLE IF NOT EXISTS {table} " in script]
     if index is None:
         return scripts
-    [script] = (script for script in scripts if f"CREATE INDEX {index}" in script)
-    return [script.replace("CREATE INDEX", "CREATE INDEX CONCURRENTLY IF NOT EXISTS")]
+    [script] = (script for script in scripts if f" INDEX {index}" in script)
+    return [script.replace(" INDEX ", " INDEX CONCURRENTLY IF NOT EXISTS ", 1)]

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from django_belay.contract.job import JSON, Job, NewJob, Step
+from django_belay.records.lines import join_line
 from django_belay.records.reserved import ABORT, CLEANUP
 
 #: The step that marks a job as having cleanup code. A suffix names a step that the code is in.
@@ -106,7 +107,7 @@ def is_compensating(job: Job) -> bool:
 def build_cleanup_job(job: Job) -> NewJob:
     """Return the cleanup job for a cancelled job. Workers of older versions do not know its kind."""
     usd, tokens = job.budget_usd_micros, job.budget_tokens
-    return NewJob(
+    row = NewJob(
         kind=CLEANUP + job.kind,
         queue=job.queue,
         input=job.input if isinstance(job.input, dict) else {},
@@ -120,3 +121,4 @@ def build_cleanup_job(job: Job) -> NewJob:
         budget_usd_micros=None if usd is None else usd - job.spent_usd_micros,
         budget_tokens=None if tokens is None else tokens - job.spent_tokens,
     )
+    return join_line(row)

@@ -31,7 +31,7 @@ CONTINUED: Final = b'{"%b":true}' % CONTINUED_MARKER.encode()
 
 _START_COLUMNS: Final = (
     "kind", "queue", "input", "meta", "priority", "max_attempts", "partition_key", "unique_key", "unique_mode",
-    "budget_usd_micros", "budget_tokens",
+    "state", "budget_usd_micros", "budget_tokens",
 )  # fmt: skip
 
 

@@ -7,9 +7,10 @@ checks that no other module and no SQL statement uses a name that is missing her
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import Enum, auto
 from functools import cache, partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django_belay.contract import encryption, names, outcome, uniqueness
 
@@ -60,6 +61,12 @@ def select(place: Place, having: Trait | Lifetime) -> tuple[str, ...]:
     """Return the names or prefixes of the records in one place that have a trait or lifetime."""
     found = (one for one in RECORDS if one.place is place and having in (*one.traits, one.lifetime))
     return tuple(record.prefix for record in found)
+
+
+def copy_meta(meta: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a job's ``meta`` for another job, without the keys that tie it to budgets, lines and other jobs."""
+    own = (SERIAL_KEY, *select(Place.META, Trait.NOT_FORKED))
+    return {key: value for key, value in meta.items() if key not in own}
 
 
 def _declare(place: Place, pattern: str, purpose: str, *traits: Trait, kept: Lifetime = Lifetime.JOB) -> str:
@@ -133,6 +140,7 @@ REJECTED_SCOPE = _scope("$rejected", "A write from the outbox that the journal c
 RESTORED_SCOPE = _scope(
     "$restored", "A job that is newer than a restored database.", kept=Lifetime.UNFINISHED
 )
+ABORTED_SCOPE = _scope("$serial", "A serial job whose line waits for its cleanup, on the journal.")
 _scope("$lease", "The renewal of a lease whose job was locked, on PostgreSQL.")
 CELERY_TASK = _scope("celery:<id>", "The state of a Celery task or group, and whether it was revoked.")
 
@@ -144,6 +152,8 @@ ORIGIN_KEY = _meta("$forked_from", "The job and the step that a fork started fro
 FIRST_KEY = _meta("$first_job", "The first job in a continuation's series.", _HIDDEN, _NOT_FORKED)
 PREVIOUS_KEY = _meta("$continues", "A continuation's number and the job before it.", _HIDDEN, _NOT_FORKED)
 _meta(STATE_SIGNAL, "The published value that a continuation inherits.", _HIDDEN, _NOT_FORKED)
+SERIAL_KEY = _meta("$serial", "A digest of the job's serial key.", _HIDDEN)
+SERIAL_ANCESTORS_KEY = _meta("$serial_ancestors", "The same for its ancestors.", _HIDDEN, _NOT_FORKED)
 DELAYS_KEY = _meta("$debounce", "The delays of a debounced call. Merging the call removes them.")
 
 # The unique keys of jobs.

@@ -7,8 +7,6 @@ the check in §8.2 applies to the total. Keep this module in sync with ``find_pr
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from django_belay.contract.job import JSON, Job, RunStatus
 from django_belay.records.reserved import ANCESTORS_KEY, CLEANUP, SHARED_KEY
 
@@ -30,11 +28,6 @@ def get_child_meta(job: Job) -> dict[str, JSON]:
     """Return the ``meta`` that the job's children inherit. It is empty if no shared budget applies."""
     ids = get_ancestors(job) + ([job.id] if shares_budget(job) else [])
     return {ANCESTORS_KEY: ids} if ids else {}
-
-
-def without_budget_keys(meta: Mapping[str, JSON]) -> dict[str, JSON]:
-    """Return ``meta`` for copying to a job that has a separate budget."""
-    return {key: value for key, value in meta.items() if key not in (SHARED_KEY, ANCESTORS_KEY)}
 
 
 def is_stopped_by_ancestor(status: RunStatus, errors: JSON) -> bool:

@@ -47,7 +47,7 @@ from django_belay.tasks_backend._run import BelayTaskContext, UnstorableResult, 
 __all__ = ["BelayBackend", "BelayTask", "BelayTaskContext", "UnstorableResult"]
 
 #: Options of ``@task`` and ``.using()`` that are stored with each job.
-ROW_OPTIONS = ("max_attempts", "unique", "budget", "meta", "partition_key", "encrypted")
+ROW_OPTIONS = ("max_attempts", "unique", "serial", "budget", "meta", "partition_key", "encrypted")
 
 #: Options of ``@task`` that workers read from the task's definition.
 CODE_OPTIONS = ("backoff", "retry_on", "give_up_on", "timeout", "expires", "on_failure")
@@ -66,6 +66,7 @@ class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
     # Some values are unhashable, so these fields are compared but not hashed.
     max_attempts: int | None = field(default=None, hash=False)
     unique: bool | str | Unique | None = field(default=None, hash=False)
+    serial: bool | str | None = field(default=None, hash=False)
     budget: Budget | None = field(default=None, hash=False)
     meta: Mapping[str, JSON] | None = field(default=None, hash=False)
     partition_key: str | None = field(default=None, hash=False)
@@ -99,7 +100,7 @@ class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
     def using(self, **options: Any) -> BelayTask:
         """Return a copy of the task with different options.
 
-        This accepts Django's options, and ``max_attempts``, ``unique``, ``budget``, ``meta``,
+        This accepts Django's options, and ``max_attempts``, ``unique``, ``serial``, ``budget``, ``meta``,
         ``partition_key`` and ``encrypted``. Any other option raises ``TypeError``.
         """
         for name in options:

@@ -36,6 +36,7 @@ from django_belay.deferred import Deferred
 from django_belay.exceptions import InvalidWorkflow, ResultTimeout, WorkflowNotFound
 from django_belay.handles import JobHandle
 from django_belay.records.debounce import is_next
+from django_belay.records.lines import get_serial_key
 from django_belay.storage.base import Controlled, MemberState
 from django_belay.storage.base.writes import CancelWorkflow, RetryWorkflow, list_members
 
@@ -80,9 +81,14 @@ class Group:
 
 
 def _check_keys(rows: Sequence[NewJob]) -> None:
-    """Reject debounced members, and members that share a unique key, before anything is written."""
+    """Reject debounced and serial members, and members that share a unique key, before anything is written."""
     names: dict[tuple[str, bool], str | None] = {}
     for row in rows:
+        if get_serial_key(row.meta):
+            raise InvalidWorkflow(
+                f"Member {row.wf_name!r} cannot be serial. Use job.using(serial=None), or enqueue the serial "
+                "job from a member with ctx.call()."
+            )
         if row.unique_key is None:
             continue
         if is_next(row.unique_key):

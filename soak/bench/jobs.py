@@ -18,6 +18,11 @@ def noop() -> None:
 
 
 @job(queue="bench")
+def keyed(key: int) -> None:
+    """Do nothing. The argument can serve as a serial key."""
+
+
+@job(queue="bench")
 def started(ctx, sent_at: float) -> float:
     """Return the seconds from enqueue to start. The sender must be on the same machine."""
     return time.time() - sent_at

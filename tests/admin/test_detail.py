@@ -134,6 +134,13 @@ def test_debounced_jobs_link_to_each_other(admin_client: Client) -> None:
     assert f"Current run {first.id}" in page
 
 
+def test_serial_job_links_to_the_job_that_it_waits_for(admin_client: Client) -> None:
+    first, _, third = (jobs.echo.using(serial="account").enqueue(n) for n in range(3))
+    page = read(admin_client, third.id)
+    assert "It will start after the earlier jobs with its key have finished." in page
+    assert f"Waiting for {first.id}" in page
+
+
 def test_error_code_is_shown_as_text(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     run(Failed(error={"error": "lease_expired", "at": "2026-01-01T00:00:00Z"}))

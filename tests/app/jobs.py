@@ -15,6 +15,7 @@ from tests.app import (  # noqa: F401
     message_jobs,
     misbehaving_jobs,
     poison_jobs,
+    serial_jobs,
     timeline_jobs,
     waiting_jobs,
     worker_jobs,

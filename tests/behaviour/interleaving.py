@@ -134,6 +134,9 @@ class SteppedSession:
     def is_joined(self) -> bool:
         return False
 
+    def after_commit(self, work):
+        work()
+
     def pause(self, seconds: float) -> None:
         self.actor.pause_before(RETRY)
 

@@ -9,6 +9,7 @@ from typing import Any
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.names import job_scope, read_scopes
 from django_belay.contract.outcome import Awaiting, Outcome, Succeeded
+from django_belay.records.reserved import SERIAL_KEY
 from django_belay.storage.base import Ack, AckResult, ClaimRound, Demand, Storage
 from django_belay.testing.clock import SimClock
 
@@ -21,6 +22,10 @@ def add(store: Storage, clock: SimClock, count: int = 1, **fields: Any) -> list[
     """Insert ``count`` identical jobs and return their IDs."""
     jobs = [NewJob(**{"kind": "k", **fields}) for _ in range(count)]
     return [inserted.job_id for inserted in store.insert_jobs(jobs, now=clock.now())]
+
+
+def add_serial(store: Storage, clock: SimClock, key: str, count: int = 1, **fields: Any) -> list[int]:
+    return add(store, clock, count, state="held", meta={SERIAL_KEY: key}, **fields)
 
 
 def claim(store: Storage, clock: SimClock, count: int = 100, *, queue: str = "default") -> list[Job]:

@@ -22,7 +22,16 @@ from django_belay.storage.base import ClaimRound, Demand, NewStep, Storage
 from django_belay.storage.postgres.transitions import MAX_SCOPE_LOCKS
 from django_belay.testing.clock import SimClock
 from tests.behaviour.interleaving import Operation
-from tests.behaviour.operations import LEASE_TTL, ack_job, add, add_running, claim, make_ack, make_awaiting
+from tests.behaviour.operations import (
+    LEASE_TTL,
+    ack_job,
+    add,
+    add_running,
+    add_serial,
+    claim,
+    make_ack,
+    make_awaiting,
+)
 from tests.behaviour.workbench import Workbench
 
 _numbers = itertools.count(1)
@@ -306,8 +315,21 @@ def retry_while_compensating(store: Storage, clock: SimClock) -> Scenario:
     return scenario
 
 
+def join_line_while_finishing(store: Storage, clock: SimClock) -> Scenario:
+    """A serial job is enqueued while the one before it finishes. It gets the turn without the sweeper."""
+    queue = f"queue {next(_numbers)}"
+    ids = add_serial(store, clock, queue, queue=queue)
+    [job] = claim(store, clock, queue=queue)
+    scripts = {
+        "the worker": [lambda store: ack_job(store, clock, job)],
+        "the request": [lambda store: ids.extend(add_serial(store, clock, queue, queue=queue))],
+    }
+    return Scenario(jobs=ids, scripts=scripts)
+
+
 SCENARIOS: Final[tuple[MakeScenario, ...]] = (
     late_ack, late_child_ack, signal_to_other_scope, transactional_signal, signal_to_frozen_job,
     last_deps, last_child, cancel_while_parking, last_slot, signal_to_one_of_several, signal_to_one_of_many,
     crossed_groups, signal_while_continuing, transactional_signal_while_continuing, retry_while_compensating,
+    join_line_while_finishing,
 )  # fmt: skip

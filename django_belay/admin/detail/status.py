@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -31,6 +32,8 @@ from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE, STATES
+from django_belay.db import storage_for_client
+from django_belay.exceptions import BelayError
 from django_belay.models import Job
 from django_belay.records import reserved
 from django_belay.records.cleanup import Cancellation
@@ -194,6 +197,9 @@ class StatusSummary:
         if is_next(self.job.unique_key):
             yield _("The job is debounced. It will start after the current run has finished.")
             return
+        if self.job.workflow_id is None:
+            yield _("The job is serial. It will start after the earlier jobs with its key have finished.")
+            return
         dependencies = self.dependencies
         if dependencies.missing:
             names = ", ".join(sanitize(name) for name in dependencies.missing[:MAX_LISTED])
@@ -323,6 +329,8 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
             :1
         ]:
             rows.append((_("Current run") if is_waiting else _("Next run"), link(str(pk), "job_change", pk)))
+    elif job.state == "held" and job.workflow_id is None and (holder_id := _find_turn_holder(job)):
+        rows.append((_("Waiting for"), link(str(holder_id), "job_change", holder_id)))
     if children.total:
         rows.append((_("Child jobs"), _children(job, children, urls)))
     if job.workflow_id:
@@ -337,6 +345,15 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
     if job.partition_key:
         rows.append((_("Partition"), sanitize(job.partition_key)))
     return rows
+
+
+def _find_turn_holder(job: Job) -> int | None:
+    with suppress(BelayError):  # The page does not wait for the journal to have an owner.
+        client = storage_for_client()
+        storage = client.outbox.running_owner if client.outbox else client.storage
+        holder_id = storage.find_turn_holder(job.pk)
+        return None if holder_id == job.pk else holder_id
+    return None
 
 
 def _parent(job: Job, urls: JobUrls) -> str:

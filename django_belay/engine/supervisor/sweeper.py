@@ -93,8 +93,8 @@ class Sweeper:
         changed += self._try("reconcile signal waits", lambda: storage.resettle_signals(now=now))
         changed += self._try("reconcile messages", lambda: storage.resettle_messages(now=now))
         changed += self._try("reconcile workflows", lambda: storage.resettle_workflows(now=now))
-        changed += self._try("reconcile debounced jobs", lambda: storage.resettle_debounced(now=now))
         changed += self._try("enqueue cleanup jobs", lambda: self._cleanups.scan(now))
+        changed += self._try("release debounced and serial jobs", lambda: storage.resettle_lines(now=now))
         return changed
 
     def _try(self, name: str, operation: Callable[[], int]) -> int:

@@ -131,7 +131,7 @@ class WorkerProcess:
 
     def _acks_done(self, leases: Sequence[Lease]) -> None:
         self.leases.release(leases)
-        self.producer.acks_written()
+        self.producer.acks_written(leases)
 
     def run(self) -> bool:
         """Run jobs until stopped. Return whether all job threads have exited, which allows a clean exit."""

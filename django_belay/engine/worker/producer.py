@@ -36,6 +36,7 @@ from django_belay.engine.worker.slots import (
 )
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
+from django_belay.records.lines import get_line, get_serial_key
 from django_belay.storage.base import (
     Ack,
     AckGroupError,
@@ -132,6 +133,7 @@ class Producer:
         )
         self._busy_limited: set[str] = set()  # Limited queues whose last claim returned jobs.
         self._awaits_acks = False  # Whether this round's limited claims counted jobs that have finished.
+        self._turns: set[int] = set()  # The claimed jobs that have the turn in a line.
         self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
         self._ahead_paused_until = 0.0
         self._waiting: list[Run] = []  # This round's runs from those queues.
@@ -156,9 +158,11 @@ class Producer:
         self._is_paused = is_paused
         self._slots.poke()
 
-    def acks_written(self) -> None:
-        """Claim at once if written acks may have made room under a limit."""
-        if self._awaits_acks:
+    def acks_written(self, leases: Sequence[Lease]) -> None:
+        """Claim at once if written acks may have made room under a limit, or released the next job of a line."""
+        turns = {lease.job_id for lease in leases if lease.job_id in self._turns}
+        self._turns.difference_update(turns)
+        if turns or self._awaits_acks:
             self._slots.poke()
 
     def run_once(self) -> None:
@@ -455,6 +459,7 @@ class Producer:
             return
         self.claimed += len(jobs)
         self._acks.forget({job.id for job in jobs})
+        self._turns.update(job.id for job in jobs if get_line(job.unique_key, get_serial_key(job.meta)))
         prepared = [self._prepare(job, now) for job in jobs]
         self._leases.hold(jobs[0].leased_by or "", [self._renewal(item) for item in prepared])
         resumed: list[Run] = []

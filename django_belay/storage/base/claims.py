@@ -10,8 +10,7 @@ from typing import Protocol, TypeAlias
 from django_belay.contract.admission import Limits
 from django_belay.contract.job import JSON, Job, Lease, LeaseKey, NewJob
 from django_belay.contract.state import State
-from django_belay.records.reserved import ORIGIN_KEY
-from django_belay.records.shared_budget import without_budget_keys
+from django_belay.records.reserved import copy_meta
 from django_belay.storage.base.acks import Ack, AckResult
 from django_belay.storage.base.marks import local, read, write
 
@@ -26,8 +25,7 @@ def no_follow_ups(_job_id: int, _kind: str) -> Sequence[NewJob]:
 
 def inherit_meta(follow_ups: Sequence[NewJob], meta: JSON) -> list[NewJob]:
     """Add a failed job's meta to its follow-ups. Their own keys take precedence."""
-    inherited = without_budget_keys(meta) if isinstance(meta, dict) else {}
-    inherited.pop(ORIGIN_KEY, None)
+    inherited = copy_meta(meta) if isinstance(meta, dict) else {}
     return [replace(job, meta={**inherited, **job.meta}) for job in follow_ups]
 
 

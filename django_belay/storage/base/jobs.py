@@ -87,7 +87,7 @@ class QueueStats:
         scheduled: The number of ready jobs that are due in the future.
         running: The number of running jobs.
         awaiting: The number of jobs waiting for a signal or for child jobs.
-        held: The number of workflow members and debounced jobs that are waiting for other jobs.
+        held: The number of workflow members, debounced jobs and serial jobs that are waiting for other jobs.
         paused: The number of frozen jobs.
         failed: The number of failed jobs that have not been pruned.
         oldest_ready_at: When the longest-waiting ready job became due, or ``None`` if no job is due.
@@ -117,6 +117,10 @@ class JobStorage(Protocol):
         Raises:
             Conflict: A job was neither inserted nor identified as a duplicate.
         """
+
+    @read()
+    def find_turn_holder(self, job_id: int) -> int | None:
+        """Return the ID of the job that has the turn in a serial job's line, or that gets it next."""
 
     @read()
     def get_job(self, job_id: int) -> Job:

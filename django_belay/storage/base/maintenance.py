@@ -46,6 +46,6 @@ class MaintenanceStorage(Protocol):
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
         """Release or cancel held workflow members according to their dependencies. Return the count."""
 
-    @write(repeatable=True)
-    def resettle_debounced(self, *, now: datetime) -> int:
-        """Merge any remaining calls of debounced jobs, and release next jobs that can run. Return the count."""
+    @write(repeatable=True, wire_name="resettle_debounced")
+    def resettle_lines(self, *, now: datetime) -> int:
+        """Merge any remaining debounced calls, and release the jobs whose turn it is. Return the count."""

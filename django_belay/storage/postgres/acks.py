@@ -13,10 +13,10 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Changes, Continued, Snoozed, apply_outcome
 from django_belay.contract.state import is_terminal
 from django_belay.exceptions import Contended
+from django_belay.records.lines import get_line
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.storage.postgres.bookmark import BookmarkMixin
 from django_belay.storage.postgres.changes import JobRow, encode_changes
-from django_belay.storage.postgres.debounce import merge_keys
 from django_belay.storage.postgres.grouping import (
     MIXED_WAIT_SHARE,
     chunks,
@@ -25,9 +25,11 @@ from django_belay.storage.postgres.grouping import (
     send_grouped,
 )
 from django_belay.storage.postgres.insert import insert_follow_ups
+from django_belay.storage.postgres.lines import advance, list_lines
 from django_belay.storage.postgres.rows import from_row
 from django_belay.storage.postgres.session import (
     Params,
+    Rows,
     Session,
     Transaction,
     atomically,
@@ -92,7 +94,8 @@ class AckMixin(BookmarkMixin):
 
         applied = atomically(self.session, operation, retry_lock_timeout=False)
         finished = (applied.rows[pk] for pk, change in applied.changes.items() if is_terminal(change.state))
-        merge_keys(self.session, [row.unique_key for row in finished], poke=self.poke, now=now)
+        lines = [*(row.line for row in finished), *list_lines(job for ack in acks for job in ack.enqueue)]
+        advance(self.session, lines, poke=self.poke, now=now)
         for job_id, change in applied.settled.items():
             row = applied.rows[job_id]
             if change.state == "ready" and row.ready_at and row.queue in self._bookmarks:
@@ -128,12 +131,20 @@ def _send_simple(
     params = simple_ack_params(acks, now=now)
     results: dict[int, AckResult | Contended]
     written = session.run("apply_changes", params)
-    merge_keys(session, [key for _, _, key in written if key], poke=poke, now=now)
-    results = {job_id: Applied(job_id, state) for job_id, state, _ in written}
+    results = {**read_simple_acks(session, written, poke=poke, now=now)}
     for (job_id,) in session.run("find_current_leases", params) if len(results) < len(acks) else []:
         error = Contended(f"Job {job_id} is locked by another transaction. The ack will be retried.")
         results.setdefault(job_id, error)
     return [results.get(ack.lease.job_id) or Stale(ack.lease.job_id) for ack in acks]
+
+
+def read_simple_acks(
+    session: Session, written: Rows, *, poke: PokePolicy | None, now: datetime
+) -> dict[int, Applied]:
+    """Return the results of committed simple acks by job ID, after advancing the lines of their jobs."""
+    if lines := [get_line(key, serial_key) for _, _, key, serial_key in written if key or serial_key]:
+        advance(session, lines, poke=poke, now=now)
+    return {job_id: Applied(job_id, state) for job_id, state, _, _ in written}
 
 
 def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> Params:

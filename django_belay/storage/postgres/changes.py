@@ -10,6 +10,7 @@ from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.fence import Fence
 from django_belay.contract.outcome import Changes
 from django_belay.contract.state import State
+from django_belay.records.lines import get_line
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Params, Transaction
@@ -37,6 +38,11 @@ class JobRow:
     unique_key: str | None
     unique_mode: str | None
     priority: int
+    serial_key: str | None
+
+    @property
+    def line(self) -> str | None:
+        return get_line(self.unique_key, self.serial_key)
 
 
 def read_rows(transaction: Transaction, ids: Sequence[int]) -> dict[int, JobRow]:

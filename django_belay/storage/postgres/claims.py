@@ -15,10 +15,9 @@ from django_belay.contract.job import Job
 from django_belay.contract.names import queue_lock, resource_lock
 from django_belay.exceptions import Contended
 from django_belay.records.slices import Slices
-from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRound, Demand, LimitedDemand
-from django_belay.storage.postgres.acks import simple_ack_params
+from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Demand, LimitedDemand
+from django_belay.storage.postgres.acks import read_simple_acks, simple_ack_params
 from django_belay.storage.postgres.bookmark import Bookmark, BookmarkMixin, Positions, mark_params
-from django_belay.storage.postgres.debounce import merge_keys
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.partition import index_name
 from django_belay.storage.postgres.rows import EARLIEST
@@ -110,9 +109,9 @@ def _claim(
 
     acked, claimed, checked, claimed_limited = atomically(session, operation, retry_lock_timeout=False)
     results: list[AckResult | None] = [None] * len(acks)
-    for job_id, state, _ in acked():
-        results[positions[job_id]] = Applied(job_id, state)
-    merge_keys(session, [key for _, _, key in acked() if key], poke=None, now=now)  # Another claim follows.
+    # Nobody is notified of the jobs that these release, because another claim follows.
+    for job_id, applied in read_simple_acks(session, acked(), poke=None, now=now).items():
+        results[positions[job_id]] = applied
     jobs = _read_claim(claimed(), takes, bookmarks, now) if takes else []
     claimable, entries = checked()[0] if check else ((), 0)
     for queue in limited:

@@ -11,12 +11,13 @@ from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry,
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict, Contended
 from django_belay.records.cleanup import DECLARED, NEEDED, NOT_RESUMABLE
-from django_belay.records.debounce import is_next
+from django_belay.records.lines import must_rejoin
 from django_belay.records.reserved import Place, Trait, select
 from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, read_rows
 from django_belay.storage.postgres.grouping import chunks
+from django_belay.storage.postgres.lines import LineMixin
 from django_belay.storage.postgres.pins import PinMixin
 from django_belay.storage.postgres.session import Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
@@ -28,7 +29,7 @@ CHUNK_SIZE = 250
 MAX_TREE_SCANS = 20
 
 
-class ControlMixin(PinMixin, ControlStorage):
+class ControlMixin(PinMixin, LineMixin, ControlStorage):
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
         if isinstance(action, Erase):
             return [_erase(self.session, pk) for pk in job_ids]
@@ -68,21 +69,30 @@ class ControlMixin(PinMixin, ControlStorage):
     ) -> list[Controlled]:
         """Apply a transition to ``size`` jobs per transaction."""
         results: list[Controlled] = []
+        lines: set[str | None] = set()
         for chunk in chunks(ids, size):
             try:
-                results += atomically(self.session, partial(self._apply_action, action, chunk, now))
+                results += atomically(self.session, partial(self._apply_action, action, chunk, lines, now))
             except Conflict:
                 # Two retried jobs share a unique key, or another job took it after the check. Try each job
                 # again to find out which.
                 if is_last_try or self.session.is_joined():
                     raise
                 results += self._transition(action, chunk, now, size=1, is_last_try=len(chunk) == 1)
+        self._advance_after_commit(lines, now)
         return results
 
     def _apply_action(
-        self, action: Transition, ids: Sequence[int], now: datetime, transaction: Transaction
+        self,
+        action: Transition,
+        ids: Sequence[int],
+        lines: set[str | None],
+        now: datetime,
+        transaction: Transaction,
     ) -> list[Controlled]:
+        """Apply a transition in one transaction, and add the jobs' lines to ``lines``."""
         rows = read_rows(transaction, ids)
+        lines.update(row.line for row in rows.values())
         if not rows:
             return [Controlled.missing(job_id) for job_id in ids]
         special = dict(_find_blocked(transaction, rows.values())) if isinstance(action, Retry) else {}
@@ -150,7 +160,9 @@ def _intent(transaction: Transaction, action: Transition, job: JobRow, now: date
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
         if row.state not in action.states or row.state == "running":
             return None
-        has_deps = (row.has_deps and row.workflow_id is not None) or is_next(row.unique_key)
+        has_deps = (row.has_deps and row.workflow_id is not None) or must_rejoin(
+            row.unique_key, row.serial_key
+        )
         is_waiting = action.resumes_wait and row.await_name is not None
         should_wake = is_waiting and (signal_present or park is None)
         return action.get_changes(Subject(has_deps, is_waiting, should_wake), now)

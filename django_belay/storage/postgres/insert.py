@@ -13,8 +13,10 @@ from django_belay.contract.names import workflow_lock
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, JobNotFound
+from django_belay.records.debounce import is_next
 from django_belay.storage.base import Inserted
 from django_belay.storage.postgres import notify
+from django_belay.storage.postgres.lines import LineMixin, list_lines
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.pins import UNPINNED, Pin, PinMixin
 from django_belay.storage.postgres.rows import json_text
@@ -45,7 +47,7 @@ _ID_CONFLICT = (
 )
 
 
-class InsertMixin(PinMixin):
+class InsertMixin(PinMixin, LineMixin):
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         if not jobs:
             return []
@@ -57,8 +59,13 @@ class InsertMixin(PinMixin):
             _get_key(job) is not None and job.parent_id is None for job in jobs
         )
         if len(jobs) == 1 or not (needs_transaction or self.session.is_joined()):
-            return insert(self.session.run, jobs, pokes=pokes, now=now)
-        return atomically(self.session, lambda opened: insert(opened.run, jobs, pokes=pokes, now=now))
+            inserted = insert(self.session.run, jobs, pokes=pokes, now=now)
+        else:
+            inserted = atomically(self.session, lambda opened: insert(opened.run, jobs, pokes=pokes, now=now))
+        # The caller merges debounced calls, because it needs to know which jobs took them.
+        serial = (job for job in jobs if job.state == "held" and not is_next(job.unique_key))
+        self._advance_after_commit(list_lines(serial), now)
+        return inserted
 
     def insert_workflow(self, jobs: Sequence[NewJob], workflow_id: str, *, now: datetime) -> list[Inserted]:
         """Insert the members of a new workflow. If any has a unique key, the caller must open a transaction."""

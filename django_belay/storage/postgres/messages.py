@@ -13,6 +13,7 @@ from django_belay.records.messages import Inbox, message_record
 from django_belay.records.reserved import MESSAGE_SIGNAL
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.postgres.insert import insert_follow_ups
+from django_belay.storage.postgres.lines import LineMixin, list_lines
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.rows import from_row, holder_params, json_text
 from django_belay.storage.postgres.session import Transaction, atomically
@@ -22,7 +23,7 @@ from django_belay.storage.postgres.signals import SignalMixin, notify_woken, sig
 RESTART_WAIT_MS = 50
 
 
-class MessageMixin(SignalMixin):
+class MessageMixin(SignalMixin, LineMixin):
     def put_message(
         self,
         inbox: Inbox,
@@ -51,6 +52,7 @@ class MessageMixin(SignalMixin):
         holder = start and self.find_last_job(inbox)
         if start and (holder is None or is_terminal(holder.state)):
             inserted = atomically(self.session, partial(put_and_start, start))
+            self._advance_after_commit(list_lines([start]), now)
             if wake:
                 self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
             return inserted

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -107,6 +107,9 @@ class PoolSession:
 
     def is_joined(self) -> bool:
         return False
+
+    def after_commit(self, work: Callable[[], object]) -> None:
+        work()
 
     def pause(self, seconds: float) -> None:
         time.sleep(seconds)

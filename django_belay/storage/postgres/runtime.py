@@ -6,15 +6,15 @@ from datetime import datetime
 
 from django_belay.contract.job import JSON, NewJob
 from django_belay.storage.base import CronRow, ForeignCronRow, Inserted, NodeRow, QueueRow
-from django_belay.storage.postgres.debounce import DebounceMixin
 from django_belay.storage.postgres.grouping import create_wait_budget
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_rows
+from django_belay.storage.postgres.lines import LineMixin
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import from_row, json_text, to_params
 from django_belay.storage.postgres.session import Transaction, atomically
 
 
-class RuntimeMixin(DebounceMixin):
+class RuntimeMixin(LineMixin):
     def read_clock(self) -> datetime:
         [(now,)] = self.session.run("read_clock")
         assert isinstance(now, datetime)

@@ -40,7 +40,7 @@ SECOND_CONNECTION_S: Final = 10.0
 
 Connection: TypeAlias = psycopg.Connection[Any]
 
-_INDEX_TABLE: Final = re.compile(r"^CREATE INDEX \S+\s+ON (\w+) ", re.MULTILINE)
+_INDEX_TABLE: Final = re.compile(r"^CREATE (?:UNIQUE )?INDEX \S+\s+ON (\w+) ", re.MULTILINE)
 
 _MIGRATE_HINT = "Run 'manage.py belay_migrate' (or 'migrate') on this database."
 
@@ -251,7 +251,7 @@ def _build_concurrently(connection: Connection, step: Step, source: ConnectionSo
     if step.is_invalid:
         execute(drop)
     try:
-        execute(step.script.replace("CREATE INDEX ", "CREATE INDEX CONCURRENTLY ", 1))
+        execute(step.script.replace(" INDEX ", " INDEX CONCURRENTLY ", 1))
     except psycopg.Error:
         with suppress(psycopg.Error):  # The next migration then replaces the invalid index.
             execute(drop)

@@ -73,6 +73,10 @@ class Session(Protocol):
         """Return whether the caller has a transaction open, in which case operations cannot be retried."""
         ...
 
+    def after_commit(self, work: Callable[[], object]) -> None:
+        """Call ``work`` once the caller's transaction has committed, or now if there is none."""
+        ...
+
     def pause(self, seconds: float) -> None:
         """Sleep before an operation is retried."""
         ...

@@ -50,7 +50,7 @@ def test_merge_and_sweep_read_neither_earlier_runs_nor_other_jobs(worker, connec
         connection.execute("ANALYZE belay_jobs")
     assert worker.count_reads(lambda: call(worker, "b")) < 100
     call(worker, "c", merge=False)
-    assert worker.count_reads(lambda: worker.store.resettle_debounced(now=worker.clock.now())) < 100
+    assert worker.count_reads(lambda: worker.store.resettle_lines(now=worker.clock.now())) < 100
     assert list_jobs(connection)[0] == ("ready", "c")
 
 
@@ -69,7 +69,7 @@ def test_calls_keep_their_order_if_one_is_locked(worker, connection, behaviour_p
         operator.execute("SELECT FROM belay_jobs WHERE id = %s FOR UPDATE", [older])
         assert call(worker, "b") == older
         assert list_jobs(connection) == [("held", "a"), ("held", "b")]
-    assert [worker.store.resettle_debounced(now=clock.now()) for _ in range(2)] == [1, 0]
+    assert [worker.store.resettle_lines(now=clock.now()) for _ in range(2)] == [1, 0]
     assert list_jobs(connection) == [("ready", "b")]
 
 
@@ -78,9 +78,9 @@ def test_call_during_a_claim_becomes_the_next_job(worker, connection, behaviour_
     with psycopg.connect(**behaviour_params) as other_sdk:
         other_sdk.execute("UPDATE belay_jobs SET state = 'running', started_at = now()")
         assert call(worker, "b") != first
-    assert worker.store.resettle_debounced(now=clock.advance(timedelta(seconds=1))) == 0
+    assert worker.store.resettle_lines(now=clock.advance(timedelta(seconds=1))) == 0
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id = %s", [first])
-    assert worker.store.resettle_debounced(now=clock.now()) == 1
+    assert worker.store.resettle_lines(now=clock.now()) == 1
     assert list_jobs(connection) == [("succeeded", "a"), ("ready", "b")]
 
 
@@ -93,7 +93,7 @@ def test_call_that_ran_before_its_own_merge_gets_the_job_that_ran_last(worker, c
         "VALUES ('k', 'q', 'succeeded', %s, 'incomplete', now(), now() - interval '1 second')",
         [current_key(jobs[0].unique_key)],
     )
-    worker.store.resettle_debounced(now=clock.now())
+    worker.store.resettle_lines(now=clock.now())
     connection.execute("UPDATE belay_jobs SET state = 'failed', finished_at = now() WHERE state = 'ready'")
     [merged] = worker.store.merge_calls(jobs, [slow], now=clock.now())
     assert (merged.job_id, merged.state, merged.duplicate) == (slow.job_id, "failed", False)

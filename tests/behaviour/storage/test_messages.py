@@ -210,7 +210,7 @@ def test_sweeper_works_with_an_older_owner(
 ) -> None:
     monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
     del dispatcher.OPERATIONS["resettle_messages"], dispatcher.OPERATIONS["resettle_debounced"]
-    assert remote_store.resettle_debounced(now=clock.now()) == 0
+    assert remote_store.resettle_lines(now=clock.now()) == 0
     assert remote_store.resettle_messages(now=clock.now()) == 0
 
 

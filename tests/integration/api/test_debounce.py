@@ -166,7 +166,7 @@ def test_ack_releases_the_next_run_without_the_sweeper(reindex, clock, seen, tex
             reindex.using(debounce=0).enqueue(1, "next")
         return original(*args, **kwargs)
 
-    with mock.patch.multiple(storage, ack=call_and_ack, resettle_debounced=lambda *args, **kwargs: 0):
+    with mock.patch.multiple(storage, ack=call_and_ack, resettle_lines=lambda *args, **kwargs: 0):
         drain()
     assert seen == [(1, "continued")] * (text == "continue") + [(1, "next")]
 

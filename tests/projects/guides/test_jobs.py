@@ -238,6 +238,15 @@ def test_debounce(guide):
     assert "1 passed" in tests.stdout, tests.stdout + tests.stderr
 
 
+@pytest.mark.full
+def test_serial(guide):
+    guide.open("serial.md", worker=False)
+    guide.run_next()
+    assert guide.project.sql("SELECT state FROM belay_jobs ORDER BY id") == [("ready",), ("held",), ("held",)]
+    guide.project.start_worker()
+    assert guide("closing.result(60)") is None
+
+
 def test_queues(guide):
     jobs = """
         @job

@@ -31,7 +31,8 @@ from django_belay.exceptions import (
     SpawnChanged,
     StepReused,
 )
-from django_belay.records.reserved import CALLED, SPAWN, SPAWN_INPUT
+from django_belay.records.lines import list_held_keys
+from django_belay.records.reserved import CALLED, SERIAL_ANCESTORS_KEY, SPAWN, SPAWN_INPUT
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import Inserted
@@ -140,10 +141,10 @@ class ChildJobs:
             )
             for index, arguments in enumerate(inputs)
         ]
-        if rows and (inherited := get_child_meta(self._run.job)):
-            meta = {**rows[0].meta, **inherited}  # The rows of a spawn share one dictionary.
-            return [replace(row, meta=meta) for row in rows]
-        return rows
+        inherited = get_child_meta(self._run.job)
+        if held_keys := list_held_keys(self._run.job):
+            inherited[SERIAL_ANCESTORS_KEY] = held_keys
+        return [replace(row, meta={**row.meta, **inherited}) for row in rows] if inherited else rows
 
     def _insert_chunk(self, rows: Sequence[NewJob]) -> Sequence[Inserted]:
         services = self._services

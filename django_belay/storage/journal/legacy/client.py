@@ -64,9 +64,9 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return 0
 
-    def resettle_debounced(self, *, now: datetime) -> int:
+    def resettle_lines(self, *, now: datetime) -> int:
         try:
-            return super().resettle_debounced(now=now)
+            return super().resettle_lines(now=now)
         except UnknownOperation:
             return 0
 

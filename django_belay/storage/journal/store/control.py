@@ -24,8 +24,8 @@ from django_belay.contract.error_entry import MARKS, mark_dismissed
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
 from django_belay.records.cleanup import NOT_RESUMABLE
-from django_belay.records.debounce import is_next
 from django_belay.records.erasure import ERASED, ERASED_TEXT
+from django_belay.records.lines import get_serial_key, must_rejoin
 from django_belay.records.reserved import ERASED_MARKER, FORCED_TIMEOUT
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.storage.base.control import Controlled
@@ -130,8 +130,9 @@ def _update(txn: Transaction, row: Row, columns: Columns) -> None:
 
 def _transition(txn: Transaction, row: Row, action: Transition) -> None:
     is_waiting = action.resumes_wait and row["await_name"] is not None
+    has_deps = bool(row["wf_deps"]) and row["workflow_id"] is not None
     job = Subject(
-        has_deps=(bool(row["wf_deps"]) and row["workflow_id"] is not None) or is_next(row["unique_key"]),
+        has_deps=has_deps or must_rejoin(row["unique_key"], get_serial_key(row["meta"])),
         is_waiting=is_waiting,
         signal_present=is_waiting and transitions.is_wait_over(txn, row),
     )

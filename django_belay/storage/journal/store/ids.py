@@ -50,6 +50,10 @@ class IdMap:
         self._last = number
         return self.allocate(now_ms) if number in self._foreign_keys else number
 
+    def end_block(self) -> None:
+        """Make the next ID higher than those that other processes have taken so far."""
+        self._limit = 0
+
     def new_key(self, number: int, mark: int | None = None) -> bytes:
         """Return a key for an allocated ID.
 

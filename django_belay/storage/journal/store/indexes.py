@@ -6,6 +6,7 @@ projection.
 
 from __future__ import annotations
 
+import bisect
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
@@ -15,6 +16,7 @@ from typing import Any, Final
 from django_belay.contract.actions import Retry
 from django_belay.contract.names import read_scopes
 from django_belay.contract.state import TERMINAL, State
+from django_belay.records.lines import get_rank, get_serial_key
 
 from .finished import FinishedJob, FinishedJobs
 from .ready_queue import ReadyQueue, is_claimable
@@ -63,6 +65,8 @@ class Indexes:
         self.ready_queues: dict[str, ReadyQueue] = {}
         self.running: defaultdict[str, set[int]] = defaultdict(set)
         self.held: dict[int, Row] = {}
+        #: The sorted places of each serial key's unfinished jobs.
+        self.lines: dict[str, list[tuple[int, int]]] = {}
         self.leases: list[tuple[int, int]] = []
         self.no_expiry_before = 0
         self.waiting: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
@@ -115,6 +119,8 @@ class Indexes:
                 self.waiting[signal].add(job_id)
         elif state == "held":
             self.held[job_id] = row
+        if serial_key := get_serial_key(row["meta"]):
+            bisect.insort(self.lines.setdefault(serial_key, []), get_place(row))
         if row["unique_key"] is not None:
             self._get_key_index(row)[row["unique_key"]] = job_id
         if row["cron_name"] is not None and row["cron_slot"] is not None:
@@ -136,6 +142,11 @@ class Indexes:
                 _discard(self.waiting, signal, job_id)
         elif state == "held":
             self.held.pop(job_id, None)
+        if serial_key := get_serial_key(row["meta"]):
+            line = self.lines[serial_key]
+            del line[bisect.bisect_left(line, get_place(row))]
+            if not line:
+                del self.lines[serial_key]
         key = row["unique_key"]
         if key is not None and (holders := self._get_key_index(row)).get(key) == job_id:
             del holders[key]
@@ -249,6 +260,11 @@ def _discard(index: dict[Any, set[int]], key: Any, job_id: int) -> None:
     index[key].discard(job_id)
     if not index[key]:
         del index[key]
+
+
+def get_place(row: Row) -> tuple[int, int]:
+    """Return the rank and ID of an unfinished serial job, which order its line."""
+    return get_rank(row["state"], row["kind"]), row["id"]
 
 
 def list_awaited_signals(row: Row) -> list[tuple[str, str]]:

@@ -11,14 +11,15 @@ from django_belay.contract.state import State
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, StorageError
 from django_belay.records.debounce import is_next
+from django_belay.records.lines import get_serial_key
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.journal.format.messages import REJECTED
 
 from .capacity import JOB_BYTES
-from .debounce import merge_call
 from .ids import check_job_id, find_marked
 from .indexes import WINDOWED
+from .lines import merge_call
 from .operations import atomic
 from .read import ReadOperations
 from .row import BLANK, Row, check_numbers, check_payloads
@@ -128,6 +129,7 @@ class Inserter:
         self._txn = txn
         self._retained_keys: dict[str, int] = {}
         self._slots: dict[tuple[str, int], int] = {}
+        self._has_serial_jobs = False
 
     def insert(self, jobs: Sequence[NewJob], *, ids: Sequence[int] | None = None) -> list[Inserted]:
         """Insert jobs atomically and return one result per job, in order (§5).
@@ -155,6 +157,9 @@ class Inserter:
             assert state is not None
             return Inserted(job_id=holder, state=state, duplicate=True)
         id_map = txn.memory.ids
+        if reserved is None and not self._has_serial_jobs and get_serial_key(job.meta):
+            self._has_serial_jobs = True
+            id_map.end_block()  # The IDs order the line, and clients may have taken higher ones.
         job_id = id_map.allocate(txn.now_ms) if reserved is None else reserved
         row = _build_row(job, job_id, txn)
         check_numbers(row)

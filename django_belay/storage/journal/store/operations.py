@@ -12,7 +12,7 @@ from django_belay.storage.journal.files.journal import Journal
 
 from . import responses
 from .capacity import Capacity
-from .debounce import release_next_jobs
+from .lines import advance_changed
 from .memory import Memory
 from .notify import Notifier
 from .restored import follow_marked_jobs
@@ -88,7 +88,7 @@ class Operations:
             txn = Transaction(self.memory, name, now)
             try:
                 result = operation(txn)
-                release_next_jobs(txn, txn.finished + txn.reheld)  # A continuation has taken its key by now.
+                advance_changed(txn)  # A continuation has taken its turn by now.
                 follow_marked_jobs(txn)
                 written = self.memory.commit(txn)
             except BaseException:

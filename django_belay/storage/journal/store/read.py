@@ -109,7 +109,7 @@ class ReadOperations(Operations):
             with self.journal.lock:  # Other requests can run between jobs.
                 if (job := next(jobs, None)) is None:
                     break
-                if any(is_due for _, is_due in find_cleanups(self.memory, job)):
+                if any(is_due for _, is_due in find_cleanups(self.memory, job.id, job.state)):
                     matches.append(row_to_job(self.memory.read(job.id, job.key)))
         return matches
 

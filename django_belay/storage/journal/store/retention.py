@@ -19,7 +19,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from .finished import FinishedJob
 from .indexes import RETRIABLE
 from .memory import Memory
-from .row import row_to_job
+from .row import Row, row_to_job
 from .timestamps import floor_ms, to_datetime
 
 
@@ -100,12 +100,17 @@ def _is_workflow_id_reused(
     return workflow_times[workflow_id] >= until
 
 
-def find_cleanups(memory: Memory, job: FinishedJob) -> Iterator[tuple[str, bool]]:
-    """Yield the unique key of each cleanup job that a job calls for, and whether it is still to be enqueued."""
-    steps = memory.get_step_keys(job.id) if job.state in RETRIABLE else ()
-    is_replayed = job.state == "cancelled" and NEEDED in steps
-    if is_replayed or DECLARED in steps:
-        cancellation = Cancellation.latest(job.id, memory.read(job.id, job.key)["errors"])
+def find_cleanups(
+    memory: Memory, job_id: int, state: State, row: Row | None = None
+) -> Iterator[tuple[str, bool]]:
+    """Yield the unique key of each cleanup job that a job calls for, and whether it is still to be enqueued.
+
+    The job's row is read only if it is needed and not given.
+    """
+    steps = memory.get_step_keys(job_id) if state in RETRIABLE else ()
+    is_replayed = state == "cancelled" and NEEDED in steps
+    if (is_replayed or DECLARED in steps) and (row := row or memory.find(job_id)):
+        cancellation = Cancellation.latest(job_id, row["errors"])
         if is_replayed:
             yield cancellation.key, cancellation.handled_step not in steps
         if DECLARED in steps:
@@ -114,7 +119,9 @@ def find_cleanups(memory: Memory, job: FinishedJob) -> Iterator[tuple[str, bool]
 
 def _is_needed(memory: Memory, job: FinishedJob, now: datetime, *, is_id_reused: bool) -> bool:
     indexes, has_succeeded = memory.indexes, job.state == "succeeded"
-    if any(is_due or indexes.find_retained_key(key) for key, is_due in find_cleanups(memory, job)):
+    if any(
+        is_due or indexes.find_retained_key(key) for key, is_due in find_cleanups(memory, job.id, job.state)
+    ):
         return True
     if job.parent_id is not None:
         if job.parent_id in indexes.open:

@@ -21,7 +21,7 @@ from django_belay.storage.base import Capabilities, Listener, Storage
 from django_belay.storage.base.marks import read
 from django_belay.storage.journal.files.journal import Journal
 
-from . import debounce, responses, transitions
+from . import lines, responses, transitions
 from .acks import AckOperations
 from .capacity import Capacity
 from .claims import ClaimOperations
@@ -30,6 +30,7 @@ from .insert import InsertOperations
 from .memory import Memory, Observer, Profile
 from .messages import MessageOperations
 from .notify import LocalListener, Notifier
+from .operations import locked
 from .outbox import OutboxOperations
 from .restored import list_marked
 from .retention import prune_jobs, prune_on_startup
@@ -113,8 +114,12 @@ class JournalOperations(
             for workflow_id in sorted(value for value in held if value is not None)[:limit]
         )
 
-    def resettle_debounced(self, *, now: datetime) -> int:
-        return self._write("resettle", now, debounce.resettle)
+    def resettle_lines(self, *, now: datetime) -> int:
+        return self._write("resettle", now, lines.resettle)
+
+    @locked
+    def find_turn_holder(self, txn: Transaction, job_id: int) -> int | None:
+        return lines.find_turn_holder(txn, job_id)
 
 
 class JournalStore(JournalOperations):

@@ -31,8 +31,8 @@ WITH c AS (
          await_scope = CASE WHEN c.keep_await THEN j.await_scope ELSE c.await_scope END,
          await_name = CASE WHEN c.keep_await THEN j.await_name ELSE c.await_name END
     FROM c WHERE j.ctid = c.tid
-  RETURNING j.id, j.state, j.unique_key,
+  RETURNING j.id, j.state, j.unique_key, j.meta ->> '$serial' AS serial_key,
             (SELECT pg_notify({channel}, '{"t":"r","id":' || w.job_id || '}')::text
                FROM belay_x_waiters AS w WHERE w.job_id = j.id AND j.finished_at IS NOT NULL)
 )
-SELECT written.id, written.state, written.unique_key FROM written
+SELECT written.id, written.state, written.unique_key, written.serial_key FROM written

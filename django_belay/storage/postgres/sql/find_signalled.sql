@@ -3,7 +3,7 @@
 -- wait for several signals but have lost the list. The columns are those of read_rows.
 SELECT w.id, w.state, w.attempt, w.max_attempts, w.leased_by, w.lease_until, w.ready_at,
        w.cancel_requested, w.queue, w.workflow_id, w.wf_name, cardinality(w.wf_deps) > 0, w.parent_id,
-       w.await_scope, w.await_name, w.unique_key, w.unique_mode, w.priority
+       w.await_scope, w.await_name, w.unique_key, w.unique_mode, w.priority, w.meta ->> '$serial'
   FROM belay_jobs AS w
  WHERE w.state = 'awaiting'
    AND (w.await_name, w.id) > (%(after)s::text, %(after_id)s::bigint)

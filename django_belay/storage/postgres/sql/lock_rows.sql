@@ -8,7 +8,7 @@
 -- NO KEY prevents transactions that only reference a job, such as by foreign key, from blocking this lock.
 SELECT j.id, j.state, j.attempt, j.max_attempts, j.leased_by, j.lease_until, j.ready_at,
        j.cancel_requested, j.queue, j.workflow_id, j.wf_name, cardinality(j.wf_deps) > 0, j.parent_id,
-       j.await_scope, j.await_name, j.unique_key, j.unique_mode, j.priority
+       j.await_scope, j.await_name, j.unique_key, j.unique_mode, j.priority, j.meta ->> '$serial'
   FROM belay_jobs AS j
  WHERE {set_timeouts}
    AND j.id = ANY(ARRAY(

@@ -1,16 +1,23 @@
-"""Merge the calls of debounced jobs, and release next jobs. See :mod:`django_belay.records.debounce`."""
+"""Advance the lines of debounced and serial jobs. See :mod:`django_belay.records.lines`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 
 from django_belay.contract.outcome import Cancelled, apply_outcome
+from django_belay.contract.state import TERMINAL
 from django_belay.records.debounce import current_key, get_due_time, is_debounced, is_next, next_key
-from django_belay.records.reserved import DELAYS_KEY, FIRST_KEY
+from django_belay.records.lines import HAS_TURN, WAITS, get_serial_key
+from django_belay.records.reserved import ABORTED_SCOPE, DELAYS_KEY, FIRST_KEY
 
 from . import transitions
+from .indexes import get_place
+from .memory import Memory
 from .restored import remove_mark
+from .retention import find_cleanups
 from .row import Row
 from .timestamps import to_datetime
 from .transaction import Transaction
@@ -44,16 +51,53 @@ def merge_call(txn: Transaction, call: Row) -> Row:
     return job
 
 
-def release_next_jobs(txn: Transaction, job_ids: Iterable[int]) -> None:
-    """Release the next jobs of those of these changed jobs whose keys have no current job."""
-    for job_id in job_ids:
+def advance_changed(txn: Transaction) -> None:
+    """Advance the lines of the jobs that a transaction has changed."""
+    for job_id in txn.finished + txn.reheld:
         key = txn.rows[job_id]["unique_key"]
         if is_debounced(key) and not _find(txn, current_key(key)) and (row := _find(txn, next_key(key))):
             _release(txn, txn.edit(row))
+    changed: defaultdict[str, list[Row]] = defaultdict(list)
+    for row in txn.rows.values():
+        if serial_key := get_serial_key(row["meta"]):
+            changed[serial_key].append(row)
+    for serial_key, rows in changed.items():
+        for row in rows:
+            if row["id"] in txn.indexes.open and _needs_cleanup(txn.memory, row):
+                transitions.write_signal(txn, ABORTED_SCOPE, serial_key, row["id"])
+        _advance_serial(txn, serial_key, rows)
+
+
+def _advance_serial(txn: Transaction, key: str, changed: Sequence[Row] = ()) -> None:
+    """Release the first job of a serial line, unless a job has the turn."""
+    places = [get_place(row) for row in changed if row["state"] not in TERMINAL]
+    places += islice((place for place in txn.indexes.lines.get(key, ()) if place[1] not in txn.rows), 1)
+    rank, job_id = min(places, default=(HAS_TURN, 0))
+    if rank != HAS_TURN and not (rank == WAITS and _find_awaited_cleanup(txn, key)):
+        _release(txn, txn.edit(txn.get(job_id)))
+
+
+def _find_awaited_cleanup(txn: Transaction, key: str) -> int | None:
+    """Return the ID of the job whose cleanup must be enqueued before its line can advance."""
+    mark = txn.table_row("signals", transitions.signal_key(ABORTED_SCOPE, key))
+    row = None if mark is None else txn.find(mark["payload"])
+    return row["id"] if row and _needs_cleanup(txn.memory, row) else None
+
+
+def _needs_cleanup(memory: Memory, row: Row) -> bool:
+    return any(is_due for _, is_due in find_cleanups(memory, row["id"], row["state"], row))
+
+
+def find_turn_holder(txn: Transaction, job_id: int) -> int | None:
+    row = txn.find(job_id)
+    if (key := row and get_serial_key(row["meta"])) is None or key not in txn.indexes.lines:
+        return None
+    rank, first_id = txn.indexes.lines[key][0]
+    return (rank == WAITS and _find_awaited_cleanup(txn, key)) or first_id
 
 
 def resettle(txn: Transaction) -> int:
-    """Merge the calls and release the next jobs that an import or an older journal owner has left behind."""
+    """Advance the lines that a cleanup, an import or an older journal owner has left behind."""
     held = [row for row in txn.indexes.held.values() if is_next(row["unique_key"])]
     for row in sorted(held, key=lambda row: row["id"]):
         if row["unique_mode"] is None:
@@ -62,13 +106,17 @@ def resettle(txn: Transaction) -> int:
                 transitions.change(txn, row, apply_outcome(outcome, now=txn.now, cancel_requested=False))
         elif not _find(txn, current_key(str(row["unique_key"]))):
             _release(txn, txn.edit(row))
+    for key, line in txn.indexes.lines.items():
+        if line[0][0] != HAS_TURN:
+            _advance_serial(txn, key)
     return len(txn.rows)
 
 
 def _release(txn: Transaction, job: Row) -> None:
-    job["unique_key"] = key = current_key(str(job["unique_key"]))
+    if is_debounced(job["unique_key"]):
+        job["unique_key"] = key = current_key(job["unique_key"])
+        txn.open_keys[key] = job["id"]
     job["state"], job["ready_at"] = "ready", max(job["ready_at"] or 0, txn.now_ms)
-    txn.open_keys[key] = job["id"]
     if job["ready_at"] == txn.now_ms:
         txn.queues_due.add(job["queue"])
 

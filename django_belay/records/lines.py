@@ -1,0 +1,65 @@
+"""Lines of jobs that run one at a time. Only this SDK adds jobs to a line, but any SDK can run them.
+
+A job joins its line as a ``held`` row, so inserting it locks nothing. The line *advances* after every insert, retry
+and finish: if no job has the turn, the first held job becomes ``ready``. It keeps the turn until it finishes.
+
+A debounced job's line has at most two jobs, because its calls are merged (see :mod:`.debounce`). A serial job's
+line has any number. Its key is in ``meta``, because a child job needs its unique key for the spawn (§8.4). If a
+serial job fails or is cancelled, the line waits for its cleanup jobs, which go first.
+
+Keep this module in sync with ``_first_in_line.sql`` and ``belay_x_jobs_line_idx.sql``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+from typing import Final
+
+from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.records.debounce import is_debounced, is_next, next_key
+from django_belay.records.reserved import CLEANUP, SERIAL_ANCESTORS_KEY, SERIAL_KEY
+
+#: The ranks in a serial line. Jobs of the same rank are ordered by ID.
+HAS_TURN, CLEANS_UP, WAITS = range(3)
+#: Distinguishes the names of serial lines from the unique keys that name debounced ones.
+SERIAL_LINE: Final = f"{SERIAL_KEY}:"
+
+
+def get_serial_key(meta: JSON) -> str | None:
+    key = meta.get(SERIAL_KEY) if isinstance(meta, dict) else None
+    return key if isinstance(key, str) else None
+
+
+def get_line(unique_key: str | None, serial_key: str | None) -> str | None:
+    """Return the name of a job's line, if it has one."""
+    if serial_key is not None:
+        return SERIAL_LINE + serial_key
+    return next_key(unique_key) if is_debounced(unique_key) else None
+
+
+def get_rank(state: str, kind: str) -> int:
+    """Return the rank of an unfinished serial job."""
+    return HAS_TURN if state != "held" else CLEANS_UP if kind.startswith(CLEANUP) else WAITS
+
+
+def must_rejoin(unique_key: str | None, serial_key: str | None) -> bool:
+    """Return whether a finished job has to wait for its turn if it is retried."""
+    return serial_key is not None or is_next(unique_key)
+
+
+def make_serial(job: NewJob, key: str) -> NewJob:
+    """Return the row of a job with a serial key, which all kinds share."""
+    digest = hashlib.sha256(key.encode()).hexdigest()[:32]
+    return join_line(replace(job, meta={**job.meta, SERIAL_KEY: digest}))
+
+
+def join_line(job: NewJob) -> NewJob:
+    """Return the row to insert for a job whose ``meta`` may have a serial key."""
+    return job if get_serial_key(job.meta) is None else replace(job, state="held")
+
+
+def list_held_keys(job: Job) -> list[str]:
+    """Return the serial keys of a job and its ancestors, whose lines may be waiting for it."""
+    inherited = job.meta.get(SERIAL_ANCESTORS_KEY, []) if isinstance(job.meta, dict) else []
+    return [*inherited, key] if (key := get_serial_key(job.meta)) else inherited

@@ -1,0 +1,17 @@
+-- release_first_jobs · belay_x_jobs_line_idx, belay_x_jobs_line_aborted_idx
+-- Make the first job of each serial line ready, unless a job has the turn. The caller holds the lines' advisory
+-- locks. A row that is locked, or changes during the statement, is left to the next call or the sweeper.
+-- The LIMIT lowers the estimated number of rows, so that the update never scans the table.
+WITH released AS MATERIALIZED (
+  SELECT locked.tid
+    FROM unnest((SELECT %(serial_keys)s::text[])) AS k (key)
+   CROSS JOIN LATERAL ({first_in_line}) AS head
+   CROSS JOIN LATERAL (
+     SELECT j.ctid AS tid FROM belay_jobs AS j
+      WHERE j.ctid = CASE WHEN head.key = k.key AND head.rank > 0 AND {awaits_cleanup} IS NULL THEN head.tid END
+        FOR NO KEY UPDATE SKIP LOCKED) AS locked
+   LIMIT (SELECT NULL::int)
+)
+UPDATE belay_jobs AS j SET state = 'ready', ready_at = GREATEST(j.ready_at, %(now)s::timestamptz)
+  FROM released WHERE j.ctid = released.tid
+RETURNING j.queue, j.ready_at <= %(now)s::timestamptz

@@ -1,0 +1,56 @@
+"""The cost of advancing serial lines, and lines that other SDKs and transactions change."""
+
+import psycopg
+import pytest
+
+from tests.behaviour.operations import add_serial, get_states
+from tests.behaviour.postgres.test_bookmarks import QUEUE
+from tests.behaviour.postgres.test_debounce import worker  # noqa: F401 - a fixture
+
+# ruff: noqa: F811 - the parameters name that fixture
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("worker", ["worker", "application"], indirect=True)
+@pytest.mark.parametrize("is_analyzed", [False, True])
+def test_advancing_reads_neither_the_whole_line_nor_other_jobs(worker, connection, clock, is_analyzed):
+    for _ in range(12):  # The plans are made for an empty table.
+        add_serial(worker.store, clock, "a", queue=QUEUE)
+        worker.call(worker.claim(1))
+        worker.store.resettle_lines(now=clock.now())
+    connection.execute(
+        "INSERT INTO belay_jobs (kind, queue, state, meta, inserted_at, started_at, finished_at) "
+        "SELECT 'k', 'q', 'failed', CASE WHEN n % 2 = 0 THEN '{\"$serial\": \"a\"}' ELSE '{}' END::jsonb, "
+        "       now(), now(), now() FROM generate_series(1, 3000) AS n"
+    )
+    first, second, *_ = add_serial(worker.store, clock, "a", 3_000, queue=QUEUE)
+    if is_analyzed:
+        connection.execute("ANALYZE belay_jobs")
+    jobs = worker.claim(10)
+    assert [job.id for job in jobs] == [first]
+    assert worker.count_reads(lambda: worker.call(jobs)) < 100
+    assert worker.count_reads(lambda: add_serial(worker.store, clock, "b")) < 100
+    connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id = %s", [second])
+    assert worker.count_reads(lambda: worker.store.resettle_lines(now=clock.now())) < 100
+    assert worker.count_reads(lambda: worker.store.find_turn_holder(first)) < 100
+
+
+def test_sweeper_advances_the_lines_that_another_sdk_left(worker, connection, clock):
+    lines = [add_serial(worker.store, clock, key, 3) for key in ("a", "ab", "b")]
+    connection.execute(
+        "UPDATE belay_jobs SET state = 'failed' WHERE id IN (%s, %s)", [lines[0][0], lines[2][0]]
+    )
+    assert [worker.store.resettle_lines(now=clock.now()) for _ in range(2)] == [2, 0]
+    assert [get_states(worker.store, line).index("ready") for line in lines] == [1, 0, 1]
+    with pytest.raises(psycopg.errors.UniqueViolation):  # That SDK's retry would overlap the next job.
+        connection.execute("UPDATE belay_jobs SET state = 'ready' WHERE id = %s", [lines[0][0]])
+
+
+def test_locked_job_is_not_overtaken(worker, connection, behaviour_params, clock):
+    ids = add_serial(worker.store, clock, "a", 3, queue=QUEUE)
+    with psycopg.connect(**behaviour_params) as operator:
+        operator.execute("SELECT FROM belay_jobs WHERE id = %s FOR UPDATE", [ids[1]])
+        worker.call(worker.claim(1))
+        assert get_states(worker.store, ids) == ["succeeded", "held", "held"]
+    worker.store.resettle_lines(now=clock.now())
+    assert get_states(worker.store, ids) == ["succeeded", "ready", "held"]

@@ -1,0 +1,234 @@
+"""Serial jobs, on a simulated clock."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+from django.db import transaction
+
+from django_belay import Workflow, client, job, schedules, step
+from django_belay.exceptions import ConfigurationError, InvalidWorkflow, JobFailed
+from django_belay.testing import Crons, assert_enqueued, drain, run_inline, simulated_time
+from tests.integration.lookups import rows
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
+committed = pytest.mark.django_db(transaction=True)
+seen = []
+
+
+@pytest.fixture
+def clock():
+    seen.clear()
+    with simulated_time() as clock:
+        yield clock
+
+
+def by_account(account, **arguments):
+    return f"account-{account}"
+
+
+@step
+def undo(text: str) -> None:
+    seen.append(f"undo {text}")
+
+
+@pytest.fixture
+def post():
+    @job(kind="serial.report")
+    def report(job_id: int):
+        seen.append("report")
+
+    @job(kind="serial.post", serial=by_account, backoff=[60], on_failure=report)
+    def post(ctx, account: int, text: str = ""):
+        if text == "flaky" and ctx.job.attempt == 1:
+            raise OSError
+        if text == "park":
+            ctx.wait_signal("go")
+        elif text == "fail":
+            ctx.fail("no")
+        elif text == "abort":
+            ctx.on_abort(undo, text)
+            ctx.fail("no")
+        elif text == "continue":
+            ctx.continue_as_new(account=account, text="continued")
+        elif text == "receive":
+            text = ctx.receive().payload
+        elif text == "copy":
+            report.using(meta=ctx.job.meta).enqueue(0)
+            ctx.wait_signal("go")
+        seen.append(text)
+
+    return post
+
+
+def states():
+    return [row.state for row in rows()]
+
+
+@pytest.mark.parametrize(
+    ("first", "expected"),
+    [("flaky", ["flaky"]), ("continue", ["continued"]), ("abort", ["report", "undo abort"])],
+)
+def test_later_jobs_wait_for_all_the_work_of_the_first(post, first, expected):
+    post.enqueue_many({"account": 1, "text": text} for text in (first, "2", "3"))
+    drain(with_scheduled=True)
+    assert seen == [*expected, "2", "3"]
+
+
+def test_kinds_share_a_key_and_other_keys_go_on(post):
+    @job(kind="serial.close", serial=by_account)
+    def close(account: int):
+        seen.append(f"close {account}")
+
+    parked = post.enqueue(1, "park")
+    close.enqueue_many([{"account": 1}, {"account": 2}])
+    close.using(serial=lambda account: None).enqueue(3)
+    assert_enqueued(close, account=1)
+    drain()
+    assert sorted(seen) == ["close 2", "close 3"]
+    parked.signal("go")
+    drain()
+    assert seen[2:] == ["park", "close 1"]
+
+
+def test_default_key_is_the_kind_and_the_arguments(post):
+    for arguments in [(1,), (1, ""), (2,)]:
+        post.using(serial=True).enqueue(*arguments)
+    assert states() == ["ready", "held", "ready"]
+
+
+def test_delayed_job_keeps_its_place(post, clock):
+    post.using(run_after=timedelta(hours=1)).enqueue(1, "1")
+    post.enqueue(1, "2")
+    assert len(drain()) == 0
+    clock.advance(timedelta(hours=1))
+    drain()
+    assert seen == ["1", "2"]
+
+
+def test_copied_meta_does_not_make_a_job_serial(post):
+    post.enqueue(1, "copy")
+    drain()
+    assert seen == ["report"]
+
+
+def test_fork_message_and_schedule_join_the_line(post, clock):
+    failed = post.enqueue(1, "fail")
+    drain()
+    parked = post.enqueue(1, "park")
+    failed.fork()
+    post.using(unique="chat").send("message", input={"account": 1, "text": "receive"})
+    schedules.put("post", "* * * * *", post, input={"account": 1, "text": "cron"})
+    crons = Crons()
+    clock.advance(timedelta(minutes=1))
+    crons.fire()
+    drain()
+    assert states()[2:] == ["awaiting", "held", "held", "held"]
+    parked.cancel()
+    drain()
+    assert [text for text in seen if text != "report"] == ["message", "cron"]
+
+
+@committed
+def test_job_gets_its_turn_when_its_transaction_commits(post):
+    with transaction.atomic():
+        post.enqueue(1, "discarded")
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        first, second = post.enqueue(1), post.enqueue(1)
+        post.using(unique="chat").send(input={"account": 2})
+        assert first.id < second.id
+    assert states() == ["ready", "held", "ready"]
+
+
+@committed
+@pytest.mark.postgres
+def test_joined_cancellation_passes_the_turn_after_the_commit(post):
+    first, _ = post.enqueue(1), post.enqueue(1)
+    with transaction.atomic():
+        first.cancel(join=True)
+        assert states() == ["cancelled", "held"]
+    assert states() == ["cancelled", "ready"]
+
+
+def test_run_inline_runs_a_serial_job(post):
+    with run_inline():
+        post.enqueue(1, "1")
+        assert seen == ["1"]
+
+
+def test_children_can_be_serial(post):
+    @job(kind="serial.parent", serial="parent")
+    def parent(ctx):
+        ctx.map_children("posts", post, [{"account": 1, "text": text} for text in ("flaky", "2")])
+        seen.append("parent")
+
+    parent.enqueue()
+    drain(with_scheduled=True)
+    assert seen == ["flaky", "2", "parent"]
+
+
+@pytest.mark.parametrize("how", ["child", "grandchild", "result"])
+def test_job_cannot_wait_for_its_own_key(post, how):
+    @job(kind="serial.middle")
+    def middle(ctx):
+        ctx.call(post, 1, "inner")
+
+    @job(kind="serial.outer", serial="account-1", max_attempts=1)
+    def outer(ctx):
+        if how == "result":
+            post.enqueue(1, "inner").result(timeout=30)
+        else:
+            ctx.call(post, 1, "inner") if how == "child" else ctx.call(middle)
+
+    handle = outer.enqueue()
+    drain(with_scheduled=True)
+    with pytest.raises(JobFailed, match="serial key"):
+        handle.result(timeout=0)
+    assert seen == (["inner"] if how == "result" else [])
+
+
+def test_concurrent_waits_for_the_own_key_are_refused_too(post):
+    @job(kind="serial.gather", serial="account-1")
+    async def gather(ctx):
+        errors = await asyncio.gather(ctx.call(post, 1, "a"), ctx.call(post, 1, "b"), return_exceptions=True)
+        return [type(error).__name__ for error in errors]
+
+    handle = gather.enqueue()
+    drain()
+    assert handle.result(timeout=0) == ["JobCancelled"] * 2
+
+
+def test_jobs_that_wait_for_each_others_key_do_not_hang(post):
+    @job(kind="serial.transfer", serial=by_account)
+    def transfer(ctx, account: int, to: int):
+        ctx.call(post, to, f"to {to}")
+
+    first, second = transfer.enqueue(1, 2), transfer.enqueue(2, 1)
+    drain()
+    assert (first.refresh().state, seen) == ("succeeded", ["to 2"])
+    with pytest.raises(JobFailed, match=f"deadlock: job {first.id} has the turn"):
+        second.result(timeout=0)
+
+
+def test_child_with_its_parents_key_runs_afterward_if_nothing_waits_for_it(post):
+    @job(kind="serial.first", serial="account-1")
+    def first(ctx):
+        ctx.spawn("later", post, {"account": 1, "text": "later"})
+        ctx.call(post, 2, "other")
+
+    first.enqueue()
+    drain()
+    assert seen == ["other", "later"]
+
+
+def test_invalid_combinations_are_refused(post):
+    with pytest.raises(ConfigurationError, match="serial cannot be combined with debounce"):
+        post.using(debounce=1)
+    with pytest.raises(ConfigurationError, match="serial key must be a non-empty string"):
+        post.using(serial=7)
+    workflow = Workflow()
+    workflow.add("post", post, account=1)
+    with pytest.raises(InvalidWorkflow, match="cannot be serial"):
+        workflow.enqueue()
+    assert client.list_jobs() == []
