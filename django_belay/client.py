@@ -253,7 +253,7 @@ def find(address: int | str) -> JobHandle | None:
     An ID leads to the job's latest continuation. If all jobs with a key have finished, return the newest.
     """
     messages.check_address(address)
-    job = writes.find_job(storage_for_client().storage, address)
+    job = writes.find_job(storage_for_client().storage, enqueue.qualify_address(address))
     return None if job is None else JobHandle.of_job(job)
 
 

@@ -25,8 +25,8 @@ from django_belay.engine.durable.calls import enqueues
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.durable.waits.in_place import ignore_queries
-from django_belay.engine.keys import Decode
-from django_belay.engine.rows import RowBuilder, wrap_insert
+from django_belay.engine.keys import Decode, get_identity, keep_former_keys, qualify
+from django_belay.engine.rows import RowBuilder, collect_meta, wrap_insert
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput, Unavailable
 from django_belay.records.debounce import is_next
@@ -47,6 +47,23 @@ def make_row_builder(
     return RowBuilder(
         kind, options, limits=conf.get(), meta_sources=conf.meta_sources(), now=now, decode=decode
     )
+
+
+def qualify_address(address: int | str) -> int | str:
+    """Return a job's ID, or the stored form of a unique key for the caller's ``IDENTITY_META`` values."""
+    if isinstance(address, str) and conf.get().identity_meta:
+        return qualify(address, get_identity(collect_meta(conf.meta_sources()), conf.get()))
+    return address
+
+
+def find_held_keys(keys: list[str]) -> list[str]:
+    """Return the unique keys that are in use. An enqueue through the outbox does not wait for the answer."""
+    client = storage_for_client()
+    if not client.outbox:
+        return client.storage.find_held_keys(keys)
+    with suppress(Unavailable):
+        return client.outbox.call_owner(lambda owner: owner.find_held_keys(keys))
+    return []
 
 
 def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:
@@ -199,7 +216,7 @@ def insert_rows(
     """
     if not jobs:
         return Insertion([])
-    client = storage_for_client()
+    client, jobs = storage_for_client(), keep_former_keys(jobs, find_held_keys)
 
     def after_insert(inserted: Sequence[Inserted]) -> None:
         if any(result.duplicate for result in inserted):

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, cast
 
 from django_belay import conf
 from django_belay._api import control, results
-from django_belay._api.enqueue import send_job_enqueued
+from django_belay._api.enqueue import find_held_keys, qualify_address, send_job_enqueued
 from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import check_json
@@ -22,6 +22,7 @@ from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.messages import send_once
+from django_belay.engine.keys import keep_former_keys
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
@@ -130,7 +131,8 @@ def send(to: int | str, payload: JSON = None, *, key: str | None = None) -> Rece
         PayloadTooLarge: The payload exceeds ``MAX_SIGNAL_BYTES``.
     """
     check_address(to)
-    return send_message(lambda: to, payload, key)
+    address = qualify_address(to)
+    return send_message(lambda: address, payload, key)
 
 
 def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
@@ -141,7 +143,7 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     attempt = current_attempt.get() or join_submitter()
     if attempt is None or not attempt.accepts_calls:
         return _send(to, payload, key)
-    job, address = attempt.job, to.unique_key if isinstance(to, NewJob) else to()
+    job, address = attempt.job, str(to.unique_key) if isinstance(to, NewJob) else to()
 
     def get_key(call: str) -> str:
         return f"{job.id}:{job.inserted_at.timestamp()}:{call}" if key is None else key
@@ -156,6 +158,8 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
 
 
 def _build(to: Recipient, payload: JSON, key: str | None) -> Send:
+    if isinstance(to, NewJob):
+        [to] = keep_former_keys([to], find_held_keys)
     target, start = (str(to.unique_key), to) if isinstance(to, NewJob) else (to(), None)
     message_id = secrets.token_hex(16) if key is None else digest(key)
     return Send(target, start, message_id, payload, is_keyed=key is not None)

@@ -60,6 +60,8 @@ def check_belay(**_: Any) -> list[checks.CheckMessage]:
     messages += _check_job_queues(config)
     messages += _check_chunk_queues()
     messages += _check_rate_resources(config)
+    messages += _check_partitions(config)
+    messages += _check_identity_meta(config)
     messages += _check_schedules(config)
     if not problems:
         messages += _check_schedule_jobs()
@@ -352,6 +354,47 @@ def _check_rate_resources(config: conf.Settings) -> Iterator[checks.CheckMessage
                 hint="Use the same period for all rate limits that share a resource.",
                 id="belay.W014",
             )
+
+
+def _check_partitions(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    """Report partitions by argument that do not give each value one limit. A queue's jobs must be known."""
+    for queue, jobs in _group_by_queue(registry).items():
+        if (partition := config.partitions.get(queue)) is None or partition.column != "input":
+            continue
+        matching = [job for job in jobs if _takes_argument(job, partition.key)]
+        if not matching:
+            yield checks.Warning(
+                f"The partition of queue {queue!r} is the argument {partition.key!r}, which none of its jobs "
+                "has, so they all share one limit.",
+                hint="Correct the name, or silence this check if using(queue=…) or another SDK adds such jobs.",
+                id="belay.W034",
+            )
+        elif len({job.options.encrypted for job in matching}) > 1:
+            yield checks.Warning(
+                f"Queue {queue!r} has encrypted and plain jobs, so its partition gives each value of "
+                f"{partition.key!r} a limit for each of the two.",
+                hint="Encrypt all of its jobs that have this argument, or partition by a key of meta.",
+                id="belay.W035",
+            )
+
+
+def _takes_argument(definition: JobDefinition, name: str) -> bool:
+    parameters = definition.codec.call_signature.parameters.values()
+    return any(one.name == name or one.kind is one.VAR_KEYWORD for one in parameters)
+
+
+def _check_identity_meta(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    if config.identity_meta is not None or all(
+        path.startswith("django_belay.") for path in config.meta_paths
+    ):
+        return
+    if keyed := next((job for job in registry if job.options.unique or job.options.debounce), None):
+        yield checks.Warning(
+            f'Calls of job {keyed.kind!r} that differ only in what BELAY["META"] captures, such as a tenant, '
+            "are merged into one job.",
+            hint='Set BELAY["IDENTITY_META"] to the keys that distinguish calls, such as ["tenant"], or to [].',
+            id="belay.W036",
+        )
 
 
 def _check_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:

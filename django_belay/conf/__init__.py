@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from django.conf import settings
 from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
+from django.utils.timezone import get_default_timezone
 
 from django_belay import parsing
 from django_belay.conf import _default_journal
@@ -30,8 +31,8 @@ from django_belay.conf._celery import (
     CelerySettings,
     read_celery,
 )
+from django_belay.conf._locale import capture_locale, restore_locale
 from django_belay.contract import queue_opts
-from django_belay.contract.admission import Partition
 from django_belay.contract.notification import PokePolicy
 from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.options import NOTIFY_MODES, BaseSettings, MetaSource, QueueOptions, WorkerOptions
@@ -189,7 +190,8 @@ def clock() -> Clock:
 @lru_cache(maxsize=1)
 def meta_sources() -> tuple[MetaSource, ...]:
     """Return the ``META`` callables, whose results are merged into each new job's ``meta``."""
-    return tuple(import_callable("META", path) for path in get().meta_paths)
+    sources = tuple(import_callable("META", path) for path in get().meta_paths)
+    return (capture_locale, *sources) if get().carry_locale else sources
 
 
 def worker_options() -> WorkerOptions:
@@ -199,11 +201,13 @@ def worker_options() -> WorkerOptions:
         ConfigurationError: ``BELAY`` is invalid, or a dotted path cannot be imported.
     """
     config = get()
+    middleware = tuple(import_callable("MIDDLEWARE", path) for path in config.middleware_paths)
     return WorkerOptions(
         **{field.name: getattr(config, field.name) for field in fields(BaseSettings)},
         queues=served_queues(config),
-        middleware=tuple(import_callable("MIDDLEWARE", path) for path in config.middleware_paths),
+        middleware=(restore_locale, *middleware) if config.carry_locale else middleware,
         meta_sources=meta_sources(),
+        naive_zone=None if settings.USE_TZ else get_default_timezone(),
     )
 
 
@@ -216,12 +220,6 @@ def served_queues(config: Settings) -> dict[str, QueueOptions]:
         if name not in config.named_queues
     }
     return dict(sorted({**config.queues, **added}.items()) if added else config.queues)
-
-
-def partitions() -> dict[str, Partition]:
-    """Return the partition of each partitioned queue, so that migrating can create an index for it."""
-    by_queue = {name: queue.limits.partition for name, queue in get().queues.items()}
-    return {name: partition for name, partition in by_queue.items() if partition is not None}
 
 
 def import_callable(key: str, path: str) -> Any:
@@ -257,6 +255,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         named_queues=frozenset(queues if "QUEUES" in root.values else ()),
         crons=_read_crons(root),
         max_timeout_grace_s=math.inf if "SHUTDOWN_GRACE" in root.values else BaseSettings().shutdown_grace_s,
+        partitions={name: one.limits.partition for name, one in queues.items() if one.limits.partition},
         autodiscover_tasks="AUTODISCOVER" not in root.values,
         celery=celery,
         alerts=read_alerts(root),

@@ -1,7 +1,8 @@
 """Encrypt job inputs with AES-256-GCM, in the format shared by all Belay SDKs (§3).
 
 An encrypted input is stored as ``{"$enc": base64(12-byte IV + 16-byte tag + ciphertext)}``, with
-``belay.input.v1`` as the associated data. Errors must never include a key or plaintext.
+``belay.input.v1`` as the associated data. For a partitioned queue, the object also has the digest of one argument,
+which readers ignore. Errors must never include a key or plaintext.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 Key = bytes | Callable[[], bytes]
 
 ENCRYPTED_MARKER: Final = "$enc"
+DIGEST_PREFIX: Final = "$hmac:"
 _AAD: Final = b"belay.input.v1"
 _KEY_BYTES: Final = 32
 _IV_BYTES: Final = 12
@@ -32,7 +34,9 @@ _TAG_BYTES: Final = 16
 
 def is_encrypted(input: Any) -> bool:
     """Return whether a stored job input is encrypted."""
-    return isinstance(input, Mapping) and len(input) == 1 and isinstance(input.get(ENCRYPTED_MARKER), str)
+    if not (isinstance(input, Mapping) and isinstance(input.get(ENCRYPTED_MARKER), str)):
+        return False
+    return all(name == ENCRYPTED_MARKER or str(input[name]).startswith(DIGEST_PREFIX) for name in input)
 
 
 def encrypt(data: bytes, keys: Sequence[Key]) -> dict[str, str]:

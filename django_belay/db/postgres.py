@@ -450,7 +450,7 @@ def migrate_schema(connection: BaseDatabaseWrapper, *, plan: bool = False) -> li
     return schema.migrate(
         driver_connection(connection),
         plan=plan,
-        partitions=conf.partitions(),
+        partitions=conf.get().partitions,
         source=partial(open_connection, connection.alias),
     )
 

@@ -6,12 +6,15 @@ Keys are stored, so their formats must not change.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from itertools import product
 from typing import Any, Literal, TypeAlias
 
-from django_belay.contract.encryption import decrypt_if_needed, is_encrypted, keyed_digest
-from django_belay.contract.job import JSON
+from django_belay.contract.admission import Partition
+from django_belay.contract.encryption import DIGEST_PREFIX, Key, decrypt_if_needed, is_encrypted, keyed_digest
+from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, json_text
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.engine.options import BaseSettings
@@ -25,6 +28,39 @@ _RESERVED = tuple(record.prefix for record in RECORDS if record.place is Place.K
 
 Decode: TypeAlias = Callable[[dict[str, Any]], Mapping[str, Any]]
 KeyOption: TypeAlias = str | Callable[..., str] | Literal[True] | None
+
+
+class MovedKey(str):
+    """A unique key whose call an earlier job may hold under a ``former`` key. See ``keep_former_keys()``."""
+
+    former: Mapping[str, str]
+
+
+class PartitionedInput(dict[str, Any]):
+    """An input to which the queue's partition argument was added. ``passed`` is the input without it."""
+
+    passed: dict[str, Any]
+
+
+def with_former_keys(job: NewJob, former: Mapping[str, str]) -> NewJob:
+    """Note the keys that an earlier job for the same call may hold, each with the key to use in that case."""
+    if not former:
+        return job
+    key = MovedKey(job.unique_key)
+    key.former = former
+    return replace(job, unique_key=key)
+
+
+def keep_former_keys(jobs: Sequence[NewJob], find_held: Callable[[list[str]], list[str]]) -> Sequence[NewJob]:
+    """Return rows to insert, in which a call keeps its former key for as long as a job holds that key."""
+    moved = [job.unique_key for job in jobs if isinstance(job.unique_key, MovedKey)]
+    if not moved:
+        return jobs
+    held = set(find_held([former for key in moved for former in key.former]))
+    keys: dict[str | None, str] = {
+        key: next((new for former, new in key.former.items() if former in held), str(key)) for key in moved
+    }
+    return [replace(job, unique_key=keys.get(job.unique_key, job.unique_key)) for job in jobs]
 
 
 def get_identity(meta: Mapping[str, JSON], settings: BaseSettings) -> list[JSON]:
@@ -76,7 +112,7 @@ class CallKeys:
             InvalidInput: The key is invalid.
         """
         if option is True:
-            return self._derive(input)
+            return self._derive(self._get_kinds()[0], input, self._secrets)
         key = self.evaluate(name, option, input)
         if key is not None and name == "unique" and (size := len(key.encode())) > MAX_KEY_BYTES:
             raise InvalidInput(
@@ -84,6 +120,39 @@ class CallKeys:
                 path=name,
             )
         return key and qualify(key, self._identity)
+
+    def list_former(self, option: KeyOption, key: str, input: dict[str, Any]) -> list[tuple[str, str]]:
+        """Return the kind and key of a call under each alias and older encryption key, given its current key."""
+        kinds = self._get_kinds()
+        if option is not True:
+            return [(kind, key) for kind in kinds[1:]]
+        secrets = [[secret] for secret in self._secrets] if self._is_secret(input) else [[]]
+        return [(kind, self._derive(kind, input, one)) for kind, one in [*product(kinds, secrets)][1:]]
+
+    def add_partition(
+        self, partition: Partition, input: dict[str, Any], stored: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Return the input to store, with the partition argument where claims read it (§6).
+
+        An encrypted argument is added as a digest.
+        """
+        name, definition = partition.key, self._definition
+        if name in stored:
+            return stored
+        if definition is None and is_encrypted(input):  # Another SDK's input, whose key we may lack.
+            return stored
+        arguments = decrypt_if_needed(input, self._secrets)
+        try:
+            value = definition.codec.get_argument(arguments, name) if definition else arguments[name]
+        except KeyError:
+            return stored
+        if self._is_secret(input):
+            data = json_text(["partition", partition.get_key({name: value})]).encode()
+            return {**stored, name: DIGEST_PREFIX + keyed_digest(data, self._secrets)[:32]}
+        assert definition is not None
+        added = PartitionedInput(definition.codec.with_argument(input, name, value))
+        added.passed = input
+        return added
 
     def evaluate(self, name: str, key: str | Callable[..., str] | None, input: dict[str, Any]) -> str | None:
         """Return a string or the result of a callable, which may be ``None`` for no key."""
@@ -103,14 +172,18 @@ class CallKeys:
             return input
         return self._definition.codec.decode(decrypt_if_needed(input, self._secrets))
 
-    def _derive(self, input: dict[str, Any]) -> str:
-        kind, arguments = self._kind, decrypt_if_needed(input, self._secrets)
+    def _get_kinds(self) -> tuple[str, ...]:
+        return (found.kind, *found.aliases) if (found := self._definition) else (self._kind,)
+
+    def _is_secret(self, input: dict[str, Any]) -> bool:
+        return self._encrypted or is_encrypted(input)
+
+    def _derive(self, kind: str, input: dict[str, Any], secrets: Sequence[Key]) -> str:
+        arguments = decrypt_if_needed(input, self._secrets)
         if definition := self._definition:
-            kind = definition.kind
             # Tasks and call_kind() can enqueue arguments that do not match the signature.
             with suppress(InvalidInput, TypeError):
                 arguments = definition.codec.normalize(arguments)
         data = json_text([kind, arguments, *self._identity]).encode()
-        if self._encrypted or is_encrypted(input):
-            return DERIVED_PREFIX + keyed_digest(data, self._secrets)
-        return DERIVED_PREFIX + hashlib.sha256(data).hexdigest()
+        digest = keyed_digest(data, secrets) if self._is_secret(input) else hashlib.sha256(data).hexdigest()
+        return DERIVED_PREFIX + digest

@@ -7,11 +7,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from django_belay import parsing
-from django_belay.contract.admission import Limits
+from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.encryption import Key
 from django_belay.contract.envelope import MAX_STEP_BYTES
 from django_belay.contract.job import JSON
@@ -125,12 +125,14 @@ class BaseSettings:
     middleware_paths: tuple[str, ...] = setting((), _read_paths, key="MIDDLEWARE")
     meta_paths: tuple[str, ...] = setting((), _read_paths, key="META")
     identity_meta: tuple[str, ...] | None = setting(None, _read_meta_keys, key="IDENTITY_META")
+    carry_locale: bool = setting(False, Section.flag, key="CARRY_LOCALE")
     autodiscover: str = setting("jobs", Section.text, key="AUTODISCOVER")
     clock_path: str | None = setting(None, Section.text, key="CLOCK")
     node_name: str = setting("node", Section.text, key="NODE_NAME")
     admin_replay: bool = setting(False, Section.flag, key="ADMIN_REPLAY")
     patch_stdlib: bool = setting(True, Section.flag, key="PATCH_STDLIB")
     max_timeout_grace_s: float = float("inf")
+    partitions: Mapping[str, Partition] = field(default_factory=dict)  # By queue, as in QUEUES.
 
     @property
     def lease_ttl(self) -> timedelta:
@@ -174,6 +176,7 @@ class WorkerOptions(BaseSettings):
 
     Attributes:
         serves_dynamic_queues: Whether to also serve queues that are defined only in ``belay_queues``.
+        naive_zone: The time zone of naive datetimes, or ``None`` if they are an error.
         other_queues: The queues in the settings that are not served, but may share a resource with those that are.
     """
 
@@ -184,6 +187,7 @@ class WorkerOptions(BaseSettings):
     meta_sources: tuple[MetaSource, ...] = ()
     new_argument_wait: timedelta = timedelta(hours=1)
     logs_every_job: bool = False
+    naive_zone: tzinfo | None = None
 
     @property
     def renew_interval_s(self) -> float:

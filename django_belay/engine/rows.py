@@ -4,22 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, dump_jsonb
 from django_belay.contract.uniqueness import window_key
-from django_belay.engine.keys import CallKeys, Decode
+from django_belay.engine.keys import CallKeys, Decode, with_former_keys
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 from django_belay.parsing.settings import as_seconds
-from django_belay.records.debounce import make_call
+from django_belay.records.debounce import current_key, make_call
 from django_belay.records.lines import make_serial
 from django_belay.records.reserved import SHARED_KEY, copy_meta
-from django_belay.registry import JobDefinition, JobOptions, Registry, registry
+from django_belay.registry import Debounce, JobDefinition, JobOptions, Registry, Unique, registry
 from django_belay.storage.base import Inserted
 
 
@@ -100,8 +101,15 @@ class RowBuilder:
         self._keys = CallKeys(
             kind, registry, self._shared["meta"], limits, encrypted=options.encrypted, decode=decode
         )
+        partition = limits.partitions.get(options.queue)
+        self._partition = partition if partition and partition.column == "input" else None
         self._is_plain = not (
-            options.unique or options.debounce or options.serial or options.partition_key or options.encrypted
+            options.unique
+            or options.debounce
+            or options.serial
+            or options.partition_key
+            or options.encrypted
+            or self._partition
         )
 
     def make(self, value: dict[str, Any], data: bytes, *, path: str = "input", **fields: Any) -> NewJob:
@@ -117,29 +125,37 @@ class RowBuilder:
         if self._is_plain:
             return NewJob(input=value, **self._shared, **fields)
         options = self._options
-        unique = self._unique_columns(value)
+        stored = encrypt(data, self._limits.encryption_keys) if options.encrypted else value
         job = NewJob(
-            input=encrypt(data, self._limits.encryption_keys) if options.encrypted else value,
+            input=self._keys.add_partition(self._partition, value, stored) if self._partition else stored,
             partition_key=self._keys.evaluate("partition_key", options.partition_key, value),
-            **unique,
             **self._shared,
             **fields,
         )
+        if (unique := options.unique) and (key := self._keys.get("unique", unique.key, value)):
+            job = self._make_unique(job, unique, key, value)
         if (debounce := options.debounce) and (key := self._keys.get("debounce", debounce.key, value)):
-            delay, max_delay = as_seconds(debounce.delay) or 0, as_seconds(debounce.max_delay)
-            return make_call(job, key, delay=delay, max_delay=max_delay)
+            job = self._make_call(job, debounce, key, value)
         if key := self._keys.get("serial", options.serial, value):
-            return make_serial(job, key)
+            job = make_serial(job, key)
         return job
 
-    def _unique_columns(self, value: dict[str, Any]) -> dict[str, Any]:
-        unique = self._options.unique
-        if unique is None or (key := self._keys.get("unique", unique.key, value)) is None:
-            return {}
+    def _make_unique(self, job: NewJob, unique: Unique, key: str, value: dict[str, Any]) -> NewJob:
+        former = [old for _, old in self._keys.list_former(True, key, value)] if unique.key is True else []
         if unique.within is not None:
-            key = window_key(key, window=unique.within, now=self._now)
-            return {"unique_key": key, "unique_mode": "window"}
-        return {"unique_key": key, "unique_mode": unique.scope}
+            key, *former = (window_key(one, window=unique.within, now=self._now) for one in (key, *former))
+        job.unique_key, job.unique_mode = key, unique.scope if unique.within is None else "window"
+        return with_former_keys(job, {old: old for old in former})
+
+    def _make_call(self, job: NewJob, debounce: Debounce, key: str, value: dict[str, Any]) -> NewJob:
+        call = partial(
+            make_call, delay=as_seconds(debounce.delay) or 0, max_delay=as_seconds(debounce.max_delay)
+        )
+        pairs = self._keys.list_former(debounce.key, key, value)
+        former = [str(call(replace(job, kind=kind), old).unique_key) for kind, old in pairs]
+        return with_former_keys(
+            call(job, key), {held: old for old in former for held in (old, current_key(old))}
+        )
 
 
 @runtime_checkable

@@ -1,14 +1,16 @@
-"""Warn about unique keys that jobs of different kinds share (§5.2)."""
+"""Warn about jobs that share a unique key (§5.2) or a partition (§6) by accident."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from django_belay.contract.job import NewJob
+from django_belay.contract.admission import Partition
+from django_belay.contract.job import Job, NewJob
 from django_belay.contract.uniqueness import DERIVED_PREFIX
+from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError
 from django_belay.records.reserved import DEBOUNCE_NEXT
-from django_belay.registry import registry
+from django_belay.registry import JobDefinition, registry
 from django_belay.storage.base import Inserted, JobFilter, Storage
 from django_belay.utils.log import get_logger
 
@@ -17,6 +19,24 @@ logger = get_logger("django_belay.client")
 #: Limits the rows that one bulk enqueue reads for the warning.
 _MAX_HOLDERS = 100
 _warned_kinds: set[str] = set()
+_checked_partitions: set[tuple[str, str, Partition]] = set()
+
+
+def warn_about_shared_partition(job: Job, definition: JobDefinition, partition: Partition) -> None:
+    """Log a warning, once per kind, queue and process, if claims cannot read a job's partition argument."""
+    is_readable = partition.column == "meta" or not isinstance(job.input, dict) or partition.key in job.input
+    if is_readable or (job.kind, job.queue, partition) in _checked_partitions:
+        return
+    _checked_partitions.add((job.kind, job.queue, partition))
+    if partition.key in definition.codec.call_signature.parameters:
+        worker_log.warning(
+            "Job %s (%s) is not limited by its argument %r, because it was not enqueued with that partition "
+            'for queue %r in BELAY["QUEUES"]. Such jobs share one limit.',
+            job.id,
+            job.kind,
+            partition.key,
+            job.queue,
+        )
 
 
 def warn_about_shared_keys(storage: Storage, jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> None:

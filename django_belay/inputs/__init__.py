@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Never, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb
+from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb, loads
 from django_belay.contract.pydantic_models import create_model, dump_model, load_model, members, model_fields
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs.compiler import Compiler, allow_default
@@ -146,6 +147,21 @@ class InputCodec:
         """Re-encode a stored input without default values, so that equivalent calls have equal inputs."""
         return self.encode((), omit_defaults(self._signature, self.decode(input)))
 
+    def get_argument(self, input: Mapping[str, Any], name: str) -> Any:
+        """Return the JSON value of an argument or of its default. Raise ``KeyError`` if it has neither."""
+        if name in input:
+            return input[name]
+        codec, default = self.compile().by_name[name], self._signature.parameters[name].default
+        with suppress(JsonError, InvalidInput):
+            value = loads(dump_jsonb(codec.encode(default)))
+            if type(codec.decode(value)) is type(default):
+                return value
+        raise KeyError(name)  # The function would not get its default back, as with a sentinel.
+
+    def with_argument(self, input: Mapping[str, Any], name: str, value: Any) -> dict[str, Any]:
+        """Return an input for the same call that has the result of ``get_argument()`` at its top level."""
+        return {**input, name: value}
+
     def check_names(self, names: Collection[str], *, path: str = "input") -> None:
         """Raise ``InvalidInput`` if the function does not accept one of these argument names."""
         if self.compile().extra is None and not set(names) <= set(self.parameters):
@@ -259,6 +275,9 @@ class ModelInputCodec(InputCodec):
 
     def normalize(self, input: Mapping[str, Any]) -> dict[str, Any]:
         return dict(dump_model(self._function, self.decode(input).item, exact=False))
+
+    def get_argument(self, input: Mapping[str, Any], name: str) -> Any:
+        return (input if name in input else self.normalize(input))[name]
 
     def describe_arguments(self) -> str:
         return ", ".join(name if name in self.required else f"{name} (optional)" for name in self.parameters)

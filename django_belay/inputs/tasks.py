@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
+from django_belay.contract.json_value import check_json
 from django_belay.inputs import InputCodec
 from django_belay.inputs.signatures import omit_defaults, read_signature
 
@@ -13,7 +14,8 @@ from django_belay.inputs.signatures import omit_defaults, read_signature
 class TaskCodec(InputCodec):
     """The codec of a job function that runs a task.
 
-    The function's ``task`` attribute has the task's ``func`` and ``takes_context``.
+    The function's ``task`` attribute has the task's ``func`` and ``takes_context``, and may have
+    ``decode(input)``, which returns the ``args`` and ``kwargs`` of an input in another format.
     """
 
     @property
@@ -25,6 +27,26 @@ class TaskCodec(InputCodec):
         signature = read_signature(self._task.func)
         return signature.replace(parameters=list(signature.parameters.values())[self._task.takes_context :])
 
+    def decode(self, input: Mapping[str, Any], *, path: str = "input") -> dict[str, Any]:
+        if isinstance(input, Mapping) and "args" in input and "kwargs" in input:  # See with_argument().
+            input = {name: value for name, value in input.items() if name in self.parameters}
+        return super().decode(input, path=path)
+
     def normalize(self, input: Mapping[str, Any]) -> dict[str, Any]:
         bound = self.call_signature.bind(*input.get("args", ()), **input.get("kwargs", {}))
         return omit_defaults(bound.signature, bound.arguments)
+
+    def get_argument(self, input: Mapping[str, Any], name: str) -> Any:
+        try:
+            call = getattr(self._task, "decode", dict)(input)
+            bound = self.call_signature.bind_partial(*call.get("args", ()), **(call.get("kwargs") or {}))
+            bound.apply_defaults()
+            value = {**bound.arguments, **bound.kwargs}[name]
+            value = value if isinstance(value, str | int | None) else str(value)
+            check_json(value, path=name)
+        except Exception as error:  # The call is invalid or unreadable, which is for its run to report.
+            raise KeyError(name) from error
+        return value
+
+    def with_argument(self, input: Mapping[str, Any], name: str, value: Any) -> dict[str, Any]:
+        return dict(input) if name in self.parameters else {"args": [], "kwargs": {}, **input, name: value}

@@ -154,6 +154,7 @@ PREVIOUS_KEY = _meta("$continues", "A continuation's number and the job before i
 _meta(STATE_SIGNAL, "The published value that a continuation inherits.", _HIDDEN, _NOT_FORKED)
 SERIAL_KEY = _meta("$serial", "A digest of the job's serial key.", _HIDDEN)
 SERIAL_ANCESTORS_KEY = _meta("$serial_ancestors", "The same for its ancestors.", _HIDDEN, _NOT_FORKED)
+LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE` captured.")
 DELAYS_KEY = _meta("$debounce", "The delays of a debounced call. Merging the call removes them.")
 
 # The unique keys of jobs.
@@ -181,6 +182,7 @@ _rate("$imported:<job>:<time>", "A receipt that prevents a second import of a jo
 # The keys that mark a stored JSON object.
 _value = partial(_declare, Place.VALUE)
 _value(encryption.ENCRYPTED_MARKER, "An encrypted input.")
+_value(encryption.DIGEST_PREFIX + "<digest>", "The partition argument of an encrypted input.")
 HEADER_MARKER = _value("$call", "A step's value with a header that identifies its call.")
 CONTINUED_MARKER = _value("$continued", "The result of a job that called `continue_as_new()`.")
 ERASED_MARKER = _value("$erased", "An erased payload or error.")

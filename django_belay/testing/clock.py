@@ -5,17 +5,23 @@ from __future__ import annotations
 import threading
 from datetime import UTC, datetime, timedelta
 
+from django_belay._api.timezones import to_aware
+
 START = datetime(2030, 1, 1, 12, 0, tzinfo=UTC)
+
+
+def _to_utc(value: datetime, label: str) -> datetime:
+    if (aware := to_aware(value)) is None:
+        raise ValueError(f"{label} must be an aware datetime, got {value!r}.")
+    return aware.astimezone(UTC)
 
 
 class SimClock:
     """A thread-safe clock that only moves when a test moves it. See ``simulated_time()``."""
 
     def __init__(self, start: datetime = START) -> None:
-        if start.tzinfo is None:
-            raise ValueError(f"start must be an aware datetime, got {start!r}.")
         self._lock = threading.Lock()
-        self._now = start.astimezone(UTC)
+        self._now = _to_utc(start, "start")
 
     def now(self) -> datetime:
         """Return the simulated time in UTC."""
@@ -30,11 +36,9 @@ class SimClock:
             return self._now
 
     def set(self, instant: datetime) -> None:
-        """Set the clock to an aware datetime."""
-        if instant.tzinfo is None:
-            raise ValueError(f"The new time must be an aware datetime, got {instant!r}.")
+        """Set the clock to a datetime."""
         with self._lock:
-            self._now = instant.astimezone(UTC)
+            self._now = _to_utc(instant, "The new time")
 
     def __repr__(self) -> str:
         return f"SimClock({self.now().isoformat()})"

@@ -842,3 +842,22 @@ def test_cancelled_task_is_revoked_although_its_worker_dies(project, redis_url):
     project.start_worker()
     code = f"print(repr(AsyncResult({task_id!r}).get(timeout=60, propagate=False)))"
     assert call(project, code) == "TaskRevokedError('cancelled')"
+
+
+def test_partition_reads_the_tasks_argument(project):
+    tasks = """
+        @app.task(bind=True)
+        def sync(self, number, shop="main"):
+            return shop
+    """
+    queues = {"celery": {"partition": ("input", "shop")}}
+    create(project, tasks, 'CELERY_BROKER_URL = "memory://"\n', QUEUES=queues)
+    code = """
+        from uuid import UUID
+        from django_belay import client
+        from django_belay.testing import drain
+        sync.delay(1, "a"), sync.delay(2, shop=UUID(int=0)), sync.delay(3), add.delay(1, 2)
+        drain()
+        print([(row.input.get("shop", "")[:4], row.state) for row in map(client.get_row, range(1, 5))])
+    """
+    assert call(project, code) == str([(shop, "succeeded") for shop in ("a", "0000", "main", "")])

@@ -33,6 +33,7 @@ from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.outcomes import build_error_entry
 from django_belay.engine.run import AsyncRun, Run, current_run
 from django_belay.engine.services import Services
+from django_belay.engine.shared_keys import warn_about_shared_partition
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, LeaseLost, Snooze
 from django_belay.inputs import ModelArguments
@@ -87,6 +88,8 @@ class Runner:
         definition = self._services.registry.find(job.kind)
         if definition is None:
             return self._snooze_unknown_kind(job, now=claimed_at)
+        if partition := self._services.queues.get_limits(job.queue).partition:
+            warn_about_shared_partition(job, definition, partition)
         definition = get_definition(definition, job)
         if (extension := definition.extension) and not job.cancel_requested:
             try:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.options import MetaSource
+from django_belay.records.reserved import LOCALE_KEY
 
 
 def list_traced_keys(sources: Sequence[MetaSource]) -> set[str]:
@@ -16,7 +17,7 @@ def list_traced_keys(sources: Sequence[MetaSource]) -> set[str]:
 
 def describe_row(job: NewJob, key: str, traced: set[str]) -> list[JSON]:
     """Return an enqueue's identity after its kind. It included the queue and all other options of the row."""
-    meta = {name: value for name, value in job.meta.items() if name not in traced}
+    meta = {name: value for name, value in job.meta.items() if name not in traced and name != LOCALE_KEY}
     return [job.queue, job.input, meta, key, job.partition_key, job.workflow_id, job.wf_name]
 
 

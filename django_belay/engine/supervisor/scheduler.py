@@ -13,6 +13,7 @@ from typing import TypeAlias
 
 from django_belay.contract.job import JSON, NewJob
 from django_belay.engine.clock import Clock, SystemClock
+from django_belay.engine.keys import keep_former_keys
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, NotSupportedByProfile, Unavailable
@@ -189,7 +190,7 @@ class Scheduler:
     def _fire_slots(
         self, entry: CronRow, slots: list[datetime], last: datetime | None, now: datetime
     ) -> list[FiredSlot]:
-        job = self._build(entry, now)
+        [job] = keep_former_keys([self._build(entry, now)], self._storage.find_held_keys)
         fired = []
         for slot in slots:
             # Always submit the newest slot. If another SDK fired it, this records it as the schedule's last

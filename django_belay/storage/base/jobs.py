@@ -135,6 +135,10 @@ class JobStorage(Protocol):
         """Return the job that holds this unique key, or the newest if jobs of both unique modes do."""
 
     @read()
+    def find_held_keys(self, keys: Sequence[str]) -> list[str]:
+        """Return those of the unique keys that a job holds."""
+
+    @read()
     def children(self, parent_id: int) -> list[Job]:
         """Return a job's children, ordered by ID."""
 

@@ -38,6 +38,9 @@ class ReadMixin(PinMixin):
         rows = self.session.run("find_by_unique_key", {"key": key})
         return Job(*rows[0]) if rows else None
 
+    def find_held_keys(self, keys: Sequence[str]) -> list[str]:
+        return [key for (key,) in self.session.run("find_held_keys", {"keys": list(keys)})]
+
     def children(self, parent_id: int) -> list[Job]:
         return [Job(*row) for row in self.session.run("children", {"parent_id": parent_id})]
 

@@ -16,7 +16,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 from django.test import override_settings
-from django.utils import timezone
+from django.utils import timezone, translation
 
 pytest.importorskip("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
 
@@ -797,3 +797,42 @@ def test_task_finished_carries_the_value_that_middleware_returned(sent: list[Any
 def test_unique_by_arguments() -> None:
     echo = tasks.echo.using(unique=True)
     assert echo.enqueue(1).id == echo.enqueue(twice=False, value=1).id != echo.enqueue(2).id
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_partition_reads_the_tasks_argument(settings: Any, encrypted: bool) -> None:
+    settings.TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"encrypted": encrypted}}}
+    with override_belay(QUEUES={"default": {"partition": ("input", "twice")}}, ENCRYPTION_KEYS=[b"k" * 32]):
+        results = [
+            tasks.echo.enqueue(1, "a"),
+            tasks.echo.enqueue(2, twice="a"),
+            tasks.noop.enqueue(twice="a"),
+            tasks.echo.enqueue(3, False),
+            tasks.echo.enqueue(4),
+        ]
+        keys = [client.get_row(int(result.id)).input["twice"] for result in results]
+        assert keys[0] == keys[1] == keys[2] != keys[3] == keys[4]
+        assert (keys[0] == "a") is not encrypted
+        assert_enqueued(tasks.echo, value=4)
+        drain()
+        values = [result.task.get_result(result.id).return_value for result in results]
+    assert values == [[1, 1], [2, 2], None, 3, 4]
+
+
+def get_language() -> Any:
+    return translation.get_language()
+
+
+async def aget_language() -> Any:
+    return translation.get_language()
+
+
+@pytest.mark.usefixtures("restore_registry")
+@pytest.mark.parametrize("function", [get_language, aget_language])
+def test_task_runs_in_the_callers_language(function: Any) -> None:
+    with override_belay(CARRY_LOCALE=True):
+        with translation.override("de"):
+            result = task(function).enqueue()
+        drain()
+    result.refresh()
+    assert result.return_value == "de"

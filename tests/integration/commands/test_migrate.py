@@ -75,7 +75,7 @@ def test_sqlmigrate_prints_the_whole_schema_without_applying_it(postgres_server:
         psycopg.connect(**database.parameters) as empty,
     ):
         empty.execute(script)
-        assert schema.pending(empty, conf.partitions()) == []
+        assert schema.pending(empty, conf.get().partitions) == []
 
 
 @pytest.mark.django_db(transaction=True)

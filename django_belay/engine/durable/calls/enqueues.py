@@ -16,10 +16,12 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.identities import list_digests, list_kinds
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt
+from django_belay.engine.keys import PartitionedInput
 from django_belay.engine.legacy import matching as legacy
 from django_belay.engine.run import active_run
 from django_belay.exceptions import BelayError, Park, Snooze
 from django_belay.records.debounce import is_next
+from django_belay.records.reserved import IDENTITY_PREFIX
 from django_belay.registry import JobOptions, Registry
 
 #: The most combinations of aliases under which to look for a workflow or batch.
@@ -42,12 +44,14 @@ def list_identities(attempt: Attempt, jobs: Sequence[NewJob], random_id: str | N
     """Return the identity to record for an enqueue, followed by those that an earlier run may have recorded."""
     services, is_first = attempt.services, attempt.run.is_first
     sources, is_secret = services.options.meta_sources, any(is_encrypted(job.input) for job in jobs)
-    if is_secret:
-        jobs = [_decrypt(job, services.options.encryption_keys) for job in jobs]
+    if is_secret or services.options.partitions:
+        jobs = [_restore_input(job, services.options.encryption_keys) for job in jobs]
     descriptions = []
     if attempt.steps.history.version != 1:
         captured = {name for source in sources for name in source()}
-        descriptions.append([_describe_row(job, services.registry, captured) for job in jobs])
+        kept = services.options.identity_meta or ()
+        for identity in (kept, ()) if kept else ((),):  # The record may be older than the setting.
+            descriptions.append([_describe_row(job, services.registry, captured, identity) for job in jobs])
     if not is_first:
         traced = legacy.list_traced_keys(sources)
         descriptions.append([legacy.describe_row(job, _get_key(job), traced) for job in jobs])
@@ -62,22 +66,26 @@ def list_identities(attempt: Attempt, jobs: Sequence[NewJob], random_id: str | N
     return identities[:1] if is_first else identities
 
 
-def _decrypt(job: NewJob, keys: Sequence[Key]) -> NewJob:
+def _restore_input(job: NewJob, keys: Sequence[Key]) -> NewJob:
+    """Return a row with the input as the caller passed it."""
+    if isinstance(job.input, PartitionedInput):
+        return replace(job, input=job.input.passed)
     with suppress(BelayError):  # Another SDK's input may be encrypted with a key that we lack.
         return replace(job, input=decrypt_if_needed(job.input, keys))
     return job
 
 
 def _get_key(job: NewJob) -> str:
-    """Return a row's unique key without its time window."""
-    key = job.unique_key or ""
+    """Return a row's unique key without its identity and time window."""
+    key = str(job.unique_key or "")
+    key = key.split(":", 2)[-1] if key.startswith(IDENTITY_PREFIX) else key
     return key.rpartition("@")[0] if job.unique_mode == "window" else key
 
 
-def _describe_row(job: NewJob, registry: Registry, captured: set[str]) -> list[JSON]:
+def _describe_row(job: NewJob, registry: Registry, captured: set[str], identity: Sequence[str]) -> list[JSON]:
     """Return what the caller has passed: the arguments, and the keys and ``meta`` that ``@job`` does not set."""
     options = definition.options if (definition := registry.find(job.kind)) else JobOptions()
-    ignored = captured | options.meta.keys()
+    ignored = (captured | options.meta.keys()).difference(identity)
     meta = {name: value for name, value in job.meta.items() if not (name in ignored or is_reserved(name))}
     key = _get_key(job)
     if options.unique or is_next(key) or key.startswith(DERIVED_PREFIX):

@@ -217,7 +217,7 @@ class JobContext(DeprecatedMethods):
 
         Args:
             name: A name for the step history. Calls with the same name are numbered, so each one sleeps.
-            seconds: The duration, in seconds or as a timedelta, or an aware datetime at which to wake up.
+            seconds: The duration, in seconds or as a timedelta, or a datetime at which to wake up.
 
         Raises:
             ValueError: The name is not a valid step name, or the duration is invalid.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import partial
 
 from django_belay.contract import envelope, names
@@ -43,7 +43,7 @@ class Sleep(Timer):
     def __init__(self, attempt: Attempt, name: str, seconds: float | timedelta | datetime) -> None:
         check_step_name(name)
         until = attempt.services.clock.now()
-        wake_time = _get_wake_time(seconds, until)
+        wake_time = _get_wake_time(seconds, until, attempt.services.options.naive_zone)
         steps = self._steps = attempt.steps
         occurrence = attempt.calls.number(partial(names.sleep_step, name))
         self.start = names.sleep_step(name, occurrence)
@@ -72,8 +72,9 @@ class Sleep(Timer):
             self._steps.record(self.name, self._header.wrap(None))
 
 
-def _get_wake_time(value: float | timedelta | datetime, now: datetime) -> datetime:
+def _get_wake_time(value: float | timedelta | datetime, now: datetime, naive_zone: tzinfo | None) -> datetime:
     if isinstance(value, datetime):
+        value = value.replace(tzinfo=value.tzinfo or naive_zone)
         if value.utcoffset() is None:
             raise ValueError(f"ctx.sleep() requires a datetime with a time zone, got {value}.")
         as_timeout(value - now)

@@ -78,6 +78,10 @@ class ReadOperations(Operations):
         return row_to_job(txn.get(job_id)) if job_id else None
 
     @locked
+    def find_held_keys(self, txn: Transaction, keys: Sequence[str]) -> list[str]:
+        return [key for key in keys if key in txn.indexes.open_keys or txn.indexes.find_retained_key(key)]
+
+    @locked
     def children(self, txn: Transaction, parent_id: int) -> list[Job]:
         return [row_to_job(txn.get(job_id)) for job_id in txn.indexes.list_children(parent_id)]
 

@@ -1,0 +1,58 @@
+"""The ``META`` function and the middleware that ``CARRY_LOCALE`` adds."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime, timedelta
+from inspect import isawaitable
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from django.conf import settings
+from django.utils import timezone, translation
+
+from django_belay.contract.job import JSON
+from django_belay.engine.options import CallNext
+from django_belay.records.reserved import LOCALE_KEY
+
+
+def capture_locale() -> dict[str, JSON]:
+    """Return the active language and time zone. A zone without a name is stored as its offset in minutes."""
+    zone = timezone.get_current_timezone()
+    name = getattr(zone, "key", None) or (datetime.now(zone).utcoffset() or timedelta()) // timedelta(
+        minutes=1
+    )
+    return {LOCALE_KEY: [translation.get_language(), name]}
+
+
+def restore_locale(context: Any, call_next: CallNext) -> Any:
+    """Run a job in its locale, and a chunk in the locale that all of its jobs share."""
+    jobs = getattr(context, "jobs", None) or [context.job]
+    first, *others = (job.meta.get(LOCALE_KEY) if isinstance(job.meta, dict) else None for job in jobs)
+    if not isinstance(first, list) or len(first) != 2 or any(other != first for other in others):
+        return call_next(context)
+    with _override(*first):
+        value = call_next(context)
+    return _await_in_locale(value, *first) if isawaitable(value) else value
+
+
+restore_locale.async_capable = True  # type: ignore[attr-defined]
+
+
+async def _await_in_locale(value: Awaitable[Any], language: JSON, zone: JSON) -> Any:
+    with _override(language, zone):
+        return await value
+
+
+@contextmanager
+def _override(language: JSON, zone: JSON) -> Iterator[None]:
+    """Activate a stored language and time zone, skipping one that this process does not know."""
+    with ExitStack() as stack:
+        with suppress(TypeError, OSError):
+            if language in dict(settings.LANGUAGES) or translation.check_for_language(language):
+                stack.enter_context(translation.override(language))
+        with suppress(TypeError, ValueError, LookupError, OSError, OverflowError):
+            tzinfo = ZoneInfo(zone) if isinstance(zone, str) else timezone.get_fixed_timezone(zone)
+            stack.enter_context(timezone.override(tzinfo))
+        yield
