@@ -19,7 +19,7 @@ from django_belay.contract.json_value import check_json, json_text
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
-from django_belay.records.reserved import IDENTITY_PREFIX, RECORDS, Place
+from django_belay.records.reserved import IDENTITY_PREFIX, RECORDS, SERIAL_KEY, Place
 from django_belay.registry import JobDefinition, Registry
 
 #: The limit for unique keys. An index entry holds 2,704 bytes, and an identity and a time window add to a key.
@@ -31,7 +31,7 @@ KeyOption: TypeAlias = str | Callable[..., str] | Literal[True] | None
 
 
 class MovedKey(str):
-    """A unique key whose call an earlier job may hold under a ``former`` key. See ``keep_former_keys()``."""
+    """A unique or serial key whose call an earlier job may hold under a ``former`` key. See ``keep_former_keys()``."""
 
     former: Mapping[str, str]
 
@@ -42,25 +42,31 @@ class PartitionedInput(dict[str, Any]):
     passed: dict[str, Any]
 
 
-def with_former_keys(job: NewJob, former: Mapping[str, str]) -> NewJob:
+def with_former(key: str, former: Mapping[str, str]) -> str:
     """Note the keys that an earlier job for the same call may hold, each with the key to use in that case."""
-    if not former:
-        return job
-    key = MovedKey(job.unique_key)
-    key.former = former
-    return replace(job, unique_key=key)
+    if former:
+        key = MovedKey(key)
+        key.former = former
+    return key
 
 
 def keep_former_keys(jobs: Sequence[NewJob], find_held: Callable[[list[str]], list[str]]) -> Sequence[NewJob]:
     """Return rows to insert, in which a call keeps its former key for as long as a job holds that key."""
-    moved = [job.unique_key for job in jobs if isinstance(job.unique_key, MovedKey)]
-    if not moved:
+    keys = (key for job in jobs for key in (job.unique_key, job.meta.get(SERIAL_KEY)))
+    if not (moved := [key for key in keys if isinstance(key, MovedKey)]):
         return jobs
     held = set(find_held([former for key in moved for former in key.former]))
-    keys: dict[str | None, str] = {
-        key: next((new for former, new in key.former.items() if former in held), str(key)) for key in moved
-    }
-    return [replace(job, unique_key=keys.get(job.unique_key, job.unique_key)) for job in jobs]
+
+    def choose(key: Any) -> Any:
+        if not isinstance(key, MovedKey):
+            return key
+        return next((new for former, new in key.former.items() if former in held), str(key))
+
+    def keep(job: NewJob) -> NewJob:
+        meta = {**job.meta, SERIAL_KEY: choose(job.meta[SERIAL_KEY])} if SERIAL_KEY in job.meta else job.meta
+        return replace(job, unique_key=choose(job.unique_key), meta=meta)
+
+    return list(map(keep, jobs))
 
 
 def get_identity(meta: Mapping[str, JSON], settings: BaseSettings) -> list[JSON]:

@@ -13,13 +13,13 @@ from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, dump_jsonb
 from django_belay.contract.uniqueness import window_key
-from django_belay.engine.keys import CallKeys, Decode, with_former_keys
+from django_belay.engine.keys import CallKeys, Decode, with_former
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 from django_belay.parsing.settings import as_seconds
 from django_belay.records.debounce import current_key, make_call
-from django_belay.records.lines import make_serial
-from django_belay.records.reserved import SHARED_KEY, copy_meta
+from django_belay.records.lines import SERIAL_LINE, digest_key, join_line
+from django_belay.records.reserved import SERIAL_KEY, SHARED_KEY, copy_meta
 from django_belay.registry import Debounce, JobDefinition, JobOptions, Registry, Unique, registry
 from django_belay.storage.base import Inserted
 
@@ -137,15 +137,21 @@ class RowBuilder:
         if (debounce := options.debounce) and (key := self._keys.get("debounce", debounce.key, value)):
             job = self._make_call(job, debounce, key, value)
         if key := self._keys.get("serial", options.serial, value):
-            job = make_serial(job, key)
+            job = self._make_serial(job, key, value)
         return job
 
     def _make_unique(self, job: NewJob, unique: Unique, key: str, value: dict[str, Any]) -> NewJob:
         former = [old for _, old in self._keys.list_former(True, key, value)] if unique.key is True else []
         if unique.within is not None:
             key, *former = (window_key(one, window=unique.within, now=self._now) for one in (key, *former))
-        job.unique_key, job.unique_mode = key, unique.scope if unique.within is None else "window"
-        return with_former_keys(job, {old: old for old in former})
+        job.unique_key = with_former(key, {old: old for old in former})
+        job.unique_mode = unique.scope if unique.within is None else "window"
+        return job
+
+    def _make_serial(self, job: NewJob, key: str, value: dict[str, Any]) -> NewJob:
+        pairs = self._keys.list_former(True, key, value) if self._options.serial is True else []
+        former = {SERIAL_LINE + digest_key(old): digest_key(old) for _, old in pairs}
+        return join_line(replace(job, meta={**job.meta, SERIAL_KEY: with_former(digest_key(key), former)}))
 
     def _make_call(self, job: NewJob, debounce: Debounce, key: str, value: dict[str, Any]) -> NewJob:
         call = partial(
@@ -153,9 +159,9 @@ class RowBuilder:
         )
         pairs = self._keys.list_former(debounce.key, key, value)
         former = [str(call(replace(job, kind=kind), old).unique_key) for kind, old in pairs]
-        return with_former_keys(
-            call(job, key), {held: old for old in former for held in (old, current_key(old))}
-        )
+        job, held = call(job, key), {one: old for old in former for one in (old, current_key(old))}
+        job.unique_key = with_former(str(job.unique_key), held)
+        return job
 
 
 @runtime_checkable

@@ -48,10 +48,9 @@ def must_rejoin(unique_key: str | None, serial_key: str | None) -> bool:
     return serial_key is not None or is_next(unique_key)
 
 
-def make_serial(job: NewJob, key: str) -> NewJob:
-    """Return the row of a job with a serial key, which all kinds share."""
-    digest = hashlib.sha256(key.encode()).hexdigest()[:32]
-    return join_line(replace(job, meta={**job.meta, SERIAL_KEY: digest}))
+def digest_key(key: str) -> str:
+    """Return the stored form of a serial key, which all kinds share."""
+    return hashlib.sha256(key.encode()).hexdigest()[:32]
 
 
 def join_line(job: NewJob) -> NewJob:

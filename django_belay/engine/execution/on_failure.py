@@ -21,7 +21,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError, JobNotFound, NotSupportedByProfile, Unavailable
 from django_belay.records.reserved import ON_FAILURE_KEY, ON_FAILURE_SCOPE
-from django_belay.storage.base import Ack, inherit_meta
+from django_belay.storage.base import Ack
 
 # If the reclaiming sweeper knew the kind, the option only applies when it was being deployed at the time.
 DEPLOYMENT_WINDOW = timedelta(hours=1)
@@ -40,7 +40,9 @@ def build_follow_ups(
     if (on_failure := _get_on_failure(services, kind)) is None:
         return ()
     try:
-        return tuple(inherit_meta([_build_follow_up(services, job_id, kind, on_failure, error)], meta))
+        return (
+            _build_follow_up(services, on_failure, {"job_id": job_id, "kind": kind, "error": error}, meta),
+        )
     except Exception as failure:  # A callable partition key is user code and can raise anything.
         fields = {"belay_job_id": job_id, "belay_kind": kind}
         message = f"{type(failure).__name__}: {failure}"
@@ -48,18 +50,18 @@ def build_follow_ups(
         return ()
 
 
-def _build_follow_up(services: Services, job_id: int, kind: str, on_failure: str, error: str) -> NewJob:
+def _build_follow_up(services: Services, on_failure: str, fields: dict[str, Any], meta: JSON) -> NewJob:
     """Build the ``on_failure`` job with a unique key, so that it is inserted only once.
 
-    Its input contains whichever of ``job_id``, ``kind`` and ``error`` its signature accepts.
+    Its input contains whichever of the ``fields`` its signature accepts. ``meta`` is the failed job's.
     """
     definition = services.registry.get(on_failure)
-    fields = {"job_id": job_id, "kind": kind, "error": error}
+    meta = {**(meta if isinstance(meta, dict) else {}), **definition.options.meta}
     parameters = definition.codec.parameters
     value: dict[str, Any] = {name: field for name, field in fields.items() if name in parameters}
     builder = RowBuilder(
         definition.kind,
-        replace(definition.options, unique=None, debounce=None),
+        replace(definition.options, unique=None, debounce=None, meta=meta),
         limits=services.options,
         meta_sources=(),
         now=services.clock.now(),
@@ -68,7 +70,7 @@ def _build_follow_up(services: Services, job_id: int, kind: str, on_failure: str
     return builder.make(
         value,
         dump_jsonb(value),
-        unique_key=f"{ON_FAILURE_KEY}{job_id}:{definition.kind}",
+        unique_key=f"{ON_FAILURE_KEY}{fields['job_id']}:{definition.kind}",
         unique_mode="incomplete",
     )
 

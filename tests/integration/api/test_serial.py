@@ -8,7 +8,7 @@ from django.db import transaction
 
 from django_belay import Workflow, client, job, schedules, step
 from django_belay.exceptions import ConfigurationError, InvalidWorkflow, JobFailed
-from django_belay.testing import Crons, assert_enqueued, drain, run_inline, simulated_time
+from django_belay.testing import Crons, assert_enqueued, drain, override_belay, run_inline, simulated_time
 from tests.integration.lookups import rows
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
@@ -95,6 +95,26 @@ def test_default_key_is_the_kind_and_the_arguments(post):
     for arguments in [(1,), (1, ""), (2,)]:
         post.using(serial=True).enqueue(*arguments)
     assert states() == ["ready", "held", "ready"]
+
+
+def test_renamed_kind_keeps_its_lines():
+    @job(kind="serial.old", serial=True)
+    def work(account: int): ...
+
+    work.enqueue(1)
+
+    @job(kind="serial.new", aliases=["serial.old"], serial=True)
+    def work(account: int): ...
+
+    work.enqueue_many([{"account": 1}, {"account": 2}, {"account": 2}])
+    assert states() == ["ready", "held", "ready", "held"]
+
+
+def test_tenants_have_their_own_lines(post):
+    with override_belay(IDENTITY_META=["tenant"]):
+        for tenant in "aba":
+            post.using(meta={"tenant": tenant}).enqueue(1)
+    assert states() == ["ready", "ready", "held"]
 
 
 def test_delayed_job_keeps_its_place(post, clock):

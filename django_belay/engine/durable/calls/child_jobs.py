@@ -19,6 +19,7 @@ from django_belay.engine.durable.calls.identities import list_digests, list_kind
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
+from django_belay.engine.keys import keep_former_keys
 from django_belay.engine.rows import ChildJob, ChildRowBuilder, resolve_child, wrap_insert
 from django_belay.engine.telemetry import call_hook, format_count
 from django_belay.exceptions import (
@@ -121,7 +122,7 @@ class ChildJobs:
             return [child.job_id for child in inserted]
         return self._find_child_ids(name, len(rows))
 
-    def _build_rows(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[NewJob]:
+    def _build_rows(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> Sequence[NewJob]:
         """Build all rows up front, so that an invalid input prevents every insert."""
         if len(inputs) > MAX_CHILDREN:
             raise InvalidInput(
@@ -144,7 +145,8 @@ class ChildJobs:
         inherited = get_child_meta(self._run.job)
         if held_keys := list_held_keys(self._run.job):
             inherited[SERIAL_ANCESTORS_KEY] = held_keys
-        return [replace(row, meta={**row.meta, **inherited}) for row in rows] if inherited else rows
+        rows = [replace(row, meta={**row.meta, **inherited}) for row in rows] if inherited else rows
+        return self._steps.retry(lambda: keep_former_keys(rows, services.storage.find_held_keys))
 
     def _insert_chunk(self, rows: Sequence[NewJob]) -> Sequence[Inserted]:
         services = self._services

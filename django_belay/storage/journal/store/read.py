@@ -14,6 +14,7 @@ from typing import Final
 from django_belay.contract.job import Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.contract.state import TERMINAL, State
+from django_belay.records.lines import SERIAL_LINE
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.base.marks import read
 
@@ -79,7 +80,14 @@ class ReadOperations(Operations):
 
     @locked
     def find_held_keys(self, txn: Transaction, keys: Sequence[str]) -> list[str]:
-        return [key for key in keys if key in txn.indexes.open_keys or txn.indexes.find_retained_key(key)]
+        indexes = txn.indexes
+        return [
+            key
+            for key in keys
+            if key in indexes.open_keys
+            or key.removeprefix(SERIAL_LINE) in indexes.lines
+            or indexes.find_retained_key(key)
+        ]
 
     @locked
     def children(self, txn: Transaction, parent_id: int) -> list[Job]:
