@@ -16,6 +16,7 @@ from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, activate, open_journal
 from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import ReadBudgets, recover
+from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import add
@@ -60,7 +61,7 @@ def test_inspected_backup_is_validated_again(root: Path, tmp_path: Path) -> None
 
 def test_larger_budget_does_not_hide_corruption(root: Path) -> None:
     corrupt_last_record(root)
-    small, large = (replace(OPTIONS, budgets=ReadBudgets(max_replay_records=limit)) for limit in (1, 100))
+    small, large = (replace(OPTIONS, budgets=ReadBudgets(values=ValueLimits(nodes=n))) for n in (1, 200_000))
     assert catch_error(open_journal, str(root), small).kind == "resource_limit"
     assert catch_code(open_journal, str(root), large) == "record_checksum"
 

@@ -103,14 +103,6 @@ def test_invalid_record_reports_first_error(changes: dict[str, Any], name: str) 
     assert catch_code(decode_record, build(**changes)) == name
 
 
-def test_payload_limit_and_invalid_arguments() -> None:
-    error = catch_error(decode_record, build(), max_payload_bytes=2)
-    assert (error.refusal, error.kind, error.details) == ("resource_limit", "resource_limit", (3, 2))
-    for budget in (-1, True, 16_777_217, "1"):
-        assert catch_code(decode_record, build(), max_payload_bytes=budget) == "invalid_options"
-    assert catch_code(decode_record, "text") == "invalid_argument"
-
-
 def segment(count: int = 3, *, sealed: bool = True, payload: bytes = b"payload") -> bytes:
     data = encode_header(SegmentHeader(segment_id=1, first_sequence=5, store_id=STORE))
     for number in range(count):
@@ -236,11 +228,6 @@ def test_short_read_is_not_corruption() -> None:
 
 def test_magic_bytes_inside_payload_are_ignored() -> None:
     assert scan_segment(segment(3, payload=b"TAY\x00TAYFTAYS" * 5)).count == 3
-
-
-def test_record_over_payload_limit_is_not_corruption() -> None:
-    error = catch_error(scan_segment, segment(2), max_payload_bytes=3)
-    assert (error.refusal, error.kind, error.offset) == ("resource_limit", "resource_limit", 44)
 
 
 @pytest.mark.parametrize(

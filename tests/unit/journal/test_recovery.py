@@ -240,14 +240,7 @@ def test_store_v1_is_rejected_with_migration_advice(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("budgets", "detail"),
-    [
-        ({"max_payload_bytes": 10}, 10),
-        ({"values": ValueLimits(depth=2)}, "depth"),
-        ({"max_directory_entries": 2}, "directory_entries"),
-        ({"max_total_segment_bytes": 100}, 100),
-        ({"max_replay_records": 3}, 3),
-        ({"deadline_s": -1.0}, "recovery_deadline"),
-    ],
+    [({"values": ValueLimits(depth=2)}, "depth"), ({"deadline_s": -1.0}, "recovery_deadline")],
 )
 def test_exceeded_read_budget_is_not_corruption(
     store: Store, budgets: dict[str, Any], detail: object
@@ -257,6 +250,13 @@ def test_exceeded_read_budget_is_not_corruption(
     assert detail in (error.refusal, *error.details)
     assert not isinstance(error, CorruptRecord)
     read(store)
+
+
+def test_too_many_directory_entries_is_not_corruption(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(layout, "MAX_ENTRIES", 2)
+    error = catch_error(read, store)
+    assert (error.kind, error.refusal) == ("resource_limit", "directory_entries")
+    assert not isinstance(error, CorruptRecord)
 
 
 def test_lock_must_be_regular_file_with_one_link(store: Store) -> None:

@@ -165,3 +165,8 @@ def test_circular_value_exceeds_depth_limit() -> None:
     loop: list[Any] = []
     loop.append(loop)
     assert catch_code(encode_value, loop) == "resource_limit"
+
+
+@pytest.mark.parametrize("limits", [{"depth": 0}, {"depth": 257}, {"nodes": 0}])
+def test_invalid_limits_are_rejected(limits: dict[str, int]) -> None:
+    assert catch_code(ValueLimits, **limits) == "invalid_options"

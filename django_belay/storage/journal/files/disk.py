@@ -20,7 +20,6 @@ from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import journal_error, with_location
-from django_belay.storage.journal.format.limits import MAX_PAYLOAD_BYTES
 from django_belay.storage.journal.format.scan import CHUNK_BYTES, SegmentScan
 
 from . import failpoints, writer_process
@@ -109,14 +108,10 @@ def read_exactly(fd: int, offset: int, size: int) -> bytes:
     return data
 
 
-def scan(
-    file: File, size: int, segment_id: int, store_id: bytes, *, is_last: bool, budget: int = MAX_PAYLOAD_BYTES
-) -> SegmentScan:
+def scan(file: File, size: int, segment_id: int, store_id: bytes, *, is_last: bool) -> SegmentScan:
     """Return an iterator over the records in the first ``size`` bytes of a segment file."""
     read = partial(read_exactly, file.fd)
-    return SegmentScan(
-        read, size, expected_id=segment_id, expected_store=store_id, is_last=is_last, max_payload_bytes=budget
-    )
+    return SegmentScan(read, size, expected_id=segment_id, expected_store=store_id, is_last=is_last)
 
 
 def read_chunks(file: File, end: int, position: int = 0) -> Iterator[bytes]:

@@ -373,7 +373,7 @@ def activate(ownership: Ownership, recovered: RecoveredStore, options: JournalOp
     """
     _check_can_activate(recovered, options)
     check_unchanged(recovered)
-    revalidate(ownership, recovered, options.budgets)
+    revalidate(ownership, recovered)
     ownership.check_noreplace()
     recovered.activated = True
     writer = SegmentWriter() if options.writer == "inline" else SubprocessWriter(ownership)

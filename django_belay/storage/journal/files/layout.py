@@ -71,23 +71,23 @@ def is_store(path: str) -> bool:
     return os.path.lexists(os.path.join(path, MARKER)) and os.path.isdir(os.path.join(path, EPOCHS))
 
 
-def list_names(directory: Directory, limit: int = MAX_ENTRIES) -> list[str]:
-    """Return the sorted names in a directory. Raise JournalError if there are more than ``limit``."""
+def list_names(directory: Directory) -> list[str]:
+    """Return the sorted names in a directory. Raise JournalError if there are too many."""
     # Reopen the directory, because threads that list the same descriptor would share its position.
     fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=directory.fd)
     try:
         with os.scandir(fd) as entries:
-            names = [entry.name for entry in islice(entries, limit + 1)]
+            names = [entry.name for entry in islice(entries, MAX_ENTRIES + 1)]
     finally:
         os.close(fd)
-    if len(names) > limit:
-        raise journal_error("resource_limit", "directory_entries", limit, path=directory.path)
+    if len(names) > MAX_ENTRIES:
+        raise journal_error("resource_limit", "directory_entries", MAX_ENTRIES, path=directory.path)
     return sorted(names)
 
 
-def check_root(root: Directory, limit: int = MAX_ENTRIES) -> list[str]:
+def check_root(root: Directory) -> list[str]:
     """Validate the entries of a store's root directory and return their names."""
-    names = list_names(root, limit)
+    names = list_names(root)
     info = {name: entry_stat(root, name) for name in names}
     is_v2 = bool(info.keys() & {MARKER, CURRENT, EPOCHS})
     if LEGACY_MARKER in info and not is_v2:
@@ -120,12 +120,10 @@ def check_epoch(epoch: Directory) -> None:
         raise journal_error("discovery", "unexpected_epoch_topology", path=epoch.path)
 
 
-def list_segments(
-    segments: Directory, limit: int = MAX_ENTRIES, *, contiguous: bool = True
-) -> list[tuple[int, str, int]]:
+def list_segments(segments: Directory, *, contiguous: bool = True) -> list[tuple[int, str, int]]:
     """Return (ID, name, size) for each segment in order. Reject gaps in the IDs if ``contiguous``."""
     listing: list[tuple[int, str, int]] = []
-    for name in list_names(segments, limit):
+    for name in list_names(segments):
         info = entry_stat(segments, name)
         if info is None:
             raise journal_error("changed_view", "path_or_extent_changed", path=segments.child(name))

@@ -7,13 +7,13 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format import extension
 from django_belay.storage.journal.format.errors import journal_error, with_location
-from django_belay.storage.journal.format.limits import MAX_PAYLOAD_BYTES, READ_LIMITS, ValueLimits
+from django_belay.storage.journal.format.limits import READ_LIMITS, ValueLimits
 from django_belay.storage.journal.format.manifest import BaseSegment, Manifest
 from django_belay.storage.journal.format.payloads import Section, decode_payload
 from django_belay.storage.journal.format.scan import SegmentScan, SegmentSummary
@@ -34,11 +34,7 @@ PROGRESS_RECORDS: Final = 20_000
 class ReadBudgets:
     """Resource limits for opening a store. Exceeding a limit does not mean that the store is corrupt."""
 
-    max_payload_bytes: int = MAX_PAYLOAD_BYTES
-    values: ValueLimits = field(default_factory=lambda: READ_LIMITS)
-    max_directory_entries: int = layout.MAX_ENTRIES
-    max_total_segment_bytes: int | None = None
-    max_replay_records: int | None = None
+    values: ValueLimits = READ_LIMITS
     deadline_s: float = 900.0
 
 
@@ -83,7 +79,7 @@ def recover(
         JournalError: The first error found, with its path, offset and last good sequence number.
     """
     budgets = budgets or ReadBudgets()
-    names = layout.check_root(ownership.root, budgets.max_directory_entries)
+    names = layout.check_root(ownership.root)
     generation = open_generation(ownership.root)
     state = StoreState() if keep_in_memory else create_state(ownership.root)
     try:
@@ -101,7 +97,7 @@ def recover(
             recovered_at=time.monotonic(),
             process_id=os.getpid(),
         )
-        revalidate(ownership, recovered, budgets)
+        revalidate(ownership, recovered)
     except BaseException:
         state.projection.close()
         generation.close()
@@ -117,10 +113,9 @@ def create_state(root: Directory) -> StoreState:
     return StoreState(Projection(os.path.join(parent, f".{name}-finished.sqlite3")))
 
 
-def revalidate(ownership: Ownership, recovered: RecoveredStore, budgets: ReadBudgets | None = None) -> None:
+def revalidate(ownership: Ownership, recovered: RecoveredStore) -> None:
     """Raise JournalError if the store's directories or metadata files have changed since recovery."""
-    limit = (budgets or ReadBudgets()).max_directory_entries
-    if layout.check_root(ownership.root, limit) != recovered.root_names:
+    if layout.check_root(ownership.root) != recovered.root_names:
         raise journal_error("changed_view", "root_changed", path=ownership.root.path)
     recheck_generation(ownership.root, recovered.generation)
     ownership.recheck()
@@ -160,7 +155,7 @@ class Replay:
         self._bytes_total = 0
 
     def run(self) -> None:
-        self.read(layout.list_segments(self.generation.segments, self.budgets.max_directory_entries))
+        self.read(layout.list_segments(self.generation.segments))
         check_continuity([(s.segment_id, s.first_sequence, s.record_count) for s in self.summaries])
 
     def read(self, listing: list[tuple[int, str, int]]) -> None:
@@ -170,9 +165,6 @@ class Replay:
         if len(listing) < base + 1:
             raise journal_error("discovery", "tail_missing", base + 1, path=self.generation.segments.path)
         self._bytes_total = sum(size for _, _, size in listing)
-        limit = self.budgets.max_total_segment_bytes
-        if limit is not None and self._bytes_total > limit:
-            raise journal_error("resource_limit", "max_total_segment_bytes", self._bytes_total, limit)
         self._report()  # Report immediately so that waiting clients can see that recovery has started.
         for number, (segment_id, name, size) in enumerate(listing, start=1):
             if segment_id != number:
@@ -190,8 +182,7 @@ class Replay:
         base = manifest.base_segments[segment_id - 1] if segment_id <= len(manifest.base_segments) else None
         if base is not None:
             check_base(file, base, size)
-        budget = self.budgets.max_payload_bytes
-        scan = disk.scan(file, size, segment_id, self.generation.store_id, is_last=is_last, budget=budget)
+        scan = disk.scan(file, size, segment_id, self.generation.store_id, is_last=is_last)
         try:
             self._replay_records(scan, in_base=base is not None)
             assert scan.summary is not None
@@ -208,7 +199,6 @@ class Replay:
         state, values = self.state, self.budgets.values
         apply = state.apply_base if in_base else state.apply
         section: Section = "base" if in_base else "tail"
-        limit = self.budgets.max_replay_records
         offset = 0
         try:
             for kind, schema, sequence, payload, offset in scan:  # noqa: B007  # The handler uses offset.
@@ -221,8 +211,6 @@ class Replay:
                     self.frame_from = None if state.open_frame is None else self.frame_from or sequence
                 if sequence % PROGRESS_RECORDS == 0:
                     self._report(scan.position)
-                if limit is not None and sequence > limit:
-                    raise journal_error("resource_limit", "max_replay_records", limit)
         except JournalError as error:
             raise with_location(error, offset=offset) from None
 

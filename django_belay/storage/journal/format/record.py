@@ -70,18 +70,12 @@ class IncompleteRecord:
     record_bytes: int | None = None
 
 
-def decode_record(
-    data: bytes | memoryview, *, max_payload_bytes: int = MAX_PAYLOAD_BYTES
-) -> DecodedRecord | IncompleteRecord:
+def decode_record(data: bytes | memoryview) -> DecodedRecord | IncompleteRecord:
     """Decode the first record in ``data``, or return ``IncompleteRecord`` if the record is truncated.
 
     Raises:
-        JournalError: The record is corrupt, unsupported or larger than ``max_payload_bytes``.
+        JournalError: The record is corrupt or unsupported.
     """
-    if not isinstance(data, bytes | bytearray | memoryview):
-        raise journal_error("argument", "invalid_argument", "input")
-    if type(max_payload_bytes) is not int or not 0 <= max_payload_bytes <= MAX_PAYLOAD_BYTES:
-        raise journal_error("argument", "invalid_options", "invalid_max_decode_payload_bytes")
     view = memoryview(data)
     if bytes(view[:4]) != MAGIC[: len(view[:4])]:
         raise journal_error("physical_corruption", "invalid_magic")
@@ -93,7 +87,7 @@ def decode_record(
         return IncompleteRecord(
             stage="header", available_bytes=len(view), missing_bytes=HEADER_BYTES - len(view)
         )
-    record_type, schema, sequence, length = _check_header(view[:HEADER_BYTES], max_payload_bytes)
+    record_type, schema, sequence, length = _check_header(view[:HEADER_BYTES])
     size = OVERHEAD_BYTES + length
     if len(view) < size:
         return IncompleteRecord(
@@ -114,7 +108,7 @@ def decode_record(
     return DecodedRecord(record=record, remainder=view[size:], size=size)
 
 
-def _check_header(header: bytes | memoryview, max_payload_bytes: int) -> tuple[int, int, int, int]:
+def _check_header(header: bytes | memoryview) -> tuple[int, int, int, int]:
     """Validate a record header and return (type, schema, sequence number, payload length)."""
     _, _, record_type, flags, schema, sequence, length, crc = HEADER.unpack(header)
     if crc32c(bytes(header[:20])) != crc:
@@ -129,8 +123,6 @@ def _check_header(header: bytes | memoryview, max_payload_bytes: int) -> tuple[i
         raise journal_error("physical_corruption", "invalid_sequence", 0)
     if length > MAX_PAYLOAD_BYTES:
         raise journal_error("physical_corruption", "payload_length_exceeds_format", length, MAX_PAYLOAD_BYTES)
-    if length > max_payload_bytes:
-        raise journal_error("resource_limit", "resource_limit", length, max_payload_bytes)
     return record_type, schema, sequence, length
 
 

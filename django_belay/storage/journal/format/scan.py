@@ -60,21 +60,13 @@ class SegmentScan:
     """
 
     def __init__(
-        self,
-        read_at: ReadAt,
-        size: int,
-        *,
-        expected_id: int,
-        expected_store: bytes | None,
-        is_last: bool,
-        max_payload_bytes: int = MAX_PAYLOAD_BYTES,
+        self, read_at: ReadAt, size: int, *, expected_id: int, expected_store: bytes | None, is_last: bool
     ) -> None:
         self._read_at = read_at
         self._size = size
         self._expected_id = expected_id
         self._expected_store = expected_store
         self._is_last = is_last
-        self._budget = max_payload_bytes
         self._buffer = b""
         self._buffer_offset = 0  # File offset of the buffer's first byte.
         self._crc = 0  # Checksum of all bytes before the buffer.
@@ -106,7 +98,7 @@ class SegmentScan:
                     prefix_crc != head_crc
                     or crc32c(payload, prefix_crc) != CRC.unpack_from(buffer, end)[0]
                     or sequence != first + self.count
-                    or length > self._budget
+                    or length > MAX_PAYLOAD_BYTES
                     or kind in (0, 255)
                     or not schema
                     or self.count >= MAX_SEGMENT_RECORDS
@@ -206,7 +198,7 @@ class SegmentScan:
             return False
         length = int.from_bytes(buffer[at + 16 : at + 20])
         size = OVERHEAD_BYTES + length
-        if length > self._budget or size > remaining or len(buffer) - at >= size:
+        if length > MAX_PAYLOAD_BYTES or size > remaining or len(buffer) - at >= size:
             return False
         self._fill(self.position, min(remaining, max(size, CHUNK_BYTES)))
         return True
@@ -216,10 +208,10 @@ class SegmentScan:
         remaining = self._size - self.position
         self._fill(self.position, min(remaining, RECORD_HEADER_BYTES))
         try:
-            decoded = decode_record(self._buffer[:RECORD_HEADER_BYTES], max_payload_bytes=self._budget)
+            decoded = decode_record(self._buffer[:RECORD_HEADER_BYTES])
             if isinstance(decoded, IncompleteRecord) and decoded.record_bytes is not None:
                 self._fill(self.position, min(remaining, decoded.record_bytes))
-                decoded = decode_record(self._buffer[: decoded.record_bytes], max_payload_bytes=self._budget)
+                decoded = decode_record(self._buffer[: decoded.record_bytes])
         except JournalError as error:
             raise with_location(error, offset=self.position) from None
         if isinstance(decoded, IncompleteRecord):
