@@ -44,7 +44,7 @@ WRITER = (
     "writer_state_mismatch",
 )  # fmt: skip
 COMPACTION = (
-    "compaction_not_admitted", "compaction_cancelled", "compaction_deadline", "candidate_limit",
+    "compaction_not_admitted", "compaction_cancelled", "candidate_limit",
     "insufficient_headroom", "candidate_mismatch", "renamed_candidate_mismatch",
     "published_candidate_mismatch", "source_current_changed", "source_segments_missing",
     "unknown_publication_outcome", "online_delta_too_large", "availability_frontier", "terminal_retention",
@@ -59,6 +59,7 @@ NOT_RAISED = {
     "unsealed_source": "The tail is sealed before a compaction starts.",
     "source_frontier_changed": "Only the owner moves the frontier. See also source_current_changed.",
     "source_identity_changed": "This is reported as path_or_extent_changed.",
+    "compaction_deadline": "A compaction is throttled and has no time limit.",
     "online_delta_record": "An invalid record is reported as candidate_mismatch.",
 }
 

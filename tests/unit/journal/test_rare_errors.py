@@ -332,13 +332,10 @@ def test_one_compaction_at_a_time(root: Path) -> None:
     assert set(codes) == {"compaction_not_admitted"}
 
 
-@pytest.mark.parametrize(
-    ("options", "name"),
-    [({"is_cancelled": lambda: True}, "compaction_cancelled"), ({"deadline_s": -1.0}, "compaction_deadline")],
-)
-def test_compaction_stops_on_cancel_or_deadline(root: Path, options: dict[str, Any], name: str) -> None:
+def test_cancelled_compaction_stops(root: Path) -> None:
     with open_with_records(root, 20) as journal:
-        assert catch_code(compact, journal, now_ms=1, retention=INFINITY, **options) == name
+        code = catch_code(compact, journal, now_ms=1, retention=INFINITY, is_cancelled=lambda: True)
+        assert code == "compaction_cancelled"
         assert len(os.listdir(root / "epochs")) == 1
         journal.append([History(seed=41).draw(journal.state)])
 

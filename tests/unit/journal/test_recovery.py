@@ -335,20 +335,6 @@ def test_unlistable_directory_reports_errno(store: Store, monkeypatch: pytest.Mo
         assert (error.refusal, error.path) == ("eio", str(store.root))
 
 
-def test_late_forked_or_repeated_activation_is_rejected(store: Store) -> None:
-    with acquire(str(store.root)) as ownership:
-        recovered = recover(ownership)
-        late = replace(OPTIONS, activation_window_s=-1.0)
-        assert catch_code(activate, ownership, recovered, late) == "activation_window_expired"
-        recovered.process_id += 1
-        assert catch_code(activate, ownership, recovered, OPTIONS) == "caller_lost"
-        recovered.process_id -= 1
-        journal = activate(ownership, recovered, OPTIONS)
-        assert catch_code(activate, ownership, recovered, OPTIONS) == "already_activated"
-        journal.tail.close()
-        recovered.close()
-
-
 def test_activation_creates_segment_if_last_is_sealed(store: Store) -> None:
     with open_journal(str(store.root), OPTIONS) as journal:
         journal.tail.rotate()

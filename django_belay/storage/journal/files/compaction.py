@@ -104,7 +104,6 @@ def compact(
     offline: bool = False,
     pruner: Pruner | None = None,
     candidate_limit: int | None = None,
-    deadline_s: float | None = None,
     is_cancelled: Callable[[], bool] = lambda: False,
     throttle: Callable[[int], None] | None = None,
 ) -> CompactionReport:
@@ -115,7 +114,6 @@ def compact(
         offline: Renumber availability orders from 1. There must be no concurrent writes.
         pruner: Decides which finished jobs to remove. ``retention`` is then only recorded in the manifest.
         candidate_limit: Abort if the new base exceeds this many bytes.
-        deadline_s: Abort if building the new generation takes longer than this.
         is_cancelled: Polled regularly. If it returns True after the switch, the caller must close the
             journal. The old generation is then deleted when the store is next opened.
         throttle: Called regularly with the record count. It can sleep to leave CPU time for writers.
@@ -126,13 +124,10 @@ def compact(
             generation is current.
     """
     throttle = throttle or (lambda count: None)
-    deadline = None if deadline_s is None else time.monotonic() + deadline_s
 
     def checkpoint(count: int) -> None:
         if journal.closed or is_cancelled():
             raise journal_error("argument", "compaction_cancelled", count, path=journal.path)
-        if deadline is not None and time.monotonic() > deadline:
-            raise journal_error("resource_limit", "compaction_deadline", deadline_s, path=journal.path)
         throttle(count)
 
     if not journal.compaction_lock.acquire(blocking=False):

@@ -6,7 +6,6 @@ Records are applied to the state and assigned their file positions under one loc
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -47,7 +46,6 @@ class JournalOptions:
     rotation_target_bytes: int = ROTATION_TARGET_BYTES
     reserve_bytes: int = RESERVE_BYTES
     writer: Literal["subprocess", "inline"] = "subprocess"
-    activation_window_s: float = 30.0
     lock_wait_s: float = 0.0
     budgets: ReadBudgets = field(default_factory=ReadBudgets)
 
@@ -365,17 +363,15 @@ def _acquire_within(path: str, wait_s: float, has_owner: Callable[[], bool]) -> 
 
 
 def activate(ownership: Ownership, recovered: RecoveredStore, options: JournalOptions) -> Journal:
-    """Make a recovered store writable. Call this once, in the process that recovered the store.
+    """Make the store that ``open_journal()`` has just recovered writable.
 
     Raises:
-        JournalError: The store is already active, or the recovery is too old, is from another process
-            or no longer matches the files. Later failures have the kind ``uncertain_activation``.
+        JournalError: The files no longer match the recovery. Later failures have the kind
+            ``uncertain_activation``.
     """
-    _check_can_activate(recovered, options)
     check_unchanged(recovered)
     revalidate(ownership, recovered)
     ownership.check_noreplace()
-    recovered.activated = True
     writer = SegmentWriter() if options.writer == "inline" else SubprocessWriter(ownership)
     try:
         _prepare_files(ownership, recovered)
@@ -392,16 +388,6 @@ def activate(ownership: Ownership, recovered: RecoveredStore, options: JournalOp
             ) from error  # fmt: skip
         raise
     return journal
-
-
-def _check_can_activate(recovered: RecoveredStore, options: JournalOptions) -> None:
-    path = recovered.generation.epoch.path
-    if recovered.activated:
-        raise journal_error("ownership_unavailable", "already_activated", path=path)
-    if recovered.process_id != os.getpid():
-        raise journal_error("ownership_unavailable", "caller_lost", path=path)
-    if time.monotonic() - recovered.recovered_at > options.activation_window_s:
-        raise journal_error("resource_limit", "activation_window_expired", path=path)
 
 
 def _prepare_files(ownership: Ownership, recovered: RecoveredStore) -> None:

@@ -49,9 +49,6 @@ class RecoveredStore:
     extension_records: int
     next_sequence: int
     root_names: list[str]
-    recovered_at: float
-    process_id: int
-    activated: bool = False
 
     @property
     def manifest(self) -> Manifest:
@@ -94,8 +91,6 @@ def recover(
             extension_records=replay.extension_records,
             next_sequence=replay.next_sequence,
             root_names=names,
-            recovered_at=time.monotonic(),
-            process_id=os.getpid(),
         )
         revalidate(ownership, recovered)
     except BaseException:

@@ -167,7 +167,6 @@ FINDINGS: Final = {
     "unsafe_path": "the path is not absolute and normalized",
     **dict.fromkeys(("invalid_options", "unknown_kind"), "an argument is invalid"),
     # Limits
-    "activation_window_expired": "too much time passed between reading the store and opening it for writing",
     "directory_entries": "the directory has more than {0:,} entries",
     "recovery_deadline": "reading the store took more than {0:g} s",
     "resource_limit": "a value exceeds the {0} limit",
@@ -176,13 +175,11 @@ FINDINGS: Final = {
     "segment_id_exhausted": "the store has used its last segment ID",
     "sequence_exhausted": "the store has used its last sequence number",
     # Writing and compaction
-    "already_activated": "the store is already open for writing",
     "caller_lost": "the store was opened by the parent of this forked process",
     "candidate_limit": "the compacted store needs more than the {0:,} bytes that are available",
     "candidate_mismatch": "the compacted copy conflicts with the store's records",
     "changed_file_or_short_read": "expected to read {0:,} bytes, but got {1:,}",
     "compaction_cancelled": "the compaction was cancelled after {0:,} records",
-    "compaction_deadline": "the compaction took more than {0:g} s",
     "compaction_not_admitted": "the store cannot be compacted now",
     "compaction_not_admitted/0": "another compaction is running",
     "insufficient_headroom": "the disk has no room for the compacted copy of the store",
@@ -263,6 +260,7 @@ ADVICE: Final = {
     "already_initialized": "Nothing was changed. Choose a new path, or pass `--use-empty` if it is empty.",
     "archive_checksum_mismatch": "Nothing was restored. Use the catalog of this backup, or another backup.",
     "byte_budget": "Nothing was copied. Increase `--max-bytes`.",
+    "caller_lost": "Open the store once, in the process that uses it.",
     "catalog_must_be_external": "Nothing was copied. Keep the catalog outside every store.",
     "destination_exists": "Move it, or choose another path.",
     "directory_entries": "Move any files that are not part of the store elsewhere.",
@@ -296,7 +294,6 @@ ADVICE: Final = {
     **dict.fromkeys(("catalog_budget", "invalid_catalog"), "Use the catalog that the backup command wrote."),
     **dict.fromkeys(("eacces", "eperm"), "Run as the user that owns the store, or correct the permissions."),
     **dict.fromkeys(("emfile", "enfile"), "Increase the limit on open files (`ulimit -n`)."),
-    **dict.fromkeys(("already_activated", "caller_lost"), "Open the store once, in the process that uses it."),
     **dict.fromkeys(
         ("candidate_limit", "edquot", "enospc", "insufficient_headroom"), "Free some space and try again."
     ),
@@ -313,10 +310,7 @@ ADVICE: Final = {
         "Compact the store again. If that fails too, check the disk and run `belay_journal verify`.",
     ),
     **dict.fromkeys(
-        (
-            "activation_window_expired", "compaction_cancelled", "compaction_deadline",
-            "compaction_not_admitted", "mutation_not_admitted", "online_delta_too_large",
-        ),
+        ("compaction_cancelled", "compaction_not_admitted", "mutation_not_admitted", "online_delta_too_large"),
         "No data was changed. Try again later.",
     ),
 }  # fmt: skip
