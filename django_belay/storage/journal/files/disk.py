@@ -23,7 +23,6 @@ from django_belay.storage.journal.format.errors import journal_error, with_locat
 from django_belay.storage.journal.format.scan import CHUNK_BYTES, SegmentScan
 
 from . import failpoints, writer_process
-from .failpoints import Step
 
 DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 # A store's parent directories often allow traversal but not listing.
@@ -137,30 +136,24 @@ def compute_crc(file: File, size: int, *, begin: int = 0, crc: int = 0) -> int:
 
 def create(directory: Directory, name: str, point: str) -> File:
     """Create a file with mode 0600. The file must not already exist."""
-    failpoints.point(point)
-    file = File(fd=writer_process.create(directory.fd, name), path=directory.child(name))
-    failpoints.done(Step(action="create", point=point, path=file.path))
-    return file
+    with failpoints.step("create", point, directory.child(name)):
+        return File(fd=writer_process.create(directory.fd, name), path=directory.child(name))
 
 
 def write(file: File, offset: int, data: bytes, point: str, *, cuts: list[int] | None = None) -> None:
     """Append data and read it back, without retrying. ``offset`` must equal the file's size."""
-    failpoints.point(point)
-    writer_process.append(file.fd, offset, data, cuts or [len(data)], sync=False)
-    if failpoints.is_armed():
-        failpoints.done(Step(action="write", point=point, path=file.path, offset=offset, data=data))
+    with failpoints.step("write", point, file.path, offset=offset, data=data):
+        writer_process.append(file.fd, offset, data, cuts or [len(data)], sync=False)
 
 
 def fsync(file: File, point: str) -> None:
-    failpoints.point(point)
-    writer_process.fsync(file.fd)
-    failpoints.done(Step(action="fsync", point=point, path=file.path))
+    with failpoints.step("fsync", point, file.path):
+        writer_process.fsync(file.fd)
 
 
 def fsync_dir(directory: Directory, point: str) -> None:
-    failpoints.point(point)
-    writer_process.fsync(directory.fd)
-    failpoints.done(Step(action="fsync_dir", point=point, path=directory.path))
+    with failpoints.step("fsync_dir", point, directory.path):
+        writer_process.fsync(directory.fd)
 
 
 def fsync_ancestors(path: str, point: str) -> None:
@@ -177,49 +170,37 @@ def fsync_ancestors(path: str, point: str) -> None:
 
 def mkdir(directory: Directory, name: str, point: str) -> Directory:
     """Create a directory with mode 0700 and open it."""
-    failpoints.point(point)
-    os.mkdir(name, 0o700, dir_fd=directory.fd)
-    failpoints.done(Step(action="mkdir", point=point, path=directory.child(name)))
+    with failpoints.step("mkdir", point, directory.child(name)):
+        os.mkdir(name, 0o700, dir_fd=directory.fd)
     return open_directory(name, within=directory)
 
 
 def rename_new(directory: Directory, old: str, new: str, point: str) -> None:
     """Rename an entry within a directory. The new name must not already exist."""
-    failpoints.point(point)
-    writer_process.rename_noreplace(directory.fd, old, directory.fd, new)
-    failpoints.done(
-        Step(action="rename", point=point, path=directory.child(old), target=directory.child(new))
-    )
+    with failpoints.step("rename", point, directory.child(old), target=directory.child(new)):
+        writer_process.rename_noreplace(directory.fd, old, directory.fd, new)
 
 
 def replace(directory: Directory, old: str, new: str, point: str) -> None:
     """Rename an entry within a directory, atomically replacing any existing entry."""
-    failpoints.point(point)
-    os.rename(old, new, src_dir_fd=directory.fd, dst_dir_fd=directory.fd)
-    failpoints.done(
-        Step(action="replace", point=point, path=directory.child(old), target=directory.child(new))
-    )
+    with failpoints.step("replace", point, directory.child(old), target=directory.child(new)):
+        os.rename(old, new, src_dir_fd=directory.fd, dst_dir_fd=directory.fd)
 
 
 def exchange(directory: Directory, one: str, other: str, point: str) -> None:
     """Swap two entries of a directory atomically, so that neither name is ever missing."""
-    failpoints.point(point)
-    writer_process.rename(directory.fd, one, directory.fd, other, writer_process.RENAME_EXCHANGE)
-    failpoints.done(
-        Step(action="exchange", point=point, path=directory.child(one), target=directory.child(other))
-    )
+    with failpoints.step("exchange", point, directory.child(one), target=directory.child(other)):
+        writer_process.rename(directory.fd, one, directory.fd, other, writer_process.RENAME_EXCHANGE)
 
 
 def unlink(directory: Directory, name: str, point: str) -> None:
-    failpoints.point(point)
-    os.unlink(name, dir_fd=directory.fd)
-    failpoints.done(Step(action="unlink", point=point, path=directory.child(name)))
+    with failpoints.step("unlink", point, directory.child(name)):
+        os.unlink(name, dir_fd=directory.fd)
 
 
 def rmdir(directory: Directory, name: str, point: str) -> None:
-    failpoints.point(point)
-    os.rmdir(name, dir_fd=directory.fd)
-    failpoints.done(Step(action="rmdir", point=point, path=directory.child(name)))
+    with failpoints.step("rmdir", point, directory.child(name)):
+        os.rmdir(name, dir_fd=directory.fd)
 
 
 def write_new(directory: Directory, name: str, data: bytes, prefix: str) -> None:

@@ -1,7 +1,7 @@
 """Hooks for injecting file system failures in tests. They do nothing unless a test arms them.
 
-``point()`` is called before each write, sync, rename and unlink, and ``done()`` afterward. Tests use the
-reported steps to reconstruct the files that a power failure would leave behind.
+Each write, sync, rename and unlink runs in a ``step()`` block. Tests use the reported steps to reconstruct the
+files that a power failure would leave behind.
 """
 
 from __future__ import annotations
@@ -9,16 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
+
+Action = Literal[
+    "create", "write", "fsync", "fsync_dir", "rename", "replace", "exchange", "unlink", "mkdir", "rmdir"
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
     """A completed file system operation. ``path`` and ``target`` are absolute."""
 
-    action: Literal[
-        "create", "write", "fsync", "fsync_dir", "rename", "replace", "exchange", "unlink", "mkdir", "rmdir"
-    ]
+    action: Action
     point: str
     path: str
     target: str = ""
@@ -39,21 +41,14 @@ class Watcher(Protocol):
 _watcher: Watcher | None = None
 
 
-def point(name: str) -> None:
-    """Give the watcher, if any, a chance to fail the named operation."""
+@contextmanager
+def step(action: Action, point: str, path: str, **details: Any) -> Iterator[None]:
+    """Give the watcher, if any, a chance to fail the block's operation, and report it once it has succeeded."""
     if _watcher is not None:
-        _watcher.before(name)
-
-
-def done(step: Step) -> None:
-    """Report a completed operation to the watcher, if any."""
+        _watcher.before(point)
+    yield
     if _watcher is not None:
-        _watcher.after(step)
-
-
-def is_armed() -> bool:
-    """Return whether a watcher is installed, so that callers can skip building a ``Step``."""
-    return _watcher is not None
+        _watcher.after(Step(action=action, point=point, path=path, **details))
 
 
 @contextmanager
