@@ -208,10 +208,10 @@ def test_store_creation_is_atomic(base: str) -> None:
     run.disk = Disk(base)
     with failpoints.arm(run.recorder):
         create_store(f"{base}/store", now_ms=1, retention=INFINITY, durability="write")
-    assert {"init.mkdir", "init.lock.create", "init.marker.rename", "init.generation.rename",
-            "init.current.rename", "init.current.fsync_dir"} <= set(run.recorder.points)  # fmt: skip
+    assert {"init.root.mkdir", "init.lock.create", "init.store.marker.rename", "init.store.generation.rename",
+            "init.store.current.rename", "init.store.current.fsync_dir"} <= set(run.recorder.points)  # fmt: skip
     last_rename = max(
-        i for i, step in enumerate(run.recorder.steps, 1) if step.point == "init.current.rename"
+        i for i, step in enumerate(run.recorder.steps, 1) if step.point == "init.store.current.rename"
     )
     for number in range(len(run.recorder.steps) + 1):
         if number:
@@ -348,7 +348,7 @@ def test_salvage_is_atomic(base: str) -> None:
     run = Run(base)
     with failpoints.arm(run.recorder):
         salvage(path, f"{base}/saved", durability="sync", validated_filesystem=True)
-    rename = 1 + [step.point for step in run.recorder.steps].index("salvage.current.rename")
+    rename = 1 + [step.point for step in run.recorder.steps].index("salvage.store.current.rename")
     for number in range(len(run.recorder.steps) + 1):
         if number:
             run.disk.feed(run.recorder.steps[number - 1])

@@ -7,7 +7,6 @@ import os
 import re
 from collections.abc import Callable
 from contextlib import closing
-from functools import partial
 from typing import Final
 
 from django_belay.storage.journal.format.errors import journal_error
@@ -18,11 +17,13 @@ from django_belay.storage.journal.format.segment import segment_name
 from . import disk, layout
 from .disk import Directory
 from .filesystem import Durability, check_store_path
-from .ownership import create_lock
+from .ownership import Ownership, create_lock
 from .recovery import recover
 
 # The temporary files of an interrupted `init`, which do not count as the contents of a directory.
 _LEFTOVER: Final = re.compile(r"\.tay-(?:v2-marker|current)-[0-9a-f]{32}\.tmp")
+#: Given a store's ``epochs`` and ``segments`` directories, writes and syncs the segments and returns the manifest.
+WriteSegments = Callable[[Directory, Directory], Manifest]
 
 
 def create_store(
@@ -34,7 +35,6 @@ def create_store(
     durability: Durability = "sync",
     validated_filesystem: bool = False,
     store_id: bytes | None = None,
-    epoch_id: bytes | None = None,
 ) -> bytes:
     """Create a store, verify that it can be read, and return its ID.
 
@@ -49,70 +49,59 @@ def create_store(
     """
     path = os.path.abspath(path)
     store_id = store_id or layout.generate_id()
-    epoch_id = epoch_id or layout.generate_id()
     manifest = Manifest(
-        base_segments=(), captured_at=now_ms, epoch_id=epoch_id, source_epoch_id=None,
+        base_segments=(), captured_at=now_ms, epoch_id=layout.generate_id(), source_epoch_id=None,
         source_frontier=0, source_segments=(), store_id=store_id, tail_first_sequence=1,
         tail_segment_id=1, terminal_retention=retention.rounded,
     )  # fmt: skip
-    write = partial(_write_empty_generation, encode_manifest(manifest), manifest.encode_tail_header())
+
+    def write_segment(_epochs: Directory, segments: Directory) -> Manifest:
+        disk.write_new(segments, segment_name(1), manifest.encode_tail_header(), "init.segment")
+        return manifest
+
     check_store_path(path, durability, validated=validated_filesystem)
     with (
         disk.wrap_os_errors(path),
         create_lock(make_root(path, use_empty=use_empty), "init.lock") as ownership,
     ):
-        root = ownership.root
-        disk.fsync_dir(root, "init.root.fsync_dir")
-        disk.fsync(ownership.lock, "init.lock.fsync")
-        disk.fsync_dir(root, "init.lock.fsync_dir")
-        ownership.check_noreplace()
-        write_marker(root, store_id, "init.marker")
-        disk.fsync_dir(root, "init.marker.fsync_dir")
-        current = add_first_generation(root, store_id, epoch_id, write, "init.generation")
-        publish_current(root, current, point="init.current", replacing=False)
+        fill_store(ownership, store_id, write_segment, "init.store")
         recover(ownership).close()
     return store_id
 
 
-def write_marker(root: Directory, store_id: bytes, point: str) -> None:
-    """Write STORE-V2 atomically through a temporary file. The caller must sync ``root``."""
+def fill_store(ownership: Ownership, store_id: bytes, write_segments: WriteSegments, point: str) -> None:
+    """Write and sync the files of a new store in its locked, empty directory."""
+    root = ownership.root
+    disk.fsync_dir(root, f"{point}.root.fsync_dir")
+    disk.fsync(ownership.lock, f"{point}.lock.fsync")
+    disk.fsync_dir(root, f"{point}.lock.fsync_dir")
+    ownership.check_noreplace()
     stage = layout.stage_name("v2-marker")
-    disk.write_new(root, stage, encode_marker(store_id), point)
-    disk.rename_new(root, stage, layout.MARKER, f"{point}.rename")
+    disk.write_new(root, stage, encode_marker(store_id), f"{point}.marker")
+    disk.rename_new(root, stage, layout.MARKER, f"{point}.marker.rename")
+    disk.fsync_dir(root, f"{point}.marker.fsync_dir")
+    current = _add_first_generation(root, write_segments, f"{point}.generation")
+    publish_current(root, current, point=f"{point}.current", replacing=False)
 
 
-def add_first_generation(
-    root: Directory, store_id: bytes, epoch_id: bytes, write: Callable[[Directory, str], bytes], point: str
-) -> Current:
-    """Create the ``epochs`` directory with one generation, and return the contents for CURRENT.
-
-    Args:
-        write: Called with the ``epochs`` directory and a temporary name. It writes and syncs the generation
-            under that name, and returns its encoded manifest.
-    """
-    with closing(disk.mkdir(root, layout.EPOCHS, f"{point}.epochs.mkdir")) as epochs:
-        disk.fsync_dir(root, f"{point}.root.fsync_dir")
-        name = layout.candidate_name()
-        digest = hashlib.sha256(write(epochs, name)).digest()
-        disk.rename_new(epochs, name, layout.epoch_name(epoch_id), f"{point}.rename")
+def _add_first_generation(root: Directory, write_segments: WriteSegments, point: str) -> Current:
+    """Create the ``epochs`` directory with one generation, and return the contents for CURRENT."""
+    name = layout.candidate_name()
+    with (
+        closing(_make_synced(root, layout.EPOCHS, f"{point}.epochs")) as epochs,
+        closing(_make_synced(epochs, name, f"{point}.candidate")) as candidate,
+        closing(_make_synced(candidate, layout.SEGMENTS, f"{point}.segments")) as segments,
+    ):
+        manifest = write_segments(epochs, segments)
+        encoded = encode_manifest(manifest)
+        disk.write_new(candidate, layout.MANIFEST, encoded, f"{point}.manifest")
+        layout.check_epoch(candidate)
+        disk.fsync_dir(segments, f"{point}.segments.fsync_dir")
+        disk.fsync_dir(candidate, f"{point}.fsync_dir")
+        disk.rename_new(epochs, name, layout.epoch_name(manifest.epoch_id), f"{point}.rename")
         disk.fsync_dir(epochs, f"{point}.fsync_epochs")
-    return Current(store_id=store_id, epoch_id=epoch_id, manifest_sha256=digest)
-
-
-def _write_empty_generation(manifest: bytes, header: bytes, epochs: Directory, name: str) -> bytes:
-    point = "init.generation"
-    with closing(disk.mkdir(epochs, name, f"{point}.mkdir")) as candidate:
-        disk.fsync_dir(epochs, f"{point}.epochs.fsync_dir")
-        with closing(disk.mkdir(candidate, layout.SEGMENTS, f"{point}.segments.mkdir")) as segments:
-            disk.fsync_dir(candidate, f"{point}.fsync_dir")
-            disk.write_new(candidate, layout.MANIFEST, manifest, f"{point}.manifest")
-            disk.fsync_dir(candidate, f"{point}.manifest.fsync_dir")
-            disk.write_new(segments, segment_name(1), header, f"{point}.segment")
-            disk.fsync_dir(segments, f"{point}.segment.fsync_dir")
-            layout.check_epoch(candidate)
-            disk.fsync_dir(segments, f"{point}.segments.fsync_dir")
-        disk.fsync_dir(candidate, f"{point}.final.fsync_dir")
-    return manifest
+    digest = hashlib.sha256(encoded).digest()
+    return Current(store_id=manifest.store_id, epoch_id=manifest.epoch_id, manifest_sha256=digest)
 
 
 def publish_current(root: Directory, current: Current, *, point: str, replacing: bool) -> None:
@@ -133,7 +122,7 @@ def make_root(path: str, *, use_empty: bool) -> Directory:
     parent_path, name = os.path.split(path)
     with closing(_open_or_create(parent_path)) as parent:
         if disk.entry_stat(parent, name) is None:
-            return _make_synced(parent, name)
+            return _make_synced(parent, name, "init.root")
         root = disk.open_directory(name, within=parent)
     try:
         names = [name for name in layout.list_names(root) if not _LEFTOVER.fullmatch(name)]
@@ -151,10 +140,10 @@ def _open_or_create(path: str) -> Directory:
     except FileNotFoundError:
         parent_path, name = os.path.split(path)
     with closing(_open_or_create(parent_path)) as parent:
-        return _make_synced(parent, name)
+        return _make_synced(parent, name, "init.root")
 
 
-def _make_synced(parent: Directory, name: str) -> Directory:
-    directory = disk.mkdir(parent, name, "init.mkdir")
-    disk.fsync_dir(parent, "init.parent.fsync_dir")
+def _make_synced(parent: Directory, name: str, point: str) -> Directory:
+    directory = disk.mkdir(parent, name, f"{point}.mkdir")
+    disk.fsync_dir(parent, f"{point}.parent.fsync_dir")
     return directory

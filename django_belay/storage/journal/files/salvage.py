@@ -19,14 +19,14 @@ from crc32c import crc32c
 
 from django_belay.exceptions import CorruptRecord, JournalError
 from django_belay.storage.journal.format.errors import journal_error, with_location
-from django_belay.storage.journal.format.manifest import Manifest, encode_manifest
+from django_belay.storage.journal.format.manifest import Manifest
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.format.scan import ScannedRecord
 from django_belay.storage.journal.format.segment import HEADER_BYTES, segment_name
 
 from . import disk, layout
 from .base import BaseWriter
-from .creation import add_first_generation, make_root, publish_current, write_marker
+from .creation import fill_store, make_root
 from .disk import Directory
 from .filesystem import DiskSpace, Durability, check_store_path
 from .generations import Generation, open_generation
@@ -160,55 +160,35 @@ def scan_segment(generation: Generation, segment_id: int, *, is_last: bool) -> I
 
 def write_store(prefix: IntactPrefix, destination: str, store_id: bytes, progress: Progress | None) -> None:
     """Write and sync a new store that holds the intact records."""
-    epoch_id = layout.generate_id()
     with create_lock(make_root(destination, use_empty=False), "salvage.lock") as ownership:
-        ownership.check_noreplace()
-        disk.fsync(ownership.lock, "salvage.lock.fsync")
-        write_marker(ownership.root, store_id, "salvage.marker")
-        write = partial(_write_generation, prefix, store_id, epoch_id, progress)
-        current = add_first_generation(ownership.root, store_id, epoch_id, write, "salvage.generation")
-        publish_current(ownership.root, current, point="salvage.current", replacing=False)
+        fill_store(ownership, store_id, partial(_write_segments, prefix, store_id, progress), "salvage.store")
 
 
-def _write_generation(
-    prefix: IntactPrefix,
-    store_id: bytes,
-    epoch_id: bytes,
-    progress: Progress | None,
-    epochs: Directory,
-    name: str,
-) -> bytes:
-    source = prefix.generation.manifest
-    with (
-        closing(disk.mkdir(epochs, name, "salvage.mkdir")) as candidate,
-        closing(disk.mkdir(candidate, layout.SEGMENTS, "salvage.segments.mkdir")) as segments,
-    ):
-        space = DiskSpace(epochs)
-        writer = BaseWriter(segments, store_id, target=ROTATION_TARGET_BYTES, space=space)
-        for base in source.base_segments:
-            for kind, schema, sequence, payload, _ in scan_segment(
-                prefix.generation, base.segment_id, is_last=False
-            ):
-                writer.add(kind, schema, payload)
-                prefix.report_progress(progress, sequence)
-        bases = writer.finish()
-        manifest = replace(
-            source,
-            base_segments=bases,
-            epoch_id=epoch_id,
-            store_id=store_id,
-            source_epoch_id=None,
-            source_frontier=0,
-            source_segments=(),
-            tail_segment_id=len(bases) + 1,
-            terminal_retention=source.terminal_retention.rounded,
-        )
-        encoded = encode_manifest(manifest)
-        disk.write_new(candidate, layout.MANIFEST, encoded, "salvage.manifest")
-        _write_tail(prefix, segments, manifest, space, progress)
-        disk.fsync_dir(segments, "salvage.segments.fsync_dir")
-        disk.fsync_dir(candidate, "salvage.fsync_dir")
-    return encoded
+def _write_segments(
+    prefix: IntactPrefix, store_id: bytes, progress: Progress | None, epochs: Directory, segments: Directory
+) -> Manifest:
+    source, space = prefix.generation.manifest, DiskSpace(epochs)
+    writer = BaseWriter(segments, store_id, target=ROTATION_TARGET_BYTES, space=space)
+    for base in source.base_segments:
+        for kind, schema, sequence, payload, _ in scan_segment(
+            prefix.generation, base.segment_id, is_last=False
+        ):
+            writer.add(kind, schema, payload)
+            prefix.report_progress(progress, sequence)
+    bases = writer.finish()
+    manifest = replace(
+        source,
+        base_segments=bases,
+        epoch_id=layout.generate_id(),
+        store_id=store_id,
+        source_epoch_id=None,
+        source_frontier=0,
+        source_segments=(),
+        tail_segment_id=len(bases) + 1,
+        terminal_retention=source.terminal_retention.rounded,
+    )
+    _write_tail(prefix, segments, manifest, space, progress)
+    return manifest
 
 
 def _write_tail(
