@@ -29,7 +29,7 @@ from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.filesystem import DiskSpace
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.tail import Position, next_position
+from django_belay.storage.journal.files.tail import Position
 from django_belay.storage.journal.format import scan as scan_module
 from django_belay.storage.journal.format.describe import describe
 from django_belay.storage.journal.format.event_v1 import Cancelled
@@ -250,15 +250,16 @@ def test_file_system_without_rename_noreplace(root: Path, monkeypatch: pytest.Mo
 
 
 def test_exhausted_counters_and_oversized_records(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    at = Position(2**64 - 1, 4000, 1, 10)
-    assert catch_code(next_position, at, 500, 4096) == "segment_id_exhausted"
     with open_with_records(root, 1) as journal:
         planned = journal.tail.planned
         journal.tail.planned = planned._replace(next_sequence=2**64)
         assert catch_code(journal.tail.plan, [(8, 1, b"")], []) == "sequence_exhausted"
-        journal.tail.planned = planned
+        journal.tail.planned = Position(2**64 - 1, 4000, 1, 10)
+        assert catch_code(journal.tail.plan, [(8, 1, bytes(500))], []) == "segment_id_exhausted"
+        journal.tail.planned = Position(1, 44, 1, 1)
         monkeypatch.setattr(tail_module, "MAX_SEALED_BYTES", 100)
-        assert catch_code(next_position, Position(1, 44, 1, 1), 500, 4096) == "record_exceeds_segment"
+        assert catch_code(journal.tail.plan, [(8, 1, bytes(500))], []) == "record_exceeds_segment"
+        journal.tail.planned = planned
         monkeypatch.setattr(base_module, "MAX_SEALED_BYTES", 100)
         epochs = journal.recovered.generation.epochs
         writer = BaseWriter(epochs, STORE, target=4096, space=DiskSpace(epochs, 0))

@@ -58,18 +58,6 @@ class PendingWrite:
     frames: list[bytes] = field(default_factory=list)
 
 
-def next_position(position: Position, size: int, target: int) -> Position:
-    """Return the position for a record of ``size`` bytes, starting a new segment if this one is full."""
-    sealed = position.size + size + FOOTER_BYTES
-    if position.size == HEADER_BYTES or (sealed <= target and position.records < MAX_SEGMENT_RECORDS):
-        if sealed > MAX_SEALED_BYTES:
-            raise journal_error("argument", "record_exceeds_segment", size)
-        return position
-    if position.segment_id >= MAX_U64:
-        raise journal_error("resource_limit", "segment_id_exhausted")
-    return Position(position.segment_id + 1, HEADER_BYTES, position.next_sequence, position.next_sequence)
-
-
 def cut_at_pages(offset: int, sizes: list[int]) -> list[int]:
     """Group records into writes and return the length of each write.
 
@@ -126,16 +114,21 @@ class Tail:
         self._is_open = True
 
     def plan(self, records: Iterable[tuple[int, int, bytes]], runs: list[PendingWrite]) -> None:
-        """Add (type, schema, payload) records to ``runs``."""
+        """Add (type, schema, payload) records to ``runs``, starting a new segment when one is full."""
         self._check_counters()
         segment_id, offset, first, sequence = self.planned
         for record_type, schema, payload in records:
             if sequence > MAX_U64:
                 raise journal_error("resource_limit", "sequence_exhausted")
             size = OVERHEAD_BYTES + len(payload)
-            if offset == HEADER_BYTES or not self._has_space(offset + size, sequence - first):
-                pos = next_position(Position(segment_id, offset, first, sequence), size, self._target)
-                segment_id, offset, first, sequence = pos
+            sealed = offset + size + FOOTER_BYTES
+            if offset == HEADER_BYTES:
+                if sealed > MAX_SEALED_BYTES:
+                    raise journal_error("argument", "record_exceeds_segment", size)
+            elif sealed > self._target or sequence - first >= MAX_SEGMENT_RECORDS:
+                if segment_id >= MAX_U64:
+                    raise journal_error("resource_limit", "segment_id_exhausted")
+                segment_id, offset, first = segment_id + 1, HEADER_BYTES, sequence
             if not runs or runs[-1].segment_id != segment_id:
                 runs.append(PendingWrite(segment_id, offset, sequence))
             runs[-1].frames.append(pack_record(record_type, schema, sequence, payload))
@@ -146,10 +139,6 @@ class Tail:
     def _check_counters(self) -> None:
         if self.exhausted is not None:
             raise journal_error("resource_limit", self.exhausted, path=self.file.path)
-
-    def _has_space(self, end: int, records: int) -> bool:
-        """Return whether a non-empty segment has space for a record that ends at offset ``end``."""
-        return end + FOOTER_BYTES <= self._target and records < MAX_SEGMENT_RECORDS
 
     def write(self, runs: list[PendingWrite]) -> None:
         """Write the planned records, rotating segments as needed.
