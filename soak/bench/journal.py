@@ -103,7 +103,9 @@ class Appender:
     def run_serially(self, seconds: float) -> None:
         end = time.perf_counter() + seconds
         while time.perf_counter() < end:
-            self.journal.transact(self.next_insert)
+            with self.journal.lock:
+                sequence = self.journal.submit(self.next_insert(self.journal.state))
+            self.journal.wait(sequence)
 
     def threads(self, seconds: float) -> None:
         threads = [threading.Thread(target=self.run_serially, args=(seconds,)) for _ in range(CLIENTS)]

@@ -149,7 +149,9 @@ def test_transactions_are_serialized(root: str) -> None:
             barrier.wait()
             for step in range(40):
                 job = 1 + number * 1000 + step
-                journal.transact(lambda state, job=job: [insertion(state.next_order, job)])  # type: ignore[misc]
+                with journal.lock:
+                    sequence = journal.submit([insertion(journal.state.next_order, job)])
+                journal.wait(sequence)
 
         threads = [threading.Thread(target=work, args=(number,)) for number in range(4)]
         for thread in threads:

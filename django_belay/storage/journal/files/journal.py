@@ -20,7 +20,6 @@ from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.payloads import Payload, encode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.format.segment import FOOTER_BYTES, HEADER_BYTES
-from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, forked, layout
 from .cleanup import remove_previous_generation
@@ -183,16 +182,8 @@ class Journal:
 
     def append(self, items: Sequence[Payload]) -> int:
         """Submit records, wait until they are durable, and return the last sequence number."""
-        return self.transact(lambda state: items)
-
-    def transact(self, decide: Callable[[StoreState], Sequence[Payload]]) -> int:
-        """Append the records that ``decide(state)`` returns, and return the last sequence number.
-
-        ``decide`` runs under the journal lock, so the state cannot change before its records are applied.
-        It must not block.
-        """
         with self.lock:
-            sequence, generation = self.submit(decide(self.state)), self.generation
+            sequence, generation = self.submit(items), self.generation
         self._commit.wait(sequence, generation)
         return sequence
 
