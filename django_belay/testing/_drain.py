@@ -10,9 +10,8 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from asgiref.sync import sync_to_async
-
 from django_belay import conf, queues
+from django_belay._api.async_wrappers import make_async
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried, Snoozed
@@ -132,18 +131,7 @@ def drain(
         _thread.is_draining = False
 
 
-async def adrain(
-    queue: str | None = None,
-    *,
-    limit: int | None = None,
-    with_scheduled: bool = False,
-    raise_failures: bool = False,
-    interrupt: bool = False,
-) -> DrainReport:
-    """Async variant of ``drain()``."""
-    return await sync_to_async(drain)(
-        queue, limit=limit, with_scheduled=with_scheduled, raise_failures=raise_failures, interrupt=interrupt
-    )
+adrain = make_async(drain)
 
 
 @contextmanager
