@@ -22,6 +22,7 @@ from django_belay.records.reserved import EFFECTS
 from django_belay.testing.embedded import Cluster, start_cluster
 from soak.backends import migrate
 from soak.bouncer import Bouncer, find_program
+from soak.clusters import Standby, start_standby
 from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
 from soak.driver.rows import NewJob, Snapshot, read_effects
@@ -74,11 +75,12 @@ class FailoverBackend:
         if program is None:
             raise SystemExit("The failover soak test needs PgBouncer. Install it and try again.")
         self._stack = ExitStack()
-        self._primary = self._first = self._start()
+        self._primary = self._first = start_cluster()
+        self._stack.callback(self._primary.stop)
         migrate(self._primary.dsn)
         self.driver = FailoverDriver(self._primary.dsn, directory / "effects")
         self.driver.prepare()
-        self._standby = self._start(copy_of=self._primary.dsn)
+        self._standby = self._start_standby(self._primary)
         self._bouncer = Bouncer(program, self._primary, pool_size=POOL_SIZE)
         self._stack.callback(self._bouncer.close)
         self._interrupted = 0
@@ -88,8 +90,8 @@ class FailoverBackend:
         }
         self.name = f"PostgreSQL {self.driver.version()}, asynchronous standby, PgBouncer pool of {POOL_SIZE}"
 
-    def _start(self, copy_of: str | None = None) -> Cluster:
-        cluster = start_cluster(copy_of=copy_of)
+    def _start_standby(self, primary: Cluster) -> Standby:
+        cluster = start_standby(primary)
         self._stack.callback(cluster.stop)
         return cluster
 
@@ -123,7 +125,7 @@ class FailoverBackend:
         self._bouncer.command("RELOAD")
         if old is not self._first:  # PgBouncer's files are in the first server's directory.
             old.stop()
-        self._primary, self._standby = new, self._start(copy_of=new.dsn)
+        self._primary, self._standby = new, self._start_standby(new)
         return len(running)
 
     def finish(self, events: Events, pauses: list[float]) -> list[float]:

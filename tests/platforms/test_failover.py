@@ -13,15 +13,16 @@ from psycopg.conninfo import make_conninfo
 
 from django_belay.testing.embedded import Cluster, start_cluster
 from soak.bouncer import Bouncer
+from soak.clusters import Standby, start_standby
 from tests.integration.workers import eventually
 from tests.platforms.scenario import Scenario, create_scenario
 
 
 @pytest.fixture
-def pair() -> Iterator[tuple[Cluster, Cluster]]:
+def pair() -> Iterator[tuple[Cluster, Standby]]:
     """Start a primary and a synchronous standby."""
     primary = start_cluster()
-    standby = start_cluster(copy_of=primary.dsn)
+    standby = start_standby(primary)
     with psycopg.connect(primary.dsn, autocommit=True) as connection:
         connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
         connection.execute("SELECT pg_reload_conf()")
@@ -34,7 +35,7 @@ def pair() -> Iterator[tuple[Cluster, Cluster]]:
 
 @pytest.mark.full
 def test_workers_switch_to_promoted_standby(
-    pgbouncer_path: str, pair: tuple[Cluster, Cluster], tmp_path: Path
+    pgbouncer_path: str, pair: tuple[Cluster, Standby], tmp_path: Path
 ) -> None:
     """One worker has both hosts in its connection string. The other uses a pooler that is reconfigured."""
     primary, standby = pair

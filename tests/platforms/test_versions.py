@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.testing.embedded import Cluster, ClusterError, find_installation, start_cluster
+from django_belay.testing.embedded import Cluster, ClusterError
+from soak.clusters import find_version, start_version
 from tests.platforms.scenario import create_scenario
 from tests.prerequisites import ROOT, missing_tool
 
@@ -26,10 +27,10 @@ VERSION_SENSITIVE_TESTS = (
 @pytest.fixture(params=[15, 16])
 def older(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     try:
-        find_installation(request.param)
+        find_version(request.param)
     except ClusterError as error:
         missing_tool(request.config, str(error))
-    cluster = start_cluster(major=request.param)
+    cluster = start_version(request.param)
     yield cluster
     cluster.stop()
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 
 from django_belay.testing.embedded import start_cluster
+from soak.clusters import start_version
 
 HOST = "127.0.0.1"
 MAX_CONNECTIONS = 210  # Sixteen worker processes and their supervisor may open 199.
@@ -67,7 +68,7 @@ def _free_port() -> int:
 @contextmanager
 def postgres(major: int | None) -> Iterator[int]:
     """Run PostgreSQL and yield its TCP port."""
-    cluster = start_cluster(major=major)
+    cluster = start_cluster() if major is None else start_version(major)
     try:
         port = _free_port()
         with (cluster.data / "postgresql.conf").open("a") as file:
