@@ -24,7 +24,6 @@ from django_belay.contract.names import spawn_key
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
-from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
@@ -32,6 +31,7 @@ from django_belay.storage.journal.store.memory import Profile
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import LEASE_TTL, add, make_ack, make_awaiting
+from tests.unit.journal.expiry import compact_by_age
 
 FOLDER: Final = Path(__file__).parent.parent / "fixtures" / "journal_history"
 _SCOPES: Final = ("room", "wf:flow")
@@ -292,7 +292,7 @@ def _limits(recording: Recording) -> None:
 
 
 def _compact(recording: Recording, retention: Retention) -> None:
-    compact(
+    compact_by_age(
         recording.store.journal, now_ms=int(recording.clock.now().timestamp() * 1000), retention=retention,
     )  # fmt: skip
     recording.replace_owner()

@@ -17,6 +17,7 @@ from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.state.store_state import StoreState
 from soak import reference_codec
+from tests.unit.journal.expiry import compact_by_age
 from tests.unit.journal.history import History
 
 pytestmark = pytest.mark.slow
@@ -169,7 +170,7 @@ def test_reference_reader_agrees_on_core_records(seed: int, tmp_path: Path) -> N
         with open_journal(str(root), OPTIONS) as journal:
             retention = INFINITY if generation else Retention(unit="hours", amount=1)
             now = history.now if generation else history.now + 3_000_000
-            compact(journal, now_ms=now, retention=retention, offline=generation == 1)
+            compact_by_age(journal, now_ms=now, retention=retention, offline=generation == 1)
             expected = dump_journal(journal)
         assert reference_codec.read_store(root) == expected
         history.ids = [job_id for job_id in history.ids if job_id in expected["jobs"]]

@@ -24,6 +24,7 @@ from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
 from django_belay.storage.journal.state.store_state import StoreState
 
+from .expiry import compact_by_age
 from .history import History, definition, dump_state
 
 HOUR = 3_600_000
@@ -113,7 +114,7 @@ def test_only_finished_jobs_past_their_retention_expire(root: str) -> None:
         jobs = {job_id: journal.state.find_job(job_id) for job_id in journal.state.jobs}
         finish_times = sorted(job.terminal_at for job in jobs.values() if job and job.terminal_at is not None)
         cut = finish_times[len(finish_times) // 2]
-        compact(journal, now_ms=cut + HOUR, retention=Retention(unit="hours", amount=1))
+        compact_by_age(journal, now_ms=cut + HOUR, retention=Retention(unit="hours", amount=1))
         expected = {job_id for job_id, job in jobs.items() if not is_expired(job, cut)}
         assert set(journal.state.jobs) == expected
         assert set(journal.state.results) <= expected
@@ -167,7 +168,9 @@ def test_retrying_expired_job_aborts_compaction(root: str) -> None:
                 journal.append([retry])
 
         with pytest.raises(JournalError) as caught:
-            compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), throttle=throttle)
+            compact_by_age(
+                journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), throttle=throttle
+            )
         assert caught.value.refusal == "candidate_mismatch"
         before = dump_state(journal.state)
         journal.append([Started(job_id=job_id, expected_revision=4, at=100, attempt=1, cycle_token=4)])
@@ -221,7 +224,7 @@ def test_extended_jobs_and_tables_are_preserved(root: str) -> None:
     with open_store(root) as journal:
         journal.append([Operation(at=1, client="c", effects=encode_body(effects), op="insert", request=1)])
         assert journal.state.next_order == 2
-        compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), offline=True)
+        compact_by_age(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), offline=True)
         last = dump_state(journal.state)
         assert set(journal.state.extended) == {bytes([1] * 16), bytes([2] * 16)}
     assert reread(root) == last
@@ -288,7 +291,7 @@ def test_extended_jobs_survive_operations_during_compaction(root: str, seed: int
     assert reread(root) == last
     with open_store(root) as journal:
         assert dump_state(journal.state) == last
-        compact(journal, now_ms=rows.number * HOUR, retention=Retention(unit="hours", amount=20))
+        compact_by_age(journal, now_ms=rows.number * HOUR, retention=Retention(unit="hours", amount=20))
         expected = dump_state(journal.state)
     assert reread(root) == expected
     assert len(expected["extended"]) < len(last["extended"])  # type: ignore[arg-type]
@@ -316,7 +319,9 @@ def test_updating_expired_row_keeps_it_or_aborts_compaction(
                 done.append(journal.append([change(expired, 2, state="ready", finished_at=None)]))
 
         with pytest.raises(JournalError) if is_pruned else nullcontext() as caught:
-            compact(journal, now_ms=9 * HOUR, retention=Retention(unit="hours", amount=1), throttle=throttle)
+            compact_by_age(
+                journal, now_ms=9 * HOUR, retention=Retention(unit="hours", amount=1), throttle=throttle
+            )
         assert caught is None or caught.value.refusal == "candidate_mismatch"
         last = dump_state(journal.state)
     assert done

@@ -48,7 +48,6 @@ COMPACTION = (
     "insufficient_headroom", "candidate_mismatch", "renamed_candidate_mismatch",
     "published_candidate_mismatch", "source_current_changed", "source_segments_missing",
     "unknown_publication_outcome", "online_delta_too_large", "availability_frontier", "terminal_retention",
-    "retention_timestamp_unavailable",
 )  # fmt: skip
 # Store-v2 error codes that this implementation never raises, with the reason for each.
 NOT_RAISED = {
@@ -60,6 +59,7 @@ NOT_RAISED = {
     "source_frontier_changed": "Only the owner moves the frontier. See also source_current_changed.",
     "source_identity_changed": "This is reported as path_or_extent_changed.",
     "compaction_deadline": "A compaction is throttled and has no time limit.",
+    "retention_timestamp_unavailable": "The storage backend, not the compaction, decides which jobs expire.",
     "online_delta_record": "An invalid record is reported as candidate_mismatch.",
 }
 

@@ -19,6 +19,7 @@ from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.state.rows import SCALAR_COLUMNS, read_row
 from soak import reference_codec
 
+from .expiry import compact_by_age
 from .helpers import catch_code
 
 OPTIONS = JournalOptions(durability="write", writer="inline", reserve_bytes=0)
@@ -77,7 +78,7 @@ def test_in_memory_columns_reject_lists_and_objects(tmp_path: Path, column: str,
 def test_job_with_unknown_state_is_not_pruned(tmp_path: Path, state: str) -> None:
     path = make_store(tmp_path / "store", changes(f'"state":{state}'))
     with open_journal(path, OPTIONS) as journal:
-        compact(journal, now_ms=2, retention=Retention(unit="hours", amount=1))
+        compact_by_age(journal, now_ms=2, retention=Retention(unit="hours", amount=1))
     assert inspect(path).extended_jobs == 1
 
 

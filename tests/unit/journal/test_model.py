@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.salvage import salvage
@@ -21,6 +20,7 @@ from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.state.store_state import StoreState
 from soak import reference_codec
 
+from .expiry import compact_by_age
 from .helpers import verify
 from .history import History, dump_state
 
@@ -81,7 +81,7 @@ class Simulation:
             if not offline and not bounded and self.rng.random() < 0.7:
                 self.append()
 
-        compact(self.journal, now_ms=now, retention=retention, offline=offline, throttle=throttle)
+        compact_by_age(self.journal, now_ms=now, retention=retention, offline=offline, throttle=throttle)
         self.compact_model(now, retention, offline=offline)
 
     def compact_model(self, now: int, retention: Retention, *, offline: bool) -> None:

@@ -33,11 +33,10 @@ from django_belay.storage.journal.files.tail import Position
 from django_belay.storage.journal.format import scan as scan_module
 from django_belay.storage.journal.format.describe import describe
 from django_belay.storage.journal.format.event_v1 import Cancelled
-from django_belay.storage.journal.format.extension import Operation, encode_body
+from django_belay.storage.journal.format.extension import encode_body
 from django_belay.storage.journal.format.manifest import (
     INFINITY,
     BaseSegment,
-    Retention,
     decode_manifest,
     encode_manifest,
 )
@@ -363,15 +362,6 @@ def test_delta_too_large_for_a_segment(root: Path, monkeypatch: pytest.MonkeyPat
         )
         journal.append([history.draw(journal.state)])
         assert len(os.listdir(root / "epochs")) == 1
-
-
-def test_missing_finish_time_aborts_compaction_with_finite_retention(root: Path) -> None:
-    effects = encode_body({"jobs": {"07" * 16: {"revision": 1, "set": {"state": "failed"}}}})
-    with open_with_records(root, 2) as journal:
-        journal.append([Operation(at=1, client="c", effects=effects, op="insert", request=1)])
-        hours = Retention(unit="hours", amount=1)
-        assert catch_code(compact, journal, now_ms=T, retention=hours) == "retention_timestamp_unavailable"
-        compact(journal, now_ms=T, retention=INFINITY)
 
 
 def test_missing_source_segments(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

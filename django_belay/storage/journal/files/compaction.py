@@ -11,7 +11,6 @@ import hashlib
 import itertools
 import sys
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
@@ -110,9 +109,10 @@ def compact(
     """Rewrite the store without expired jobs, switch to the new generation and delete the old one.
 
     Args:
-        now_ms: The timestamp from which the retention period is measured.
+        now_ms: The timestamp to record in the manifest.
+        retention: The retention period to record in the manifest.
         offline: Renumber availability orders from 1. There must be no concurrent writes.
-        pruner: Decides which finished jobs to remove. ``retention`` is then only recorded in the manifest.
+        pruner: Decides which finished jobs to remove. Without one, all jobs are kept.
         candidate_limit: Abort if the new base exceeds this many bytes.
         is_cancelled: Polled regularly. If it returns True after the switch, the caller must close the
             journal. The old generation is then deleted when the store is next opened.
@@ -362,8 +362,6 @@ def _resume_in_new_generation(journal: Journal, build: _Build, delta_writer: Del
     with journal.lock:
         generation = open_generation(journal.ownership.root)
         try:
-            if build.selection.pruner is None:  # With no pruner to hide them, drop expired jobs now.
-                deque(build.selection.drop_expired(), maxlen=0)
             if build.selection.orders is not None:
                 journal.state.renumber(build.selection.orders)
             journal.state.stop_snapshot()

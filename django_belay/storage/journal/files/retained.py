@@ -10,10 +10,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeAlias
 
 from django_belay.contract.state import TERMINAL as TERMINAL_STATES
-from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v2 import ResultRecorded, encode_event_v2
 from django_belay.storage.journal.format.extension import Row, TableRows, encode_body
-from django_belay.storage.journal.format.limits import MAX_TIME, STORED_LIMITS
+from django_belay.storage.journal.format.limits import STORED_LIMITS
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.payloads import encode_payload
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
@@ -88,32 +87,21 @@ class Selection:
 
     def _job_records(self) -> Iterator[BaseRecord]:
         for job_id, job in self._entries("jobs"):
-            if job.state in TERMINAL and self._expire(job_id, job.terminal_at):
+            if job.state in TERMINAL and self._expire(job_id):
                 continue
             if self.orders is not None and job.availability_order is not None:
                 yield encode_payload(replace(job, availability_order=self.orders[job_id]))
             else:
                 yield encode_payload(job)
 
-    def _expire(self, job_id: bytes, finished_at: object) -> bool:
-        """Mark a finished job for removal if it has expired, and return whether it was marked."""
-        if self.pruner is not None:
-            if (number := self.pruner.find_pruned(job_id)) is None:
-                return False
-            self.state.expired_prefixes[f"{number}/"] = b""
-        elif not self._is_past_retention(finished_at):
+    def _expire(self, job_id: bytes) -> bool:
+        """Mark a finished job for removal if it has been pruned, and return whether it was marked."""
+        if self.pruner is None or (number := self.pruner.find_pruned(job_id)) is None:
             return False
+        self.state.expired_prefixes[f"{number}/"] = b""
         self.state.expired[job_id] = b""
         self.expired_count += 1
         return True
-
-    def _is_past_retention(self, terminal_at: object) -> bool:
-        duration = self.retention.milliseconds
-        if duration is None:
-            return False
-        if type(terminal_at) is not int or not 0 <= terminal_at <= MAX_TIME:
-            raise journal_error("invalid_payload", "retention_timestamp_unavailable")
-        return self.captured_at >= duration and terminal_at <= self.captured_at - duration
 
     def _extended_job_records(self) -> Iterator[BaseRecord]:
         parents, workflows = self._find_unfinished()
@@ -126,7 +114,7 @@ class Selection:
                 and job.row.get("parent_id") not in parents
                 and job.row.get("workflow_id") not in workflows
                 and ("extended", job_id) not in self.log
-                and self._expire(job_id, job.row.get("finished_at"))
+                and self._expire(job_id)
             ):
                 continue
             row = encode_body({**job.row, "revision": job.revision})

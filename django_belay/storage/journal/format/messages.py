@@ -62,7 +62,6 @@ FINDINGS: Final = {
     "noncanonical_integer": "an integer that is encoded as negative is not negative",
     "nonfinite_float": "a number is infinite or NaN",
     "record_profile": "a record has a type that is not allowed at its position",
-    "retention_timestamp_unavailable": "a finished job has no valid finish time",
     "state_fields": "a job's fields are invalid for its state, {0}",
     "trailing_bytes": "a record has extra bytes after its value",
     "truncated_value": "a record ends in the middle of a value",
