@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Final, Literal, TypeAlias
@@ -14,6 +15,11 @@ GONE_AFTER: Final = timedelta(seconds=20)
 STUCK_AFTER: Final = timedelta(seconds=30)
 
 WorkerStatus: TypeAlias = Literal["working", "draining", "stuck", "gone"]
+
+
+def hash_kind(kind: str) -> int:
+    """Return the number that stands for a kind in heartbeats, which may have to list thousands."""
+    return zlib.crc32(kind.encode(errors="replace"))
 
 
 def get_worker_status(node: NodeRow, *, now: datetime) -> WorkerStatus:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, cast
 
@@ -12,14 +12,15 @@ from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.timezones import to_aware
 from django_belay.contract.job import JSON, Signal
 from django_belay.db import storage_for_client
-from django_belay.engine.liveness import WorkerStatus, get_worker_status
+from django_belay.engine.liveness import WorkerStatus, get_worker_status, hash_kind
 from django_belay.engine.supervisor.scheduler import find_missed_slots
 from django_belay.failures import count_retrying, stored_jobs
 from django_belay.parsing.cron import CatchUp
 from django_belay.problems.failing import FailingKind, find_failing_kinds
 from django_belay.problems.rates import read_units_spent
+from django_belay.problems.unknown_kinds import count_unknown_kinds
 from django_belay.queues import QueueInfo
-from django_belay.records.reserved import DIVERGED_SCOPE
+from django_belay.records.reserved import CLEANUP, DIVERGED_SCOPE
 from django_belay.schedules import Schedule
 from django_belay.storage.base import CronRow, NodeRow, QueueStats, Storage
 
@@ -46,6 +47,11 @@ class Worker:
         if not isinstance(limits, Mapping):
             return {}
         return {name: limit for name, limit in limits.items() if type(limit) is int}
+
+    def may_know(self, kind: str) -> bool:
+        """Return whether the worker has a function for a kind, or is too old to say."""
+        kinds = self.stats.get("kinds")
+        return not isinstance(kinds, list) or hash_kind(kind.removeprefix(CLEANUP)) in kinds
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -82,6 +88,7 @@ class Metrics:
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
         elixir_queues: The queues that contain Elixir jobs.
         divergences: The latest divergence of each kind that has had one.
+        unknown_kinds: The number of unfinished jobs of each kind that their workers cannot run.
         storage: Backend statistics from ``Storage.stats()``.
     """
 
@@ -95,6 +102,7 @@ class Metrics:
     storage: Mapping[str, JSON]
     elixir_queues: frozenset[str] = frozenset()
     divergences: Sequence[Signal] = ()
+    unknown_kinds: Mapping[str, int] = field(default_factory=dict)
 
 
 def read_metrics() -> Metrics:
@@ -107,7 +115,7 @@ def read_metrics() -> Metrics:
     now = conf.clock().now()
     storage = storage_for_client().storage
     workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in storage.list_nodes()]
-    listed = schedules.list()
+    listed, elixir_queues = schedules.list(), find_elixir_queues()
     return Metrics(
         now=now,
         queues=_queues(workers, now),
@@ -117,7 +125,8 @@ def read_metrics() -> Metrics:
         failing=find_failing_kinds(),
         oldest_expired_lease=_oldest_expired_lease(now),
         storage=storage.stats(),
-        elixir_queues=find_elixir_queues(),
+        elixir_queues=elixir_queues,
+        unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
     )
 

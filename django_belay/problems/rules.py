@@ -48,7 +48,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         metrics = read_metrics()
     except (BelayError, DatabaseError, InterfaceError) as error:
         return None, [describe_outage(error)]
-    rules = (_workers, _sweeper, _failing, _diverged, _queues, _schedules, _storage)
+    rules = (_workers, _sweeper, _failing, _diverged, _unknown_kinds, _queues, _schedules, _storage)
     problems = [problem for rule in rules for problem in rule(metrics)]
     return metrics, sorted(problems, key=lambda problem: problem.level != "error")
 
@@ -168,6 +168,20 @@ def _diverged(metrics: Metrics) -> Iterator[Problem]:
                 message = text % {"id": job_id, "kind": _name(report.name), "detail": printable(detail)}
                 link = Link(_("View job"), "job_change", (str(job_id),))
                 yield Problem(f"diverged:{report.name}", "warning", message, (link,))
+
+
+def _unknown_kinds(metrics: Metrics) -> Iterator[Problem]:
+    for kind, count in sorted(metrics.unknown_kinds.items()):
+        text = ngettext(
+            "%(count)s %(kind)s job cannot run because no worker of its queue knows that kind. If the function "
+            "was moved or renamed, add the kind to its aliases. If it was removed, cancel the job.",
+            "%(count)s %(kind)s jobs cannot run because no worker of their queue knows that kind. If the function "
+            "was moved or renamed, add the kind to its aliases. If it was removed, cancel the jobs.",
+            count,
+        )
+        message = text % {"count": format_number(count), "kind": _name(kind)}
+        link = Link(_("View jobs"), "job_changelist", query={"kind": kind})
+        yield Problem(f"unknown-kind:{kind}", "warning", message, (link,))
 
 
 def _queues(metrics: Metrics) -> Iterator[Problem]:

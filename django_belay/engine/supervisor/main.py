@@ -368,6 +368,7 @@ class Supervisor:
                 if message.get("down"):
                     self._exit_code = 1
             case {"t": "ready", "incarnation": incarnation}:
+                member.kinds = message.get("kinds")
                 self._on_ready(member, incarnation)
 
     def _on_ready(self, member: PoolMember, incarnation: str) -> None:
@@ -457,6 +458,7 @@ class Supervisor:
             "pid": member.process.pid,
             "state": member.state,
             "queues": {name: queue.limit for name, queue in self._services.queues.served.items()},
+            "kinds": member.kinds,
             "running": 0,  # Until the process sends its first status.
             "free": self._options.concurrency,
             **{

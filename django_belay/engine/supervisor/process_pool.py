@@ -33,6 +33,7 @@ class PoolMember:
     started_at: float = field(default_factory=time.monotonic)
     state: Literal["starting", "ready", "draining"] = "starting"
     incarnation: str = ""
+    kinds: list[int] | None = None
     ready_at: datetime | None = None
     claimed_at: datetime | None = None
     status: dict[str, Any] = field(default_factory=dict)

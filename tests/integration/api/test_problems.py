@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from datetime import timedelta
 from io import StringIO
 from types import SimpleNamespace
@@ -16,8 +17,10 @@ from django.utils import timezone
 from django_belay import client, conf, queues, schedules
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Retried, Succeeded
+from django_belay.engine.liveness import hash_kind
 from django_belay.problems import find_problems
 from django_belay.storage.base import CronRow, NodeRow
+from django_belay.testing import simulated_time
 from tests.app import jobs
 from tests.integration.manual_worker import ack, claim, run, storage
 
@@ -34,9 +37,11 @@ def texts():
     return " ".join(problem.text for problem in find_problems())
 
 
-def send_heartbeat(name="web-1:1", *, claimed_ago=0, serves=("default", "mail")):
+def send_heartbeat(name="web-1:1", *, claimed_ago=0, serves=("default", "mail"), kinds=None):
     now = conf.clock().now()
     claimed_at, facts = now - timedelta(seconds=claimed_ago), {"queues": dict.fromkeys(serves, 10)}
+    if kinds is not None:
+        facts["kinds"] = list(map(hash_kind, kinds))
     storage().heartbeat(
         NodeRow(
             incarnation=name, node="n", started_at=claimed_at, beat_at=now, claimed_at=claimed_at, facts=facts
@@ -65,6 +70,34 @@ def test_stuck_worker_is_not_also_absent():
     send_heartbeat("web-2:1", serves=["mail"])
     storage().insert_jobs([NewJob(kind="k", queue="forgotten")], now=timezone.now())
     assert found() == {"stuck:web-1:1": "error", "unserved:forgotten": "error"}
+
+
+def test_kind_that_no_worker_of_its_queue_knows():
+    before = timezone.now() - timedelta(minutes=1)
+    later = NewJob(kind="shop.bill", ready_at=before + timedelta(days=9))
+    storage().insert_jobs([NewJob(kind="shop.bill"), later, NewJob(kind="$cleanup:kept")], now=before)
+    send_heartbeat(kinds=["kept"])
+    send_heartbeat("mail:1", serves=["mail"], kinds=["shop.bill"])
+    assert found() == {"unknown-kind:shop.bill": "warning"}
+    assert "2 shop.bill jobs cannot run" in texts()
+    for kinds in (["shop.bill"], None):  # A worker that has the function, or is too old to say.
+        send_heartbeat("web-2:1", kinds=kinds)
+        assert found() == {}
+    send_heartbeat("web-2:1", kinds=[])
+    for job in client.list_jobs(kind="shop.bill"):
+        client.cancel(job.id)
+    assert found() == {}
+
+
+def test_new_kind_may_be_ahead_of_its_workers_for_an_hour():
+    with simulated_time() as clock:
+        send_heartbeat(claimed_ago=5, kinds=[])
+        storage().insert_jobs([NewJob(kind="new", ready_at=clock.now() + timedelta(1))], now=clock.now())
+        assert found() == {}
+        clock.advance(3601)
+        [node] = storage().list_nodes()
+        storage().heartbeat(replace(node, beat_at=clock.now(), claimed_at=clock.now()))
+        assert found() == {"unknown-kind:new": "warning"}
 
 
 def test_paused_queue_with_due_jobs():
