@@ -15,6 +15,7 @@ from asgiref.sync import sync_to_async
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async, make_async_method
 from django_belay._api.enqueue import JobBuilder
+from django_belay.contract.actions import Cancel
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.workflow_graph import IGNORABLE
@@ -198,19 +199,22 @@ class BatchHandle(WorkflowHandle):
         return self._read_results(exclude=COMPLETION_NAMES)
 
     def cancel(
-        self, reason: str = "", *, on_complete: bool = False, join: bool = False
+        self, reason: str = "", *, on_complete: bool = False, interrupt: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
         """Cancel the batch's unfinished jobs. See ``WorkflowHandle.cancel()``.
 
         The completion job then runs, unless you pass ``on_complete=True`` to cancel it too.
         """
-        return self._cancel(reason, join=join, keep=() if on_complete else COMPLETION_NAMES)
+        action = Cancel(reason=reason, interrupt=interrupt)
+        return self._cancel(action, join=join, keep=() if on_complete else COMPLETION_NAMES)
 
     async def acancel(
-        self, reason: str = "", *, on_complete: bool = False, join: bool = False
+        self, reason: str = "", *, on_complete: bool = False, interrupt: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
         """Async variant of ``cancel()``."""
-        return await sync_to_async(self.cancel)(reason, on_complete=on_complete, join=join)
+        return await sync_to_async(self.cancel)(
+            reason, on_complete=on_complete, interrupt=interrupt, join=join
+        )
 
     aprogress = make_async_method(progress)
 

@@ -90,10 +90,15 @@ def retry(jobs: JobFilter, *, budget: Budget | None = None, limit: int | None = 
 
 
 def cancel(
-    jobs: JobFilter, *, reason: str = "", tree: bool = False, limit: int | None = None
+    jobs: JobFilter,
+    *,
+    reason: str = "",
+    tree: bool = False,
+    interrupt: bool = False,
+    limit: int | None = None,
 ) -> Iterator[Controlled]:
-    """Cancel unfinished jobs. See ``client.cancel()`` for ``reason`` and ``tree``."""
-    yield from apply(Cancel(reason=reason, tree=tree), jobs, limit=limit)
+    """Cancel unfinished jobs. See ``client.cancel()`` for ``reason``, ``tree`` and ``interrupt``."""
+    yield from apply(Cancel(reason=reason, tree=tree, interrupt=interrupt), jobs, limit=limit)
 
 
 def reschedule(

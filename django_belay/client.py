@@ -169,7 +169,7 @@ def fork(job_id: int, from_step: str | None = None, *, budget: Budget | None = N
 
 
 def cancel(
-    job_id: int, reason: str = "", *, tree: bool = False, join: bool = False
+    job_id: int, reason: str = "", *, tree: bool = False, interrupt: bool = False, join: bool = False
 ) -> Controlled | Deferred[Controlled]:
     """Cancel an unfinished job, or its latest continuation. A running job stops at its next step.
 
@@ -177,9 +177,10 @@ def cancel(
         job_id: The job's ID.
         reason: Up to 1,000 characters to record in the job's ``errors``.
         tree: Whether to cancel the job's unfinished descendants too.
+        interrupt: Whether to raise ``Cancel`` in running jobs within two seconds, wherever their code is.
         join: Inside ``atomic()``, cancel as part of the transaction instead of after the commit.
     """
-    return control.apply(Cancel(reason=reason, tree=tree), job_id, join=join)
+    return control.apply(Cancel(reason=reason, tree=tree, interrupt=interrupt), job_id, join=join)
 
 
 def retry(

@@ -182,10 +182,10 @@ class JobHandle(Generic[R_co]):
         return cast(R_co, results.decode_typed_result(results.poll_until_finished(self.id, timeout)))
 
     def cancel(
-        self, reason: str = "", *, tree: bool = False, join: bool = False
+        self, reason: str = "", *, tree: bool = False, interrupt: bool = False, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
         """Cancel the job, and its descendants if ``tree`` is true. See ``client.cancel()``."""
-        return self._control(Cancel(reason=reason, tree=tree), join)
+        return self._control(Cancel(reason=reason, tree=tree, interrupt=interrupt), join)
 
     def retry(self, *, budget: Budget | None = None, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""

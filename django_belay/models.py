@@ -309,10 +309,10 @@ class Job(ReadOnlyModel):
         return client.retry(self.pk, join=join)
 
     def cancel(
-        self, reason: str = "", *, tree: bool = False, join: bool = False
+        self, reason: str = "", *, tree: bool = False, interrupt: bool = False, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
         """Cancel the job; see ``django_belay.client.cancel()``."""
-        return client.cancel(self.pk, reason=reason, tree=tree, join=join)
+        return client.cancel(self.pk, reason=reason, tree=tree, interrupt=interrupt, join=join)
 
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False

@@ -1,7 +1,7 @@
 """The actions that an operator can apply to a job (§8.6).
 
 Each class describes one action, and its fields are the action's parameters. The journal's RPC sends the class
-name and the fields in order, so neither may change after a release.
+name and the fields in order, so neither may change after a release, except through ``legacy.fields.ADDED``.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ class Retry(Transition):
 
 @dataclass(frozen=True, kw_only=True)
 class Cancel(Transition):
-    """Cancel a job. A running job is only flagged, and stops at its next step."""
+    """Cancel a job. A running job is only flagged. See ``records.cancel_requests``."""
 
     name = "cancel"
     verb = "cancelling"
@@ -150,13 +150,17 @@ class Cancel(Transition):
 
     reason: str = field(default="", metadata={"help": "The reason to record with the cancellation."})
     tree: bool = field(default=False, metadata={"help": "Also cancel child jobs and their descendants."})
+    interrupt: bool = field(
+        default=False, metadata={"help": "Interrupt running jobs instead of waiting for their next step."}
+    )
 
     @property
     def is_grouped(self) -> bool:
         return not self.tree
 
     def clean(self) -> Self:
-        return replace(self, reason=check_text("reason", self.reason) or "cancelled", tree=bool(self.tree))
+        reason = check_text("reason", self.reason) or "cancelled"
+        return replace(self, reason=reason, tree=bool(self.tree), interrupt=bool(self.interrupt))
 
     def get_changes(self, job: Subject, now: datetime) -> Changes:
         return apply_outcome(Cancelled(reason=self.reason), now=now, cancel_requested=False)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any
 
-from django_belay.engine.run import Interruption, Run
+from django_belay.engine.run import CancelStage, Interruption, Run
 from django_belay.exceptions import LeaseLost, ProcessDied
 
 __all__ = ["IsolatedRun", "ProcessDied"]
@@ -46,6 +46,11 @@ class IsolatedRun(Run):
         with self._lock:
             self._connection = self._kill = None
 
+    def advance_cancel(self, stage: CancelStage) -> None:
+        super().advance_cancel(stage)
+        if stage is CancelStage.CLEANUP and self.allow_cleanup():
+            self._interrupt_count = 0
+
     def interrupt(self, reason: Interruption) -> bool:
         if self._kill is None:
             return super().interrupt(reason)
@@ -62,5 +67,5 @@ class IsolatedRun(Run):
                 kill()
             else:
                 with contextlib.suppress(OSError):
-                    connection.send(self.pending.__name__)
+                    connection.send(f"{self.pending.__name__}:{self.cancel_reason}")
         return True

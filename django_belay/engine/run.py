@@ -16,17 +16,41 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
+from enum import IntEnum
 from typing import Any
 
 from django_belay._compat.cpython import discard_sent_exception, raise_in_thread
 from django_belay.contract.job import Job, Lease, Step
+from django_belay.contract.names import job_scope
+from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.engine.telemetry import call_hook
-from django_belay.exceptions import LeaseLost, Shutdown, Timeout
-from django_belay.records.reserved import CLEANUP
+from django_belay.exceptions import Cancel, LeaseLost, Shutdown, Timeout
+from django_belay.records.cancel_requests import get_reason
+from django_belay.records.reserved import CANCEL_SIGNAL, CLEANUP
 from django_belay.registry import JobDefinition
+from django_belay.storage.base import Storage
+
+
+class Interrupted(Cancel):
+    """The ``Cancel`` of ``cancel(interrupt=True)``. Python instantiates it in the thread that it was sent to."""
+
+    def __init__(self) -> None:
+        run = active_run()
+        super().__init__(run.cancel_reason if run else CANCEL_REQUESTED)
+        if run:
+            run.advance_cancel(CancelStage.RAISED)
+
+
+class CancelStage(IntEnum):
+    """How far a run has got in handling its cancellation, which must not interrupt its own cleanup."""
+
+    NONE = 0
+    RAISED = 1  # The code has got the exception, and has the grace period to end.
+    CLEANUP = 2  # Its handlers are making durable calls, and have no limit but the job's timeout.
+
 
 # The exceptions that another thread can send to a run. They must not require arguments.
-Interruption = type[Timeout] | type[LeaseLost] | type[Shutdown]
+Interruption = type[Timeout] | type[LeaseLost] | type[Shutdown] | type[Interrupted]
 
 
 class Resource:
@@ -72,6 +96,7 @@ class Run:
         pending: The reason why the run was interrupted.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
         keeps_process: Whether an isolated job's process may run another job afterwards.
+        on_cancel_stage: Called when ``cancel_stage`` advances, for a watchdog in another process.
         on_paused: Called when the timeout is paused or resumed, for a watchdog in another process.
         on_stuck: Called with the run if one of its steps does not stop after the step's own timeout.
         timed_steps: The run of the outermost step with a timeout in each thread, by thread ID.
@@ -82,11 +107,13 @@ class Run:
         "_lock",
         "_process_id",
         "_sent",
-        "_started",
         "_thread_id",
         "_waited",
+        "cancel_reason",
+        "cancel_stage",
         "charged_at",
         "claimed_at",
+        "created_at",
         "definition",
         "has_ended",
         "in_place_s",
@@ -95,6 +122,7 @@ class Run:
         "job",
         "keeps_process",
         "lease",
+        "on_cancel_stage",
         "on_paused",
         "on_stuck",
         "parks_until",
@@ -136,7 +164,10 @@ class Run:
         self.timed_steps: dict[int, Run] = {}
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
-        self._started = time.monotonic()
+        self.created_at = time.monotonic()
+        self.cancel_reason: str = CANCEL_REQUESTED
+        self.cancel_stage = CancelStage.NONE
+        self.on_cancel_stage: Callable[[CancelStage], None] | None = None
 
     @property
     def is_interrupted(self) -> bool:
@@ -225,7 +256,7 @@ class Run:
     def restart_timeout(self) -> None:
         """Give the job its whole timeout again, as a new run would."""
         now = time.monotonic()
-        self._waited = (now - self._started, None if self._waited[1] is None else now)
+        self._waited = (now - self.created_at, None if self._waited[1] is None else now)
 
     def user_code(self) -> AbstractContextManager[None]:
         """Return a context manager that allows interrupts again inside engine code."""
@@ -252,6 +283,25 @@ class Run:
                 threading.Thread(
                     target=call_hook, args=(resource.stop,), name="belay-stop", daemon=True
                 ).start()
+        return True
+
+    def read_cancel_reason(self, storage: Storage) -> None:
+        signal = storage.find_signal([job_scope(self.job.id)], CANCEL_SIGNAL)
+        self.cancel_reason = get_reason(signal and signal.payload, self.job.attempt)
+
+    def advance_cancel(self, stage: CancelStage) -> None:
+        if stage > self.cancel_stage:
+            self.cancel_stage = stage
+            if self.on_cancel_stage:
+                self.on_cancel_stage(stage)
+
+    def allow_cleanup(self) -> bool:
+        """Withdraw a pending ``Interrupted`` so that durable calls work again. Return whether there was one."""
+        with self._lock:
+            if self.pending is not Interrupted or self.is_abandoned or self.has_ended:
+                return False
+            self.pending = None
+        self.advance_cancel(CancelStage.CLEANUP)
         return True
 
     def abandon(self) -> bool:
@@ -333,6 +383,8 @@ class AsyncRun(Run):
     def _cancel(self) -> None:
         if self._task is not None:
             self._task.cancel()
+            if self.pending is Interrupted:
+                self.advance_cancel(CancelStage.RAISED)
 
     def _allow_interrupts(self) -> None:
         """Do nothing, because only ``begin()`` makes the task interruptible."""

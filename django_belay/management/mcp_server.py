@@ -197,10 +197,10 @@ class Tools:
             job_ids, results, "Retried through MCP.", at, cancelled_dependents=[row.id for row in dependents]
         )
 
-    def cancel_jobs(self, job_ids: JobIds, reason: str = "") -> str:
-        """Cancel unfinished jobs. A running job stops at its next step."""
+    def cancel_jobs(self, job_ids: JobIds, reason: str = "", interrupt: bool = False) -> str:
+        """Cancel unfinished jobs. A running job stops at its next step or, with interrupt, within seconds."""
         at = timezone.now()
-        results = list(bulk.cancel(bulk.where(ids=job_ids), reason=reason))
+        results = list(bulk.cancel(bulk.where(ids=job_ids), reason=reason, interrupt=interrupt))
         return self._report(job_ids, results, "Cancelled through MCP.", at)
 
     def signal_job(self, job_id: JobId, name: str, payload: Any) -> str:

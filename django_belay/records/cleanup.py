@@ -25,6 +25,8 @@ STARTED: Final = CLEANUP + "started"
 ERROR: Final = CLEANUP + "error:"
 #: The prefix of the steps that say how far a job with cleanup code got, where no other record does.
 REACHED: Final = CLEANUP + "reached:"
+#: The step that shows that the cleanup began in code that was interrupted and that a replay would run to its end.
+INTERRUPTED: Final = CLEANUP + "interrupted"
 #: The step that shows that the job failed after its own handler had called steps.
 UNDONE: Final = CLEANUP + "undone"
 #: The step that precedes a job's first ``ctx.on_abort()`` record.

@@ -118,7 +118,7 @@ _signal(
 WAIT_LIST = _signal("$waits", "The signals that a job parked on `$any` waits for.", _HIDDEN)
 #: It has the new ``ready_at``, and the ``next_seq`` of the steps, which tells current waits from later ones.
 FORCED_TIMEOUT = _signal("$timeout", "An operator rescheduled the job while it was waiting.", _HIDDEN)
-CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job.")
+CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job, and its attempt.")
 IN_PLACE = _signal("$in_place", "The lease holder of a run that waits in place, or just has.", _HIDDEN)
 PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to park.", _HIDDEN)
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
@@ -131,6 +131,7 @@ INBOX_SCOPE = _scope("$inbox", "An unread message.", Trait.ERASE_ROW, kept=Lifet
 RECEIPT_SCOPE = _scope("$receipt", "A message's idempotency key and its reply.", Trait.ERASE_PAYLOAD)
 SUBSCRIPTIONS = _scope("$waiters:<scope>:<signal>", "The ID of a waiting job.", kept=Lifetime.UNFINISHED)
 IN_TRANSIT = _scope("$in_transit", "A transaction signaled a job, which may continue before the commit.")
+INTERRUPT_SCOPE = _scope("$interrupt", "An attempt that was cancelled with `interrupt=True`.")
 ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")
 DIVERGED_SCOPE = _scope("$diverged", "The latest divergence of a kind.")
 ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease of the alert sender.")

@@ -221,13 +221,13 @@ class WorkflowHandle:
         return self._read_results()
 
     def cancel(
-        self, reason: str = "", *, join: bool = False
+        self, reason: str = "", *, interrupt: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
         """Cancel all unfinished members and return a ``Controlled`` for each.
 
-        Running members stop at their next step. ``reason`` is recorded in the members' ``errors``.
+        See ``client.cancel()`` for ``reason`` and ``interrupt``.
         """
-        return self._cancel(reason, join=join)
+        return self._cancel(Cancel(reason=reason, interrupt=interrupt), join=join)
 
     def retry_failed(
         self, *, cancelled: bool = False, join: bool = False
@@ -279,9 +279,9 @@ class WorkflowHandle:
         return storage_for_client().storage.has_open_member(self.id)
 
     def _cancel(
-        self, reason: str, *, join: bool, keep: Collection[str] = ()
+        self, action: Cancel, *, join: bool, keep: Collection[str] = ()
     ) -> list[Controlled] | Deferred[list[Controlled]]:
-        action = Cancel(reason=reason).clean()
+        action = action.clean()
         write = CancelWorkflow(self.id, action, list(keep))
         return control.submit(write, partial(control.follow_up, action), join=join)
 

@@ -192,6 +192,9 @@ def test_cancelling_running_job_requests_cancellation(admin_client: Client) -> N
     wait_for_index()
     assert run_action(admin_client, "cancel", job.id) == ["Cancellation was requested for 1 running job."]
     assert belay.get_row(job.id).cancel_requested
+    assert not belay.signals("$interrupt")
+    assert "Cancellation was requested" in run_action(admin_client, "cancel", job.id, interrupt="on")[0]
+    assert belay.signals("$interrupt")
 
 
 def test_cancel_tree_counts_and_cancels_descendants(admin_client: Client) -> None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import time
+
 from asgiref.sync import sync_to_async
+from django.contrib.auth.models import Group
+from django.db import connection, transaction
 
 from django_belay import current_step, job, step
 from django_belay.exceptions import Cancel
@@ -70,3 +74,24 @@ async def cleans_up_async(ctx, name: str) -> None:
 @job(queue="work", backoff=[0.1], isolation="process")
 def cleans_up_isolated(ctx, name: str) -> None:
     work_and_clean_up(ctx, name)
+
+
+@job(queue="work", isolation="process")
+def is_blocked(ctx, name: str, how: str) -> None:
+    """Block until interrupted. The cleanup outlasts the time after which a timeout would kill the process."""
+    try:
+        note(f"{name}.work.started", how)
+        time.sleep(600) if how == "sleep" else await_file(f"{name}.work.go")
+    except Cancel as cancel:
+        time.sleep(1.5)
+        note(f"{name}.cleaned", cancel.reason)
+
+
+@job(queue="work", max_attempts=1)
+def is_in_query(ctx, name: str) -> None:
+    try:
+        with transaction.atomic(), connection.cursor() as cursor:
+            note(f"{name}.work.started", "query")
+            cursor.execute("SELECT pg_sleep(600)")
+    finally:
+        ctx.step("undo", lambda: note(f"{name}.cleaned", str(Group.objects.count())))

@@ -165,7 +165,9 @@ _CANCEL: Final = Action(
     },
     title=ngettext_lazy("Cancel %(count)s job", "Cancel %(count)s jobs", "count"),
     success_message=ngettext_lazy("%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"),
-    perform=lambda ids, params: bulk.cancel(bulk.where(ids=ids), reason=params["reason"]),
+    perform=lambda ids, params: bulk.cancel(
+        bulk.where(ids=ids), reason=params["reason"], interrupt=params.get("interrupt", False)
+    ),
     log_message=lambda params: gettext("Cancelled."),
     form=CancelForm,
     note=_("Workflow jobs that depend on a cancelled job are also cancelled."),

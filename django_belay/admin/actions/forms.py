@@ -89,6 +89,11 @@ class CancelForm(ActionForm):
         help_text=_("Stored with the job. Only users who can view payloads see it."),
         widget=forms.TextInput(attrs={"class": "vTextField"}),
     )
+    interrupt = forms.BooleanField(
+        label=_("Interrupt running jobs"),
+        required=False,
+        help_text=_("Stop them now instead of at their next step. Their cleanup still runs."),
+    )
 
 
 class PayloadForm(ActionForm):

@@ -231,7 +231,9 @@ class StatusSummary:
             text = _("The lease held by worker {worker} expired at {when}. The sweeper will reclaim the job.")
             yield format_html(text, worker=worker, when=when)
         if job.cancel_requested:
-            yield _("Cancellation requested. The job will stop at its next step.")
+            yield _(
+                "Cancellation requested. The job will stop at its next step, unless it is interrupted first."
+            )
         if last := self._last_activity():
             yield format_html(_("Last activity: {ago}."), ago=format_relative(last, self.now))
 

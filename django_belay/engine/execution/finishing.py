@@ -16,10 +16,10 @@ from django_belay.contract import envelope
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import Continued, Failed, Outcome, Retried, Succeeded
+from django_belay.contract.outcome import CANCEL_REQUESTED, Continued, Failed, Outcome, Retried, Succeeded
 from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.outcomes import build_error_entry, classify_exception, is_expected
-from django_belay.engine.run import Run
+from django_belay.engine.run import Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import (
     StoredOutcome,
@@ -95,8 +95,12 @@ class Finisher:
             return []
         duration_s = time.perf_counter() - started - run.in_place_s
         for result in results:
+            if (
+                run.pending is Interrupted
+            ):  # The code may have caught it, or raised its query's error instead.
+                result.error = Cancel(CANCEL_REQUESTED)
             # An event loop reports a timeout, a shutdown or a lost lease as a cancellation.
-            if isinstance(result.error, CancelledError) and run.pending is not None:
+            elif isinstance(result.error, CancelledError) and run.pending is not None:
                 result.error = _replace_error(result.error, run.pending())
         if run.resources and (run.is_interrupted or any(isinstance(item.error, _STOPS) for item in results)):
             run.stop_resources()

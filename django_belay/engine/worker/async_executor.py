@@ -163,7 +163,7 @@ class AsyncExecutor:
         finally:
             run.leave()
             await attempt.end_tasks()
-            if run.is_interrupted:
+            if run.is_interrupted or run.cancel_stage:
                 await self._default_executor.wait_for(run)
 
 

@@ -29,12 +29,12 @@ from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.launcher import describe_exit
 from django_belay.engine.queue_table import QueueState
 from django_belay.engine.rollups import Recorder
-from django_belay.engine.run import Run
+from django_belay.engine.run import CancelStage, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.forkserver import KILL, REQUEST, RESPONSE, RUN
 from django_belay.engine.worker.timeouts import Watchdog
-from django_belay.exceptions import LeaseLost, ProcessDied, Shutdown, Snooze, Timeout
+from django_belay.exceptions import ProcessDied, Snooze, Timeout
 from django_belay.storage.base import Ack
 
 Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
@@ -205,13 +205,11 @@ class IsolatedExecutor:
         return None
 
     def _exit_error(self, run: IsolatedRun) -> BaseException:
-        if run.pending is Shutdown or run.pending is LeaseLost:
-            return run.pending()
         if run.pending is Timeout:
             return Timeout(
                 f"The job exceeded its timeout of {run.definition.options.timeout:g} s and was killed."
             )
-        return ProcessDied(_describe_death(run.status))
+        return run.pending() if run.pending else ProcessDied(_describe_death(run.status))
 
     def _ensure_server(self) -> _ForkServerClient:
         with self._lock:
@@ -255,10 +253,12 @@ class _JobProcess:
         return self.is_ready
 
     def receive(self, run: Run) -> Any:
-        """Return the next message other than a count or pause. Raise ``EOFError`` if the process exits."""
-        while isinstance(message := self._read(), Counted | Paused):
+        """Return the next message that is not a progress report. Raise ``EOFError`` if the process exits."""
+        while isinstance(message := self._read(), Counted | Paused | CancelStage):
             if isinstance(message, Paused):
                 run.set_paused(message.is_paused)
+            elif isinstance(message, CancelStage):
+                run.advance_cancel(message)
             else:
                 self._rollups.add(message.queue, message.kind, message.names, message.amount)
         return message

@@ -19,14 +19,14 @@ from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner, get_definition
 from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.rollups import Recorder
-from django_belay.engine.run import Interruption, Run
+from django_belay.engine.run import CancelStage, Interrupted, Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome
 from django_belay.engine.worker.isolated_executor import Assignment, Counted, Paused
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack, Storage
 
-INTERRUPTIONS: dict[str, Interruption] = {"Timeout": Timeout, "Shutdown": Shutdown}
+INTERRUPTIONS: dict[str, Interruption] = {one.__name__: one for one in (Timeout, Shutdown, Interrupted)}
 GATE_S = 1.0
 #: A process that waits this long for its next job closes its storage connections.
 IDLE_S = 5.0
@@ -42,7 +42,7 @@ class _ForwardingRecorder(Recorder):
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
         self.send(Counted(queue, kind, names, amount))
 
-    def send(self, message: Counted | Paused) -> None:
+    def send(self, message: Counted | Paused | CancelStage) -> None:
         with self._lock, contextlib.suppress(OSError):
             self._connection.send(message)
 
@@ -86,6 +86,7 @@ def _run_job(
     services.queues.state = assignment.queues
     recorder = cast(_ForwardingRecorder, services.rollups)
     run.on_paused = lambda is_paused: recorder.send(Paused(is_paused))
+    run.on_cancel_stage = recorder.send
     run.on_stuck = lambda _: os.killpg(0, signal.SIGKILL)
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
@@ -155,7 +156,12 @@ class _Inbox:
             self._run = run if run.definition.options.chunk is None else ChunkRun([run])
             self.messages.put((self._run, message))
         elif isinstance(message, str) and self._run is not None:
-            reason = INTERRUPTIONS[message]
+            name, _, text = message.partition(":")
+            reason = INTERRUPTIONS[name]
+            if reason is Interrupted:
+                if self._run.cancel_stage:  # The worker process had not heard of that yet.
+                    return
+                self._run.cancel_reason = text
             if reason is Shutdown:
                 # Stop writing, because a released job can start on another worker immediately.
                 self._services.gate.close(GATE_S)

@@ -18,10 +18,12 @@ from django_belay.engine import rollups
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
+from django_belay.engine.liveness import hash_kind
 from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, lease_log, worker_log
+from django_belay.engine.worker import interruptions
 from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.in_place_waits import InPlaceWaits
@@ -116,6 +118,12 @@ class WorkerProcess:
         self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
         self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)
         self._wait_loop = Loop("wait", self.in_place_waits.run_once, wake=self.in_place_waits.close)
+        self._interrupt_loop = Loop(
+            "interrupt",
+            interruptions.Interruptions(services, self.executor, self.watchdog).run_once,
+            interval_s=interruptions.POLL_S,
+            max_delay_s=interruptions.POLL_S,
+        )
         self._receive_loop = Loop("link", self._receive)
         self._rollup_loop = Loop("history", services.rollups.flush, interval_s=rollups.FLUSH_S)
         self._renew_loop = Loop(
@@ -139,13 +147,15 @@ class WorkerProcess:
             self._ack_loop,
             self._timeout_loop,
             self._wait_loop,
+            self._interrupt_loop,
             self._receive_loop,
             self._rollup_loop,
         ):
             loop.start()
         if self.executor.isolation is not None:
             self.executor.isolation.start_early()
-        self._send({"t": "ready", "incarnation": self.incarnation})
+        kinds = [hash_kind(name) for one in self._services.registry for name in (one.kind, *one.aliases)]
+        self._send({"t": "ready", "incarnation": self.incarnation, "kinds": kinds})
         for loop in self._claim_loops:
             loop.start()
         while not self._stop.wait(1.0):
@@ -154,6 +164,7 @@ class WorkerProcess:
         if self.executor.isolation is not None:
             self.executor.isolation.close()
         self._renew_loop.stop()
+        self._interrupt_loop.stop()
         return is_clean
 
     def stop(self, grace_s: float | None) -> None:

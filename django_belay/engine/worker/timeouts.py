@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from django_belay.engine.run import Run
+from django_belay.engine.run import CancelStage, Interrupted, Interruption, Run
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import Timeout
 
@@ -22,7 +22,8 @@ class Watchdog:
     """Enforces job timeouts.
 
     An overdue run is sent ``Timeout`` every second, because the job may catch it. A thread cannot be killed,
-    so after the grace period the run is abandoned and its attempt is finished without it.
+    so after the grace period the run is abandoned and its attempt is finished without it. ``Interrupted`` is
+    sent in the same way, but only until the job's code has got it.
 
     Attributes:
         on_abandoned: Called with a run that did not stop.
@@ -32,22 +33,22 @@ class Watchdog:
     def __init__(self, *, grace_s: float) -> None:
         self._grace_s = grace_s
         self._changed = threading.Condition()
-        self._due: list[tuple[float, int, float, Run]] = []
+        self._due: list[tuple[float, int, float, Run, Interruption]] = []
         self._order = itertools.count()
         self._stuck: list[Run] = []
         self._prune_size = MIN_PRUNE_SIZE
         self.on_abandoned: Callable[[Run], None] = lambda run: None
         self.on_postponed: Callable[[Run, float], None] = lambda run, seconds: None
 
-    def add(self, run: Run, timeout_s: float) -> None:
-        """Start a timeout for a run."""
+    def add(self, run: Run, timeout_s: float, reason: Interruption = Timeout) -> None:
+        """Interrupt a run after ``timeout_s``."""
         deadline = time.monotonic() + timeout_s - run.waited_s  # _check_deadline() adds all waits.
         with self._changed:
             if len(self._due) >= self._prune_size:
                 self._due = [entry for entry in self._due if not entry[3].has_ended]
                 heapq.heapify(self._due)
                 self._prune_size = max(MIN_PRUNE_SIZE, 2 * len(self._due))
-            heapq.heappush(self._due, (deadline, next(self._order), deadline, run))
+            heapq.heappush(self._due, (deadline, next(self._order), deadline, run, reason))
             if self._due[0][3] is run:
                 self._changed.notify()
 
@@ -77,11 +78,11 @@ class Watchdog:
             if wait_s > 0:
                 self._changed.wait(min(wait_s, IDLE_WAIT_S))
                 return
-            _, _, deadline, run = heapq.heappop(self._due)
-        self._check_deadline(run, deadline)
+            _, _, deadline, run, reason = heapq.heappop(self._due)
+        self._check_deadline(run, deadline, reason)
 
-    def _check_deadline(self, run: Run, deadline: float) -> None:
-        if run.has_ended:
+    def _check_deadline(self, run: Run, deadline: float, reason: Interruption) -> None:
+        if run.has_ended or (reason is Interrupted and run.cancel_stage is CancelStage.CLEANUP):
             return
         now, due = time.monotonic(), deadline + run.waited_s
         abandon_at = due + self._grace_s
@@ -93,10 +94,11 @@ class Watchdog:
             next_check = max(due, now + RESEND_S / 10)
             self.on_postponed(run, abandon_at - now + RESEND_S)
         else:
-            run.interrupt(Timeout)
+            if reason is not Interrupted or not run.cancel_stage or now > abandon_at:
+                run.interrupt(reason)
             next_check = now + RESEND_S if now > abandon_at else min(now + RESEND_S, abandon_at + 0.001)
         with self._changed:
-            heapq.heappush(self._due, (next_check, next(self._order), deadline, run))
+            heapq.heappush(self._due, (next_check, next(self._order), deadline, run, reason))
 
     def abandon(self, run: Run) -> None:
         """Finish the attempt of a run without its code, which does not stop."""

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Protocol, TypeAlias
 
 from django_belay.contract.job import Lease, NewJob, RunStatus
-from django_belay.contract.outcome import Cancelled, Continued, Failed, Outcome, Succeeded
+from django_belay.contract.outcome import CANCEL_REQUESTED, Cancelled, Continued, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
 from django_belay.storage.base.marks import write
 
@@ -24,12 +24,13 @@ class Ack:
 
     @property
     def is_simple(self) -> bool:
-        """Whether the ack finishes a job that has no workflow, parent or follow-ups."""
+        """Whether the ack finishes a job that has no workflow, parent, follow-ups or reason to look up."""
         return (
             self.lease.workflow_id is None
             and self.lease.parent_id is None
             and not self.enqueue
             and isinstance(self.outcome, (Succeeded, Failed, Cancelled))
+            and not (type(self.outcome) is Cancelled and self.outcome.reason == CANCEL_REQUESTED)
         )
 
     def get_follow_ups(self, read_status: Callable[[], RunStatus]) -> tuple[NewJob, ...]:

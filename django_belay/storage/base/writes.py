@@ -13,7 +13,6 @@ from datetime import datetime
 from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
 
 from django_belay.contract.actions import Action, Cancel, Retry
-from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import job_scope
 from django_belay.contract.settlement import Member, is_doomed
@@ -23,7 +22,7 @@ from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient
 from django_belay.records.approval_record import describe_answer
 from django_belay.records.debounce import is_next
 from django_belay.records.messages import Inbox, has_continued
-from django_belay.records.reserved import ANSWER, CANCEL_SIGNAL, RECEIPT_SCOPE
+from django_belay.records.reserved import ANSWER, RECEIPT_SCOPE
 from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
 
@@ -292,12 +291,7 @@ def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datet
     """Apply a validated action to jobs."""
     if isinstance(action, Retry) and action.include_children:
         return [_reject_unshared(storage, pk) or storage.control(action, [pk], now=now)[0] for pk in job_ids]
-    results = storage.control(action, job_ids, now=now)
-    if isinstance(action, Cancel) and action.reason != Cancel().clean().reason:
-        reason = storable_entry({"reason": action.reason})
-        for job_id in (result.job_id for result in results if result.requested):
-            storage.write_signal(job_scope(job_id), CANCEL_SIGNAL, reason, now=now)
-    return results
+    return storage.control(action, job_ids, now=now)
 
 
 def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:

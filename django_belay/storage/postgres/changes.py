@@ -8,9 +8,12 @@ from datetime import datetime
 
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.fence import Fence
+from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import Changes
 from django_belay.contract.state import State
+from django_belay.records.cancel_requests import add_reason, lacks_reason
 from django_belay.records.lines import get_line
+from django_belay.records.reserved import CANCEL_SIGNAL
 from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Params, Transaction
@@ -76,8 +79,21 @@ def lock_rows(
 def apply(transaction: Transaction, rows: Mapping[int, JobRow], changes: Mapping[int, Changes]) -> None:
     """Queue changes to job rows that this transaction has locked."""
     if changes:
+        changes = {**changes, **_add_reasons(transaction, rows, changes)}
         fenced = ((pk, rows[pk].state, rows[pk], change) for pk, change in changes.items())
         transaction.send("apply_changes", encode_changes(fenced))
+
+
+def _add_reasons(
+    transaction: Transaction, rows: Mapping[int, JobRow], changes: Mapping[int, Changes]
+) -> dict[int, Changes]:
+    """Return the changes that follow from a cancel flag, with the caller's reason."""
+    scopes = {job_scope(pk): pk for pk, change in changes.items() if lacks_reason(change)}
+    found = (
+        transaction.run("find_payloads", {"scopes": list(scopes), "name": CANCEL_SIGNAL}) if scopes else []
+    )
+    payloads = {scopes[scope]: payload for scope, payload in found}
+    return {pk: add_reason(changes[pk], payload, rows[pk].attempt) for pk, payload in payloads.items()}
 
 
 def encode_changes(changes: Iterable[tuple[int, State, Fence, Changes]]) -> Params:

@@ -10,6 +10,7 @@ from functools import partial
 from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry, Subject, Transition, Update
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict, Contended
+from django_belay.records import cancel_requests
 from django_belay.records.cleanup import DECLARED, NEEDED, NOT_RESUMABLE
 from django_belay.records.lines import must_rejoin
 from django_belay.records.reserved import Place, Trait, select
@@ -19,6 +20,7 @@ from django_belay.storage.postgres.changes import JobRow, read_rows
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.lines import LineMixin
 from django_belay.storage.postgres.pins import PinMixin
+from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 from django_belay.storage.postgres.waits import read_waits
@@ -102,7 +104,7 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
         if isinstance(action, Retry):
             transaction.run("reset_retried", {"ids": list(applied.changes)})
         elif isinstance(action, Cancel):
-            special = _flag_running(transaction, ids, applied)
+            special = _flag_running(transaction, action, ids, applied, now)
         results = [special.get(job_id) or _get_result(applied, job_id) for job_id in ids]
         if isinstance(action, Retry) and action.has_budget:
             return [self._set_budget(transaction, action, result, now) for result in results]
@@ -199,10 +201,16 @@ def _exclude_cleanups(transaction: Transaction, ids: list[int]) -> None:
 
 
 def _flag_running(
-    transaction: Transaction, ids: Sequence[int], applied: TransitionResult
+    transaction: Transaction, action: Cancel, ids: Sequence[int], applied: TransitionResult, now: datetime
 ) -> dict[int, Controlled]:
     """Request the cancellation of the jobs that are running, and return their results by ID."""
     running = [job_id for job_id in ids if job_id in applied.rows and applied.rows[job_id].state == "running"]
+    for job_id in running:
+        for scope, name, payload in cancel_requests.list_signals(
+            action, job_id, applied.rows[job_id].attempt
+        ):
+            signal = {"scope": scope, "name": name, "payload": json_text(payload), "now": now}
+            transaction.send("write_signal", {**signal, "job_id": None, "to_job": False})
     if running:
         transaction.run("flag_cancel", {"ids": running})
     return {job_id: Controlled(job_id=job_id, state="running", requested=True) for job_id in running}

@@ -146,7 +146,7 @@ def test_cancel_request_overrides_non_terminal_outcome(
 
     after = store.get_job(job.id)
     assert after.finished_at == clock.now()
-    assert after.errors[0]["reason"] == "cancel_requested"
+    assert after.errors[0]["reason"] == "enough"
     assert after.cancel_requested
 
 

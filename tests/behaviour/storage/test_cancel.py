@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any
 
 import psycopg
 import pytest
 
 from django_belay.contract.actions import Cancel, Freeze
-from django_belay.contract.outcome import Succeeded
+from django_belay.contract.outcome import CANCEL_REQUESTED, Cancelled, Retried, Snoozed, Succeeded
 from django_belay.storage.base import Controlled, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import ack_job, add, add_running, get_states, make_awaiting
@@ -137,3 +138,23 @@ def test_tree_cancel_with_missing_root_changes_nothing(store: Storage, clock: Si
     [result] = store.control(Cancel(reason="", tree=True), [10**9], now=clock.now())
     assert (result.state, result.code) == (None, "not_found")
     assert get_states(store, [child]) == ["ready"]
+
+
+@pytest.mark.parametrize("end", ["park", "snooze", "retry", "step", "reclaim"])
+def test_flagged_job_is_cancelled_with_the_callers_reason(store: Storage, clock: SimClock, end: str) -> None:
+    [job] = add_running(store, clock)
+    for action in (Cancel(reason="enough"), Cancel().clean()):
+        store.control(action, [job.id], now=clock.now())
+    outcomes: dict[str, Any] = {
+        "park": make_awaiting(job),
+        "snooze": Snoozed(until=clock.now()),
+        "retry": Retried(ready_at=clock.now(), error={"error": "boom"}),
+        "step": Cancelled(reason=CANCEL_REQUESTED),
+    }
+    if end == "reclaim":
+        clock.advance(3600)
+        store.reclaim_expired(now=clock.now(), backoff=lambda attempt: timedelta(0))
+    else:
+        ack_job(store, clock, job, outcomes[end])
+    after = store.get_job(job.id)
+    assert (after.state, after.errors[-1]["reason"]) == ("cancelled", "enough")

@@ -1,8 +1,10 @@
-"""The cleanup of a cancelled job survives killed workers."""
+"""The cleanup of a cancelled job survives killed workers and interruptions."""
 
 import pytest
+from django.db import connection, transaction
 
 from django_belay import client
+from django_belay.exceptions import JobCancelled
 from tests.app import waiting_jobs as jobs
 from tests.integration.workers import Site, StartWorker, eventually
 
@@ -40,3 +42,29 @@ def test_cleanup_finishes_despite_a_killed_worker(site: Site, start_worker: Star
         work, unlock, refund = (site.lines(f"{name}.{what}.started") for what in ("work", "unlock", "refund"))
         assert (len(work), len(unlock)) == (1, 1)
         assert refund == [refund[0]] * (1 if name.endswith("killed") else 2)
+
+
+def test_interrupt_stops_processes_and_queries(site: Site, start_worker: StartWorker) -> None:
+    handles = {
+        "sleep": jobs.is_blocked.enqueue("sleep", "sleep"),
+        "loop": jobs.is_blocked.enqueue("loop", "loop"),
+        "steps": jobs.cleans_up_isolated.enqueue("steps"),
+    }
+    if connection.vendor == "postgresql":
+        handles["query"] = jobs.is_in_query.enqueue("query")
+    start_worker(SHUTDOWN_GRACE=600)
+    for name in handles:
+        site.started(f"{name}.work")
+    with transaction.atomic():
+        for handle in handles.values():
+            handle.cancel("enough", interrupt=True)
+    site.started("steps.unlock")
+    for name, handle in handles.items():
+        if name == "steps":  # By now, its cleanup has taken longer than a resend.
+            site.release("steps.unlock")
+            site.release("steps.refund")
+        with pytest.raises(JobCancelled, match="enough"):
+            handle.result(timeout=60)
+    assert site.lines("loop.cleaned") == ["enough"]
+    assert site.lines("query.cleaned") == ["0"] * ("query" in handles)
+    assert [len(site.lines(f"steps.{what}.started")) for what in ("work", "unlock", "refund")] == [1, 1, 1]

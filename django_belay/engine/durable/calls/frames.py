@@ -147,13 +147,18 @@ current_frame: ContextVar[Frame | None] = ContextVar("belay_frame", default=None
 
 def is_handling(kinds: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
     """Return whether the caller is handling such an exception, or one that was raised while handling it."""
+    return find_handled(kinds) is not None
+
+
+def find_handled(kinds: type[BaseException] | tuple[type[BaseException], ...]) -> BaseException | None:
+    """Like ``is_handling()``, but return the exception."""
     error, seen = sys.exception(), set()
     while error is not None and id(error) not in seen:
         if isinstance(error, kinds) or (isinstance(error, BaseExceptionGroup) and error.subgroup(kinds)):
-            return True
+            return error
         seen.add(id(error))
         error = error.__context__
-    return False
+    return None
 
 
 def get_caller() -> object:

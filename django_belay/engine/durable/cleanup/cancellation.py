@@ -17,9 +17,10 @@ from typing import Any, NoReturn
 
 from django_belay._compat.event_loop import list_frames
 from django_belay.contract import envelope
+from django_belay.contract.error_entry import step_field
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
-from django_belay.engine.durable.calls.frames import Frame, is_handling
+from django_belay.engine.durable.calls.frames import Frame, find_handled, is_handling
 from django_belay.engine.durable.cleanup import stack
 from django_belay.engine.durable.cleanup.cleanup_code import (
     EXIT_METHODS,
@@ -33,11 +34,12 @@ from django_belay.engine.durable.concurrency.tasks import find_frame, find_owner
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.history.stored_exceptions import decode_exception
 from django_belay.engine.durable.waits.base import Wait
-from django_belay.engine.run import Run
+from django_belay.engine.run import CancelStage, Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, Snooze
 from django_belay.records.cleanup import (
     ERROR,
+    INTERRUPTED,
     NEEDED,
     NOT_RESUMABLE,
     REACHED,
@@ -68,7 +70,8 @@ class Cleanup:
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
         self._run, self._services, self._steps = run, services, steps
         self.job = run.job
-        self.reason = CANCEL_REQUESTED
+        self._recorded_reason: str | None = None
+        self._is_replayable = True
         self.is_cleanup_job = run.job.kind.startswith(CLEANUP) and not is_compensating(run.job)
         self._is_delivered = self.is_due = self.has_started = False
         self.tasks: set[asyncio.Task[Any]] = set()
@@ -79,6 +82,10 @@ class Cleanup:
         # The number of the cancellation, and the records that precede it.
         self._number = Cancellation.latest(run.job.id, run.job.errors).number + 1
         self._before: dict[str, None] = {}
+
+    @property
+    def reason(self) -> str:
+        return self._recorded_reason or self._run.cancel_reason
 
     @property
     def is_requested(self) -> bool:
@@ -120,9 +127,14 @@ class Cleanup:
         is_wanted = is_current if started is None else cancellation.continues(started, job.errors)
         if job.state == "succeeded" or not is_wanted:
             raise Cancel("the job was retried")
+        if any(step.name == INTERRUPTED for step in steps):
+            raise Fail(
+                "The job was interrupted outside its steps, so its unfinished cleanup cannot be replayed. "
+                "Check what is left to undo, and use ctx.on_abort() instead."
+            )
         match job.errors:
             case [*_, {"reason": str(reason)}]:
-                self.reason = reason
+                self._recorded_reason = reason
         if (stop := find_stop(job, steps)) is not None:
             self._stops_at, steps = steps[stop].name, steps[:stop]
         # A step that was backing off gets Cancel at once.
@@ -133,8 +145,25 @@ class Cleanup:
         self._run.prefetched_steps = [*steps, *retry(lambda: storage.get_steps(own.id))]
         self.job = replace(job, attempt=own.attempt, max_attempts=own.max_attempts)
 
+    def _accept_interruption(self) -> None:
+        """If the caller is handling ``cancel(interrupt=True)``, continue as if a step had raised ``Cancel``.
+
+        Otherwise durable calls keep raising, and a cleanup job runs the handlers. It must if the run was still
+        replaying, and so had not entered all of their blocks, or was interrupted in a step of a ``finally`` block.
+        """
+        if self._run.pending is not Interrupted or not self._may_mark:
+            return
+        if (error := find_handled((Interrupted, asyncio.CancelledError))) is None:
+            return
+        history, steps = self._steps.history, step_field(error).get("steps", ())
+        markers = filter(None, (history.steps.get(REACHED + step) for step in steps))
+        if not (history.is_replaying() or any(map(read_value, markers))) and self._run.allow_cleanup():
+            self._steps.is_cancel_requested = self._is_delivered = True
+            self._is_replayable = bool(steps)
+
     def begin_call(self) -> None:
         """Note the start of a durable call."""
+        self._accept_interruption()
         steps = self._steps
         if self.is_requested:
             self.check_abandoned()
@@ -239,6 +268,8 @@ class Cleanup:
 
     def deliver(self) -> NoReturn:
         self._is_delivered, self.is_due = True, False
+        if not self.is_cleanup_job:  # It only replays another job's cancellation.
+            self._run.advance_cancel(CancelStage.RAISED)
         raise Cancel(self.reason)
 
     @property
@@ -253,7 +284,10 @@ class Cleanup:
             if self.is_cleanup_job:
                 self._start_for_cancelled_job()
             else:
+                self._run.advance_cancel(CancelStage.CLEANUP)
                 self._record(NEEDED)
+                if not self._is_replayable:
+                    self._record(INTERRUPTED)
                 self._steps.record(STARTED, self._number)
         self.has_started = True
 

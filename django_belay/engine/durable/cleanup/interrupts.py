@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from django_belay.engine.durable.calls.frames import is_handling
-from django_belay.engine.run import current_run
+from django_belay.engine.run import Interrupted, current_run
 from django_belay.exceptions import LeaseLost, Shutdown, Timeout
 
 #: Whether this task was started by code that was handling an interrupt.
@@ -27,7 +27,7 @@ def is_handling_interrupt() -> bool:
     if is_delegated or is_handling((LeaseLost, Shutdown)):
         return True
     # A step can time out, and a task can be cancelled, without the run being interrupted.
-    return run.is_interrupted and is_handling((Timeout, CancelledError))
+    return run.is_interrupted and is_handling((Timeout, Interrupted, CancelledError))
 
 
 def call_for_handler(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

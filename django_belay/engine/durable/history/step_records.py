@@ -11,12 +11,11 @@ from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
 from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.names import is_reserved
-from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.engine.durable.history import budgets
 from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.outage import retry_during_outage
-from django_belay.engine.run import Run
+from django_belay.engine.run import CancelStage, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, JobNotFound, LeaseLost, Snooze, StepReused
@@ -169,9 +168,12 @@ class StepRecords:
             self._budget_stop = stop
             raise stop
         if status.cancel_requested:
+            if not self.is_cancel_requested:
+                self.retry(lambda: self._run.read_cancel_reason(self._services.storage))
             self.is_cancel_requested = True
             if not self.defers_cancel:
-                raise Cancel(CANCEL_REQUESTED)
+                self._run.advance_cancel(CancelStage.RAISED)
+                raise Cancel(self._run.cancel_reason)
 
     def _write(self, step: NewStep) -> StepWritten:
         tries = 0

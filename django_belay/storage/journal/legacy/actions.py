@@ -84,9 +84,9 @@ def call_released_operations(
             return storage.retry_many(job_ids, now=now)
         case Retry(usd_micros=usd, tokens=tokens):
             return [storage.retry_with_budget(pk, usd_micros=usd, tokens=tokens, now=now) for pk in job_ids]
-        case Cancel(reason=reason, tree=False):
+        case Cancel(reason=reason, tree=False, interrupt=False):
             return storage.cancel_many(job_ids, reason=reason, now=now)
-        case Cancel(reason=reason):
+        case Cancel(reason=reason, interrupt=False):
             trees = (storage.request_cancel(pk, reason=reason, tree=True, now=now) for pk in job_ids)
             return [result for tree in trees for result in tree]
         case Reschedule(ready_at=ready_at):

@@ -20,7 +20,14 @@ from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
 
 from django_belay.contract.outcome import Awaiting
-from django_belay.storage.journal.legacy.fields import SENT_SEPARATELY, decode_wait, encode_wait
+from django_belay.storage.journal.legacy.fields import (
+    ADDED,
+    SENT_SEPARATELY,
+    decode_added,
+    decode_wait,
+    encode_added,
+    encode_wait,
+)
 
 Convert: TypeAlias = Callable[[Any], Any]
 
@@ -263,6 +270,11 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
         return make(data)
 
     codec = Codec(encode, decode_trusted if trusted else decode)
+    if cls in ADDED:
+        return Codec(
+            partial(encode_added, encode, ADDED[cls]),
+            partial(decode_added, codec.from_json, ADDED[cls], len(names)),
+        )
     if cls is Awaiting:
         return Codec(partial(encode_wait, codec.to_json), partial(decode_wait, codec.from_json, DecodeError))
     return codec

@@ -23,6 +23,7 @@ from django_belay.contract.actions import (
 from django_belay.contract.error_entry import MARKS, mark_dismissed
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
+from django_belay.records import cancel_requests
 from django_belay.records.cleanup import NOT_RESUMABLE
 from django_belay.records.erasure import ERASED, ERASED_TEXT
 from django_belay.records.lines import get_serial_key, must_rejoin
@@ -81,6 +82,8 @@ def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[C
             results[job_id] = Controlled.blocked(job_id, row["state"], holder_id=holder)
         elif isinstance(action, Cancel) and row["state"] == "running" and txn.memory.profile != "strict":
             txn.edit(row)["cancel_requested"] = True
+            for signal in cancel_requests.list_signals(action, job_id, row["attempt"]):
+                transitions.write_signal(txn, *signal)
             results[job_id] = Controlled(job_id=job_id, state="running", requested=True)
         elif isinstance(action, Erase):
             _erase(txn, row)

@@ -17,8 +17,8 @@ from django_belay.contract.job import JSON
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import State, is_terminal
-from django_belay.records import wait_record
-from django_belay.records.reserved import AWAIT, SIGNAL_POKE, WAIT_LIST
+from django_belay.records import cancel_requests, wait_record
+from django_belay.records.reserved import AWAIT, CANCEL_SIGNAL, SIGNAL_POKE, WAIT_LIST
 from django_belay.storage.journal.legacy.fields import build_wake_up
 
 from .indexes import Workflow, list_awaited_signals
@@ -29,6 +29,9 @@ from .transaction import Transaction
 
 def change(txn: Transaction, row: Row, changes: Changes) -> None:
     """Apply a state change to a job. Call :func:`propagate` afterward to update its workflow and parent."""
+    if cancel_requests.lacks_reason(changes):
+        signal = txn.table_row("signals", signal_key(names.job_scope(row["id"]), CANCEL_SIGNAL))
+        changes = cancel_requests.add_reason(changes, signal and signal["payload"], row["attempt"])
     updated = txn.edit(row)
     updated["state"] = changes.state
     updated["lease_until"] = updated["leased_by"] = None

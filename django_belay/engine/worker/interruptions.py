@@ -1,0 +1,45 @@
+"""Interrupt the jobs that were cancelled with ``interrupt=True``."""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from django_belay.contract.job import Lease
+from django_belay.engine.run import Interrupted, Run
+from django_belay.engine.services import Services
+from django_belay.engine.worker.executor import Executor
+from django_belay.engine.worker.timeouts import Watchdog
+from django_belay.exceptions import LeaseLost
+from django_belay.records.cancel_requests import get_interruption
+
+POLL_S = 1.0
+#: Younger runs are not checked, so a worker that has only short jobs reads nothing.
+MIN_AGE_S = 0.5
+
+
+class Interruptions:
+    """Looks for the requests of all of a process's runs in one storage call, and passes them to the watchdog."""
+
+    def __init__(self, services: Services, executor: Executor, watchdog: Watchdog) -> None:
+        self._services, self._executor, self._watchdog = services, executor, watchdog
+        self._found: set[Run] = set()
+
+    def run_once(self) -> None:
+        active, before = self._executor.active(), monotonic() - MIN_AGE_S
+        self._found.intersection_update(active)
+        runs = [run for run in active if run.created_at < before and run not in self._found]
+        requested = self._find_requests([lease for run in runs for lease in run.leases]) if runs else set()
+        for run in runs:
+            if requested.issuperset(run.leases):  # A chunk continues while any of its jobs is wanted.
+                run.read_cancel_reason(self._services.storage)
+                self._found.add(run)
+                self._watchdog.add(run, 0, Interrupted)
+
+    def _find_requests(self, leases: list[Lease]) -> set[Lease]:
+        signals = [get_interruption(lease.job_id, lease.attempt) for lease in leases]
+        statuses, signalled = self._services.storage.check_waits([one.job_id for one in leases], signals)
+        for lease in leases:
+            # The journal's strict profile has no cancel flag, and cancels a running job at once.
+            if (status := statuses.get(lease.job_id)) and status.state == "cancelled":
+                self._executor.interrupt(lease.key, LeaseLost)
+        return {leases[index] for index in signalled}
