@@ -11,9 +11,11 @@ import pytest
 from django_belay import exceptions, step
 from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Retry
+from django_belay.contract.outcome import Cancelled
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.engine.worker import interruptions, timeouts
 from django_belay.registry import Chunk
+from tests.behaviour.operations import ack_job
 from tests.behaviour.supervised import DEADLINE_S, eventually
 
 STOP = Cancel(reason="enough", interrupt=True)
@@ -275,3 +277,11 @@ def test_chunk_is_interrupted_once_all_of_its_jobs_are(make_child):
     assert (worker.state(first), worker.state(second)) == ("running", "running")
     control(worker, Cancel(reason="also", interrupt=True), second)
     assert [finish(worker, pk)[1] for pk in (first, second)] == [{"reason": "enough"}, {"reason": "also"}]
+
+
+def test_job_that_the_storage_has_already_cancelled_is_stopped(make_child):
+    """The journal's strict profile does this to a running job."""
+    worker = make_child(plain_finally)
+    job = worker.bench.storage.get_job(start(worker))
+    ack_job(worker.bench.storage, worker.bench.clock, job, Cancelled(reason="enough"))
+    eventually(lambda: not worker.process.executor.active())
