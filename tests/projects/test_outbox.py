@@ -152,7 +152,7 @@ def test_committed_writes_arrive_once_and_in_order(site):
                 say.enqueue("cancelled").cancel()
                 workflow = Workflow()
                 workflow.add("only", say, text="cancelled")
-                workflow.enqueue().cancel()
+                workflow.enqueue().cancel(interrupt=True)
                 die_after_commit()
         """)
     site.work()
