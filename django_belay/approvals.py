@@ -303,7 +303,8 @@ def _to_decision(answer: JSON) -> Decision:
 def pending(job_id: int | None = None) -> list[PendingApproval]:
     """Return the unanswered requests of one job, or of all awaiting jobs, oldest job first."""
     if job_id is not None:
-        return _list_pending(control.get_row(job_id), control.get_steps(job_id))
+        job = control.get_latest(job_id)
+        return _list_pending(job, control.get_steps(job.id))
     storage, before_id = storage_for_client().storage, None
     found: list[PendingApproval] = []
     while jobs := storage.list_jobs(JobFilter(states=["awaiting"], before_id=before_id), limit=200):

@@ -10,7 +10,8 @@ matching jobs. Nothing happens until you iterate. Changes are committed in batch
 operation keeps its progress, and iterating inside ``atomic()`` raises ``ConfigurationError``.
 
 Jobs in a state that the operation cannot change are omitted, unless the filter specifies ``ids`` or
-``states``. Each operation has an async variant with an ``a`` prefix, such as ``aretry()``.
+``states``. Each operation has an async variant with an ``a`` prefix, such as ``aretry()``. A job that has
+continued has the state and ID of its latest continuation.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES, State
 from django_belay.db import storage_for_client
 from django_belay.exceptions import ConfigurationError, InvalidInput
+from django_belay.records.messages import has_continued
 from django_belay.storage.base import Controlled, JobFilter
+from django_belay.storage.base.continuations import resolve_ids
 
 __all__ = [
     "acancel",
@@ -163,22 +166,26 @@ def _retry_with_budget(action: Action, ids: Sequence[int]) -> list[Controlled]:
     # A workflow member that was retried before its dependency has been cancelled again.
     doomed = [job_id for job_id, result in results.items() if result.done and result.state == "cancelled"]
     results.update(zip(doomed, control.run(Retry(), doomed), strict=True))
-    return [results[job_id] for job_id in ids]
+    return [results[job_id] for job_id in sorted(results, reverse=True)]
 
 
 def _find_ids(jobs: JobFilter, states: frozenset[State], limit: int | None) -> Iterator[int]:
     """Yield the IDs of matching jobs, newest first. A filter's own IDs or states override ``states``."""
+    storage = storage_for_client().storage
+    if jobs.ids:
+        jobs = replace(jobs, ids=list(resolve_ids(storage, list(jobs.ids)).values()))
     page_filter = jobs if jobs.states is not None or jobs.ids is not None else replace(jobs, states=states)
     remaining = limit
     while remaining is None or remaining > 0:
         size = BATCH if remaining is None else min(BATCH, remaining)
         _reject_transaction()
-        page = storage_for_client().storage.list_jobs(page_filter, limit=size)
-        yield from (job.id for job in page)
+        page = storage.list_jobs(page_filter, limit=size)
+        ids = [job.id for job in page if jobs.states is None or not has_continued(job)]
+        yield from ids
         if len(page) < size:
             return
         page_filter = replace(page_filter, before_id=page[-1].id)
-        remaining = None if remaining is None else remaining - size
+        remaining = None if remaining is None else remaining - len(ids)
 
 
 def _reject_transaction() -> None:

@@ -1,7 +1,8 @@
 """Enqueue jobs by kind, look them up, and control them by ID.
 
 Each function has an async variant with an ``a`` prefix, such as ``acancel()``. An invalid ID, filter or
-payload raises ``InvalidInput``.
+payload raises ``InvalidInput``. The ID of a job that has continued leads to its latest continuation, except in
+``get_row()``, ``get_steps()``, ``get_events()`` and ``list_jobs()``, which read single rows.
 
 ``cancel()``, ``retry()``, ``reschedule()``, ``move()``, ``freeze()``, ``unfreeze()``, ``dismiss()`` and
 ``erase_payload()`` share this behavior:
@@ -50,8 +51,9 @@ from django_belay.deferred import Deferred
 from django_belay.engine.durable.replay import Replay
 from django_belay.exceptions import InvalidInput
 from django_belay.handles import Duplicate, EnqueueReport, JobHandle, StepRecord
+from django_belay.records.messages import get_first_id
 from django_belay.registry import JobOptions, registry
-from django_belay.storage.base import Controlled, JobFilter, QueueStats, writes
+from django_belay.storage.base import Controlled, JobFilter, QueueStats, continuations
 
 __all__ = [
     "Controlled",
@@ -165,7 +167,7 @@ def fork(job_id: int, from_step: str | None = None, *, budget: Budget | None = N
         InvalidInput: The name is unknown or ambiguous, or the job cannot be forked at that point.
         PayloadErased: The job, or a child job that the fork would keep, was erased.
     """
-    return JobHandle.of_insertion(insert_fork(job_id, from_step, budget))
+    return JobHandle.of_insertion(insert_fork(control.resolve_id(job_id), from_step, budget))
 
 
 def cancel(
@@ -245,7 +247,9 @@ def erase_payload(job_id: int, *, join: bool = False) -> Controlled | Deferred[C
 
 def get(job_id: int) -> JobHandle:
     """Return the handle of an existing job, or raise ``JobNotFound``."""
-    return JobHandle.of_job(get_row(job_id))
+    job = control.get_latest(job_id)
+    # The ID of a duplicate from the journal's outbox is replaced, but that of an earlier link is kept.
+    return JobHandle(job.id if get_first_id(job) == job.id else job_id, state=job.state, job=job)
 
 
 def find(address: int | str) -> JobHandle | None:
@@ -254,7 +258,7 @@ def find(address: int | str) -> JobHandle | None:
     An ID leads to the job's latest continuation. If all jobs with a key have finished, return the newest.
     """
     messages.check_address(address)
-    job = writes.find_job(storage_for_client().storage, enqueue.qualify_address(address))
+    job = continuations.find_job(storage_for_client().storage, enqueue.qualify_address(address))
     return None if job is None else JobHandle.of_job(job)
 
 

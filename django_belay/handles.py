@@ -72,7 +72,8 @@ class JobHandle(Generic[R_co]):
     """A reference to an enqueued job, with methods to inspect and control it.
 
     The methods that change the job behave like the functions of the same name in ``django_belay.client``.
-    Each method has an async variant with an ``a`` prefix, such as ``acancel()``.
+    Each method has an async variant with an ``a`` prefix, such as ``acancel()``. If the job continues as new,
+    ``id`` stays the same and the handle describes the latest continuation.
 
     On the journal backend, a job enqueued inside ``atomic()`` is inserted after the commit. Until then,
     ``duplicate`` is ``None``. If the job turns out to be a duplicate, ``id`` changes to the ID of the existing
@@ -155,7 +156,7 @@ class JobHandle(Generic[R_co]):
             StillDeferred: The job is debounced or in the journal, and its transaction has not committed.
         """
         self._require_insert()
-        self._job = control.get_row(self.id)
+        self._job = control.get_latest(self.id)
         self._state = self._job.state
         return self
 
@@ -194,7 +195,7 @@ class JobHandle(Generic[R_co]):
     def fork(self, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle[R_co]:
         """Enqueue a copy of the job that keeps the steps before ``from_step``. See ``client.fork()``."""
         self._require_insert()
-        return JobHandle.of_insertion(insert_fork(self.id, from_step, budget))
+        return JobHandle.of_insertion(insert_fork(control.resolve_id(self.id), from_step, budget))
 
     def replay(self) -> Replay:
         """Run the current code against the job's step history as a dry run. See ``client.replay()``."""
@@ -256,12 +257,12 @@ class JobHandle(Generic[R_co]):
         """Return the job's recorded steps in order, with decoded values and without nesting markers."""
         return [
             StepRecord.of(step)
-            for step in control.get_steps(self.id)
+            for step in control.get_steps(control.resolve_id(self.id))
             if not step.name.startswith(HIDDEN_STEPS)
         ]
 
     def events(self, *, after: int = 0, limit: int = 1000) -> list[Event]:
-        """Return up to ``limit`` of the job's events with a sequence number greater than ``after``."""
+        """Return up to ``limit`` events with a sequence number greater than ``after``, from the row with this ID."""
         return control.get_events(self.id, after=after, limit=limit)
 
     async def arefresh(self) -> Self:

@@ -29,6 +29,7 @@ from django_belay.handles import JobHandle
 from django_belay.records.messages import has_continued, read_inherited_value, read_link
 from django_belay.records.reserved import STATE_SIGNAL
 from django_belay.storage.base import Storage
+from django_belay.storage.base.continuations import follow
 
 __all__ = ["Page", "apages", "astream_events", "pages", "stream_events"]
 
@@ -112,10 +113,10 @@ def apages(
     return _apages(_Reader(job, after, published), _PollInterval(timeout, poll))
 
 
-def read_available(job: Job, *, after: int, published: bool) -> Iterator[Page]:
-    """Yield the pages that can be read without waiting. ``job`` is a row that the caller has just read."""
-    reader = _Reader(job.id, after, published)
-    yield (page := reader.read(job))
+def read_available(handle: JobHandle, *, after: int, published: bool) -> Iterator[Page]:
+    """Yield the pages that can be read without waiting. The caller has just read the handle's row."""
+    reader = _Reader(handle, after, published)
+    yield (page := reader.read(handle.job if handle.job.id == handle.id else None))
     while not page.is_last and (len(page.events) == PAGE or is_terminal(page.state)):
         yield (page := reader.read())
 
@@ -195,11 +196,11 @@ class _Reader:
         if self._backlog:
             return control.get_row(self._backlog.pop())
         wanted = max(read_link(job)[0] + 1, self._first_number + self._after // CONTINUATION_SEQ)
-        job = control.follow(job)
+        job = follow(storage_for_client().storage, job)
         with suppress(JobNotFound):  # A pruned job has no events.
             while (link := read_link(job))[0] > wanted and link[1] is not None:
                 previous = control.get_row(link[1])
-                if not has_continued(previous):  # Neither has an erased job.
+                if not has_continued(previous):  # An earlier version erased it.
                     break
                 self._backlog.append(job.id)
                 job = previous

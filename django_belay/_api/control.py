@@ -32,7 +32,7 @@ from django_belay.records.reserved import (
     RECEIPT_SCOPE,
     STATE_SIGNAL,
 )
-from django_belay.storage.base import Controlled, writes
+from django_belay.storage.base import Controlled, continuations, writes
 from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
@@ -42,31 +42,37 @@ T = TypeVar("T")
 
 
 def get_row(job_id: int) -> Job:
-    """Return a job's current row, or raise ``JobNotFound``."""
+    """Return the row with an ID, even if it has continued, or raise ``JobNotFound``."""
     return storage_for_client().storage.get_job(check_id(job_id))
 
 
-def follow(job: Job) -> Job:
-    """Return a job's latest continuation, or the job itself if it has not continued."""
-    return writes.follow(storage_for_client().storage, job)
+def get_latest(job_id: int) -> Job:
+    """Return the row of a job's latest continuation, if any, or else its own. Raise ``JobNotFound`` if it is gone."""
+    return continuations.get_latest(storage_for_client().storage, check_id(job_id))
+
+
+def resolve_id(job_id: int) -> int:
+    """Return the ID of a job's latest continuation, or ``job_id`` if there is none."""
+    job = continuations.find_job(storage_for_client().storage, check_id(job_id))
+    return job_id if job is None else job.id
 
 
 def get_published(job_id: int) -> JSON:
     """Return the latest value that a job or its continuations published, or ``None``."""
     storage = storage_for_client().storage
-    if (job := writes.find_latest(storage, check_id(job_id))) is None:
+    if (job := continuations.find_job(storage, check_id(job_id))) is None:
         return None
     signal = storage.find_signal([job_scope(job.id)], STATE_SIGNAL) or read_inherited_value(job)
     return None if signal is None else signal.payload
 
 
 def get_steps(job_id: int) -> list[Step]:
-    """Return a job's recorded steps in order, with encoded values. ``JobHandle.steps()`` decodes them."""
+    """Return one row's recorded steps in order, with encoded values. ``JobHandle.steps()`` decodes them."""
     return storage_for_client().storage.get_steps(check_id(job_id))
 
 
 def get_events(job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
-    """Return up to ``limit`` of a job's events with a sequence number greater than ``after``."""
+    """Return up to ``limit`` of one row's events with a sequence number greater than ``after``."""
     check_id(job_id)
     check_number("after", after, minimum=-(2**63), maximum=2**63 - 1)
     check_number("limit", limit, minimum=0, maximum=2**31 - 1)
@@ -139,7 +145,8 @@ def clear_signal(target: int | str, name: str) -> bool | Deferred[bool]:
 
 def signals(target: int | str) -> list[Signal]:
     """Return the signals that were sent to a job ID or scope, ordered by name."""
-    stored = storage_for_client().storage.list_signals(_resolve_scope(target))
+    scope = _resolve_scope(target if isinstance(target, str) else resolve_id(target))
+    stored = storage_for_client().storage.list_signals(scope)
     return [signal for signal in stored if signal.name not in HIDDEN_SIGNALS]
 
 

@@ -26,7 +26,8 @@ from django_belay.engine.keys import keep_former_keys
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
-from django_belay.storage.base.writes import Send, Sent, find_job
+from django_belay.storage.base.continuations import find_job
+from django_belay.storage.base.writes import Send, Sent
 
 #: A job to start if necessary, or a function that returns an address. A deferred enqueue can change a job's ID.
 Recipient: TypeAlias = NewJob | Callable[[], int | str]

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from django.db import connections, transaction
 
 from django_belay import conf
-from django_belay._api.control import check_id, get_row
+from django_belay._api.control import get_latest
 from django_belay.db import storage_for_client
 from django_belay.engine.durable.replay import Replay
 from django_belay.engine.durable.replay import replay as replay_job
@@ -32,7 +32,7 @@ def replay(job_id: int) -> Replay:
         PayloadErased: The job's input and step values were erased.
         ForeignReservedStep: Another SDK started the job.
     """
-    job = get_row(check_id(job_id))
+    job = get_latest(job_id)
     check_input_not_erased(job.id, job.input)
     services = Services(
         storage=storage_for_client().storage,

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from asgiref.sync import sync_to_async
 
-from django_belay._api.control import check_id, follow
+from django_belay._api.control import check_id
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import job_error
@@ -25,6 +25,7 @@ from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFoun
 from django_belay.inputs import return_codec
 from django_belay.records.lines import get_serial_key, list_held_keys
 from django_belay.registry import registry
+from django_belay.storage.base.continuations import follow, get_latest
 
 T = TypeVar("T")
 #: A function that takes the job that it returned last time, if any.
@@ -137,7 +138,7 @@ def _poll(job_id: int, seen: Job | None) -> Job:
     """Read an awaited job or its continuation. ``seen`` is the row that the previous poll returned."""
     try:
         storage = storage_for_client().storage.pinned_to([seen] if seen else [])
-        return follow(storage.get_job(seen.id if seen else job_id))
+        return follow(storage, storage.get_job(seen.id)) if seen else get_latest(storage, job_id)
     except JobNotFound:
         _reject_uncommitted_job(job_id)
         raise

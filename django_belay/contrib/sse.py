@@ -116,11 +116,7 @@ def job_status(
 
     A job that has continued is represented by its latest continuation. `permission` is as in `event_stream`.
     """
-    handle = _get_permitted_job(request, job_id, permission)
-    try:
-        job = control.follow(handle.job)
-    except JobNotFound as error:
-        raise Http404(str(error)) from None
+    job = _get_permitted_job(request, job_id, permission).job
     value = control.get_published(job.id)
     status = _json({"state": job.state, "finished": is_terminal(job.state), "published": value})
     return HttpResponse(status, content_type="application/json", headers={"Cache-Control": "no-store"})
@@ -219,7 +215,7 @@ class _Cursor:
 def _available_frames(handle: JobHandle, cursor: _Cursor, published: bool) -> Iterator[bytes]:
     yield RETRY
     try:
-        event_pages = read_available(handle.job, after=cursor.after, published=published)
+        event_pages = read_available(handle, after=cursor.after, published=published)
         yield from map(cursor.advance, islice(event_pages, MAX_PAGES))
     except JobNotFound:  # pruned meanwhile
         yield encode_end_event(None) + ENDED

@@ -19,6 +19,7 @@ from pydantic import Field
 
 from django_belay import approvals, bulk, client, failures
 from django_belay._api import admin_log
+from django_belay._api.control import resolve_id
 from django_belay._api.waits import list_awaited_names
 from django_belay._version import __version__
 from django_belay.contract.actions import Cancel, Retry
@@ -190,7 +191,7 @@ class Tools:
 
         Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
         """
-        at = timezone.now()
+        at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
         results = list(map(failures.report_cancelled_again, failures.retry_now(Retry(), job_ids)))
         dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
         return self._report(
@@ -199,7 +200,7 @@ class Tools:
 
     def cancel_jobs(self, job_ids: JobIds, reason: str = "", interrupt: bool = False) -> str:
         """Cancel unfinished jobs. A running job stops at its next step or, with interrupt, within seconds."""
-        at = timezone.now()
+        at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
         results = list(bulk.cancel(bulk.where(ids=job_ids), reason=reason, interrupt=interrupt))
         return self._report(job_ids, results, "Cancelled through MCP.", at)
 

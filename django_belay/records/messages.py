@@ -3,7 +3,7 @@
 A job's *address* is its unique key, if finishing releases the key. Any other job's address is derived from its
 ID, and becomes the unique key of its continuations. An unread message is a row in ``INBOX_SCOPE`` that is named
 ``<prefix><number>:<message ID>``, so the messages of an address are adjacent and in order. A receipt is named
-``<prefix><message ID>``. Keep this module in sync with ``_last_job.sql``, ``_may_receive.sql`` and ``erase_payload.sql``.
+``<prefix><message ID>``. Keep this module in sync with ``_last_job.sql``, ``_may_receive.sql`` and ``_has_continued.sql``.
 """
 
 from __future__ import annotations
@@ -112,6 +112,10 @@ def message_record(inbox: Inbox, message_id: str, payload: JSON, start: NewJob |
 
 def has_continued(job: Job) -> bool:
     return job.state == "succeeded" and job.result == CONTINUED
+
+
+def get_first_id(job: Job) -> int:
+    return Inbox.of(job).first_id or job.id
 
 
 def read_link(job: Job) -> tuple[int, int | None]:

@@ -10,7 +10,6 @@ from django.contrib.auth.models import User
 from django.urls import reverse
 
 from django_belay import Chunk, Workflow, approvals, client, job, queues, step
-from django_belay._api import control
 from django_belay.admin.actions import repair
 from django_belay.admin.detail import queries
 from django_belay.storage.base import ClaimRound, Demand
@@ -178,7 +177,7 @@ def test_continuation(admin_client):
         handle.send(text)
     drain()
     handle.send("third")
-    latest = control.follow(handle.refresh().job).id
+    latest = handle.refresh().job.id
     old, new = read(admin_client, handle.id), read(admin_client, latest)
     assert f"Latest continuation {latest}" in old
     assert "unread" not in old

@@ -16,7 +16,7 @@ from django_belay.exceptions import JobNotFound
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, Step
 from django_belay.records import reserved
-from django_belay.records.messages import read_link
+from django_belay.records.messages import CONTINUED, get_first_id, read_link
 from django_belay.records.reserved import ANSWER
 
 #: Limits on the jobs that are read one by one, and on those that are searched together.
@@ -54,7 +54,7 @@ def find_decided_predecessor(job: JobRow) -> int | None:
             if any(step.name.startswith(ANSWER) for step in steps):
                 return pk
             for children in map(_get_children, steps):
-                if row.id in children:
+                if get_first_id(row) in children:
                     break
                 earlier += children
     return min(_filter_decided(earlier), default=None)
@@ -89,11 +89,13 @@ def _list_dependencies(job: JobRow) -> Iterator[tuple[int, str | None]]:
 
 
 def _filter_decided(ids: Collection[int]) -> set[int]:
-    """Return the jobs that have a decision, or a descendant with one, or that were pruned."""
+    """Return the jobs that have a decision, or a descendant with one, or that were pruned or have continued."""
     if not ids or len(ids) > MAX_SEARCHED:
         return set(ids)
     wait_for_index()
-    roots = {pk: pk for pk in Job.objects.filter(pk__in=ids).values_list("pk", flat=True)}
+    roots = {
+        pk: pk for pk in Job.objects.filter(pk__in=ids).exclude(result=CONTINUED).values_list("pk", flat=True)
+    }
     decided, level = set(ids) - roots.keys(), list(roots)
     while level:
         answers = Step.objects.filter(job_id__in=level, name__startswith=ANSWER).order_by()

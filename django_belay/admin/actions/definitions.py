@@ -20,8 +20,11 @@ from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract import actions
 from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State
+from django_belay.db import storage_for_client
 from django_belay.exceptions import JobNotFound
 from django_belay.models import Job, retrying_condition
+from django_belay.records.messages import CONTINUED
+from django_belay.records.reserved import FIRST_KEY
 from django_belay.storage.base import Controlled
 
 from . import repair, replay
@@ -132,9 +135,18 @@ def _move_log_message(params: ActionParams) -> str:
     return gettext("Moved to queue %(queue)s with priority %(priority)s.") % params
 
 
+def with_links(ids: Sequence[int]) -> list[int]:
+    """Return the IDs together with those of the jobs' other links, whose children are also theirs."""
+    links: set[int] = set()
+    continued = Job.objects.filter(Q(result=CONTINUED) | Q(meta__has_key=FIRST_KEY), pk__in=ids)
+    for pk in continued.values_list("pk", flat=True):
+        links.update(() if pk in links else storage_for_client().storage.list_links(pk))
+    return sorted(links.union(ids))
+
+
 def _describe_descendants(jobs: JobListQuerySet) -> str:
     """Return a message with the number of unfinished descendants of ``jobs``."""
-    level = list(jobs.scan(IdRange(), MAX_PER_LEVEL + 1).ids)
+    level = with_links(jobs.scan(IdRange(), MAX_PER_LEVEL + 1).ids)
     seen, count = set(level), 0
     for _generation in range(MAX_DEPTH):
         if not level:

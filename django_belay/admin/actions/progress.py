@@ -16,6 +16,7 @@ from typing import Any, Final, Literal
 from django.core import signing
 from django.db.models import F, Q
 
+from django_belay._api.control import resolve_id
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.settlement import Member
 from django_belay.contract.state import TERMINAL
@@ -26,7 +27,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import Controlled, ReasonCode
 
-from .definitions import NO_SIGNAL, Action
+from .definitions import NO_SIGNAL, Action, with_links
 from .forms import ActionParams
 from .replay import DIVERGED
 
@@ -192,7 +193,7 @@ def advance(run: ActionRun, action: Action, jobs: JobListQuerySet, log: Log) -> 
             log(_process_batch(run, action, batch))
             _mark_processed(run, page, batch)
             if action.recursive:
-                run.tree_stack.append(ChildCursor(parents=[job.pk for job in batch]))
+                run.tree_stack.append(ChildCursor(parents=with_links([job.pk for job in batch])))
             if not _process_descendants(run, action, log, deadline):
                 return True
             if time.monotonic() >= deadline:
@@ -318,7 +319,8 @@ def _process_batch(run: ActionRun, action: Action, batch: Sequence[Job]) -> list
         if code in (None, "replay_diverged"):  # A replay that diverged did run, so it is logged.
             changed.append(result.job_id)
     for pk in by_id.keys() - {result.job_id for result in results}:
-        run.skip("not_found", job_id=pk)
+        if resolve_id(pk) == pk:  # Otherwise the result has the ID of its continuation.
+            run.skip("not_found", job_id=pk)
     return [by_id[pk] if pk in by_id else Job(pk=pk) for pk in changed]
 
 

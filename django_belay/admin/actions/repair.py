@@ -15,7 +15,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import approvals, client
-from django_belay._api.fork import prepare_fork
+from django_belay._api.fork import insert_fork, prepare_fork
 from django_belay._api.formatting import format_number
 from django_belay.admin.approval_query import can_answer
 from django_belay.admin.formatting import format_dollars, format_tokens
@@ -233,7 +233,9 @@ def fork(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
     """Fork a job, and add the new job's ID to ``params`` as ``created``."""
     [job_id] = ids
     try:
-        params["created"] = client.fork(job_id, params["step"] or None, budget=_to_budget(params)).id
+        # Unlike client.fork(), this forks the row that the form has checked, even if it has continued.
+        insertion = insert_fork(job_id, params["step"] or None, _to_budget(params))
+        params["created"] = client.JobHandle.of_insertion(insertion).id
     except JobNotFound:
         return [Controlled.missing(job_id)]
     return [Controlled(job_id=job_id, state=None)]

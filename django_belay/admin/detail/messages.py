@@ -11,7 +11,7 @@ from django_belay.admin.payload import decode
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
 from django_belay.models import Signal
-from django_belay.records.messages import CONTINUED, Inbox
+from django_belay.records.messages import Inbox
 from django_belay.records.reserved import AWAIT, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.records.step_history import unwrap
 
@@ -22,7 +22,7 @@ MAX_UNREAD: Final = 10
 
 def read_unread(job: Any) -> tuple[Sequence[dict[str, Any]], bool]:
     """Return the next messages that the job can receive, and whether there are more."""
-    if job.is_erased or bytes(job.result_content or b"") == CONTINUED:  # Any messages go to another job.
+    if job.is_erased or job.has_continued:  # Any messages go to another job.
         return (), False
     inbox = Inbox.of(job)
     recipient = Q(payload__to=inbox.first_id)

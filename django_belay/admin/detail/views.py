@@ -15,6 +15,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
+from django.utils.translation import pgettext
 
 from django_belay._api import control, legacy
 from django_belay._compat.django import redirect_for_missing_object
@@ -24,7 +25,7 @@ from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.durations import WAS_RETRIED
 from django_belay.admin.error_display import summarize_last_error
-from django_belay.admin.formatting import get_now, job_badge
+from django_belay.admin.formatting import get_now, job_badge, tone_badge
 from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
@@ -46,6 +47,7 @@ from .timeline import Timeline, build_row_payload
 MAX_RESULT_BYTES: Final = 65_536
 #: Refresh interval for the page of an unfinished job.
 REFRESH_S: Final = 3
+_STATUS_CONTEXT: Final = ("current", "badge", "status", "last_error", "leading_buttons", "other_buttons")
 
 
 class JobDetailAdmin(JobListAdmin):
@@ -146,8 +148,9 @@ class JobDetailAdmin(JobListAdmin):
         is_newest = before is None and not history.back
         buttons = JobButtons(request=request, job=job, now=now, has_steps=bool(history.total))
         leading, other = buttons.build()
-        return {
+        context: dict[str, Any] = {
             "job": job,
+            "current": job,
             "badge": job_badge(job),
             "status": status.get_messages(),
             "dependencies": [
@@ -167,6 +170,25 @@ class JobDetailAdmin(JobListAdmin):
             "follow_url": urls.job(job.pk, "job_progress") if is_newest and not job.is_finished else "",
             "follow_s": REFRESH_S,
         }
+        if not job.has_continued:  # type: ignore[attr-defined]
+            return context
+        # The history and payloads are this row's, but the status and the actions are those of the job.
+        if (latest := _load_latest(job, with_payloads)) is None:
+            return context | {"badge": tone_badge("wait", pgettext("job state", "continued")), "status": ()}
+        current = self._context(request, latest)
+        context["summary"].append(
+            (_("Latest continuation"), urls.link(str(latest.pk), "job_change", latest.pk))
+        )
+        context["follow_url"] = (
+            urls.job(job.pk, "job_progress") if is_newest and not latest.is_finished else ""
+        )
+        return context | {name: current[name] for name in _STATUS_CONTEXT}
+
+
+def _load_latest(job: Job, with_payloads: bool) -> Job | None:
+    with suppress(BelayError):  # The continuation is gone or the storage backend is unavailable.
+        return _load_job(control.get_latest(job.pk).id, with_payloads)
+    return None
 
 
 def _load_job(job_id: int, with_payloads: bool) -> Job | None:
@@ -177,6 +199,7 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     has_request = Exists(unanswered_requests().filter(job_id=OuterRef("pk")))
     queryset = queryset.annotate(
         is_erased=Q(input=ERASED),
+        has_continued=Q(result=CONTINUED),
         divergences=Signal.objects.filter(scope=job_scope(job_id), name=DIVERGED).values("payload"),
         was_retried=WAS_RETRIED,
         is_retrying=retrying_condition(),
@@ -196,14 +219,10 @@ def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, 
     payloads = []
     row = {"size": job.result_size, "content": job.result_content}
     published = None
-    if bytes(job.result_content or b"") == CONTINUED:
+    if job.has_continued:
         with suppress(BelayError):  # The continuation is gone or the storage backend is unavailable.
-            latest = control.follow(control.get_row(job.pk))
-            payloads.append(
-                (_("Latest continuation"), Payload(note=urls.link(str(latest.id), "job_change", latest.id)))
-            )
-            if (value := control.get_published(latest.id)) is not None:
-                published = build_payload(value, url=urls.job(latest.id))
+            if (value := control.get_published(job.pk)) is not None:
+                published = build_payload(value, url=urls.job(control.resolve_id(job.pk)))
     else:
         published = _published(job, history, urls)
         if result := build_row_payload(row, urls.value(job.pk, "result"), decode):

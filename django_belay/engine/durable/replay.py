@@ -47,8 +47,8 @@ _MAX_FRAMES: Final = 20
 # The storage methods that a replay may call. Any other method is treated as a write.
 _READS: Final = frozenset(
     {
-        "child_outcomes", "children", "find_signal", "find_spawned", "find_step", "get_job", "get_steps",
-        "has_incomplete_child", "list_events", "list_signals", "workflow_jobs", "workflow_states",
+        "child_outcomes", "children", "find_last_job", "find_signal", "find_spawned", "find_step", "get_job",
+        "get_steps", "has_incomplete_child", "list_events", "list_signals", "workflow_jobs", "workflow_states",
     }
 )  # fmt: skip
 # The keys are part of the JSON output, so they are reworded only for display.

@@ -112,11 +112,11 @@ class Command(output.PrintingCommand):
         self.stdout.write("Rejected.")
 
     def _answer(self, options: dict[str, Any], answer: Callable[..., object]) -> None:
-        request_id, data = options["request"], None
-        requests = [item for item in approvals.pending(options["id"]) if request_id in (None, item.id)]
+        job_id, request_id, data = options["id"], options["request"], None
+        requests = [item for item in approvals.pending(job_id) if request_id in (None, item.id)]
         # Answer only the request whose form was read, even if the job has made another one since.
         if len(requests) == 1:
-            request_id = requests[0].id
+            job_id, request_id = requests[0].job_id, requests[0].id
             if options["field"] or answer is approvals.approve:
                 data = _parse_fields(options["field"] or (), requests[0])
         elif options["field"]:
@@ -124,4 +124,4 @@ class Command(output.PrintingCommand):
             name = "" if request_id is None else f" {request_id!r}"
             hint = f" Choose from {', '.join(item.id for item in requests)}." if requests else ""
             raise CommandError(output.printable(f"Job {options['id']} has {which}{name}.{hint}"))
-        answer(options["id"], by=options["by"], data=data, comment=options["comment"], request_id=request_id)
+        answer(job_id, by=options["by"], data=data, comment=options["comment"], request_id=request_id)

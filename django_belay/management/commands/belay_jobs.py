@@ -23,6 +23,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments, output
 from django_belay.management.output import PrintingCommand
 from django_belay.parsing import clean, parse_ids, parse_money
+from django_belay.records.messages import has_continued
 from django_belay.registry import registry
 from django_belay.storage.base import Controlled
 
@@ -114,7 +115,7 @@ class Command(PrintingCommand):
     def _show(self, options: dict[str, Any]) -> None:
         handle = client.get(options["id"])
         job = output.job_as_json(handle.job)
-        steps, events = handle.steps(), handle.events(limit=MAX_EVENTS)
+        steps, events = handle.steps(), client.get_events(handle.job.id, limit=MAX_EVENTS)
         if self.format != "text":
             self.stdout.write(output.dump({"job": job, "steps": steps, "events": events}))
             return
@@ -263,6 +264,8 @@ def _change_by_filter(
     filters = [{"states": sorted(action.states), **criteria} for criteria in filters]
     has_retrying = any(map(_is_retrying, filters))
     matches = _find(filters, limit=options["limit"])
+    if options["state"]:
+        matches = (handle for handle in matches if not has_continued(handle.job))
     results: Iterable[Controlled]
     if options["dry_run"]:
         states = action.states | {"ready"} if has_retrying and isinstance(action, Retry) else action.states

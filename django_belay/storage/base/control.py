@@ -76,5 +76,5 @@ class ControlStorage(Protocol):
         """Apply an action to jobs, and return their results in the given order.
 
         A retry handles dependencies before their dependents. When a tree is cancelled, the results of the
-        unfinished descendants follow that of their root.
+        unfinished descendants follow that of their root. That and erasing cover every link of a job.
         """

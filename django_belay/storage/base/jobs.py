@@ -139,8 +139,12 @@ class JobStorage(Protocol):
         """Return those of the unique keys and names of serial lines that a job holds."""
 
     @read()
+    def list_links(self, job_id: int) -> list[int]:
+        """Return the IDs of a row and of the job's other links that have not been pruned, in order."""
+
+    @read()
     def children(self, parent_id: int) -> list[Job]:
-        """Return a job's children, ordered by ID."""
+        """Return a job's children and their continuations, ordered by ID."""
 
     @read()
     def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
@@ -152,7 +156,7 @@ class JobStorage(Protocol):
 
     @read(wire_name="child_ends")
     def child_outcomes(self, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
-        """Return one outcome per given child job, in any order, omitting deleted jobs."""
+        """Return the outcome of each given child job's last link, in any order, omitting deleted jobs."""
 
     @read()
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:

@@ -7,7 +7,6 @@ neither may change after a release. The journal owner applies each write in one 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
@@ -21,10 +20,11 @@ from django_belay.contract.workflow_graph import dependencies_first, retriable
 from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient, WorkflowNotFound
 from django_belay.records.approval_record import describe_answer
 from django_belay.records.debounce import is_next
-from django_belay.records.messages import Inbox, has_continued
+from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER, RECEIPT_SCOPE
 from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
+from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
 
 T = TypeVar("T")
 
@@ -91,7 +91,7 @@ class Enqueue(BaseWrite[list[Inserted]]):
 
 @dataclass(frozen=True)
 class Control(BaseWrite[list[Controlled]]):
-    """Apply an action to a job. A cancellation follows the job's continuations."""
+    """Apply an action to a job."""
 
     joins = False
     target: int
@@ -104,10 +104,6 @@ class Control(BaseWrite[list[Controlled]]):
         results = control(storage, self.action, [self.target], now)
         if results[0].state is None:
             raise JobNotFound(self.target)
-        while isinstance(self.action, Cancel) and results[0].state == "succeeded":
-            if (latest := follow(storage, storage.get_job(results[0].job_id))).id == results[0].job_id:
-                break
-            results = control(storage, self.action, [latest.id], now) + results
         return results
 
     def may_start(self, address: int | str) -> bool:
@@ -181,7 +177,7 @@ class PutSignal(BaseWrite[list[int]]):
         try:
             return scope, operation(scope, self.name, self.payload, to_job=True, now=now)
         except JobNotFound:  # The job may have continued.
-            if (latest := follow(storage, storage.get_job(self.target))).id == self.target:
+            if (latest := get_latest(storage, self.target)).id == self.target:
                 raise
         return replace(self, target=latest.id).store(storage, operation, now)
 
@@ -197,7 +193,7 @@ class ClearSignal(BaseWrite[bool]):
     def run(self, storage: Storage, now: datetime) -> bool:
         if isinstance(self.target, str):
             return storage.clear_signal(self.target, self.name)
-        latest = find_latest(storage, self.target)
+        latest = find_job(storage, self.target)
         return storage.clear_signal(job_scope(latest.id if latest else self.target), self.name)
 
 
@@ -288,7 +284,26 @@ Write: TypeAlias = (
 
 
 def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datetime) -> list[Controlled]:
-    """Apply a validated action to jobs."""
+    """Apply a validated action to the last link of each job. The results have the IDs of those links."""
+    if isinstance(action, Retry) and action.has_budget:  # It can change a row that it does not retry.
+        last = resolve_ids(storage, job_ids)
+        job_ids = list(dict.fromkeys(last.get(pk, pk) for pk in job_ids))
+    results = _control_rows(storage, action, job_ids, now)
+    # Resolving only the refused IDs costs other jobs nothing, and covers a job that has only just continued.
+    refused = {result.job_id for result in results if not result.done and result.state in ("succeeded", None)}
+    last = resolve_ids(storage, list(refused))
+    results = [
+        Controlled.missing(pk) if pk in refused and pk not in last else result
+        for result in results
+        if last.get(pk := result.job_id, pk) == pk
+    ]
+    remaining = sorted(set(last.values()).difference(result.job_id for result in results), reverse=True)
+    return control(storage, action, remaining, now) + results if remaining else results
+
+
+def _control_rows(
+    storage: Storage, action: Action, job_ids: Sequence[int], now: datetime
+) -> list[Controlled]:
     if isinstance(action, Retry) and action.include_children:
         return [_reject_unshared(storage, pk) or storage.control(action, [pk], now=now)[0] for pk in job_ids]
     return storage.control(action, job_ids, now=now)
@@ -308,27 +323,3 @@ def list_members(storage: Storage, workflow_id: str) -> list[Job]:
     if not (rows := storage.workflow_jobs(workflow_id)):
         raise WorkflowNotFound(workflow_id)
     return rows
-
-
-def follow(storage: Storage, job: Job) -> Job:
-    """Return a job's latest continuation, or the job itself if it has not continued."""
-    if not has_continued(job):
-        return job
-    latest = storage.find_last_job(Inbox.of(job))
-    if latest is None or has_continued(latest):  # The last job was pruned or erased.
-        raise JobNotFound(job.id)
-    return latest
-
-
-def find_latest(storage: Storage, job_id: int) -> Job | None:
-    """Like ``follow()``, but take an ID, and return ``None`` if the job or its continuation is gone."""
-    with suppress(JobNotFound):
-        return follow(storage, storage.get_job(job_id))
-    return None
-
-
-def find_job(storage: Storage, address: int | str) -> Job | None:
-    """Return the latest job that has a unique key, or that is or continues the job with an ID."""
-    if isinstance(address, str):
-        return storage.find_last_job(Inbox(address)) or storage.find_by_unique_key(address)
-    return find_latest(storage, address) or storage.find_last_job(Inbox.of_id(address))

@@ -20,6 +20,7 @@ from django_belay.storage.postgres.changes import JobRow, read_rows
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.lines import LineMixin
 from django_belay.storage.postgres.pins import PinMixin
+from django_belay.storage.postgres.read import list_links
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Rows, Session, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
@@ -146,10 +147,11 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
 
     def _cancel_tree(self, action: Cancel, job_id: int, now: datetime) -> list[Controlled]:
         # Start at the root and rescan, because running jobs may spawn more children in the meantime.
-        results = self._transition(action, [job_id], now, size=1)
-        seen = {job_id}
+        links = list_links(self.session, job_id) or [job_id]
+        results = self._transition(action, links[-1:], now, size=1)
+        seen: set[int] = set()
         for _ in range(0 if results[0].state is None else MAX_TREE_SCANS):
-            descendants = [row[0] for row in self.session.run("find_descendants", {"job_id": job_id})]
+            descendants = [row[0] for row in self.session.run("find_descendants", {"ids": links})]
             remaining = [descendant for descendant in descendants if descendant not in seen]
             if not remaining:
                 break

@@ -41,6 +41,9 @@ class ReadMixin(PinMixin):
     def find_held_keys(self, keys: Sequence[str]) -> list[str]:
         return [key for (key,) in self.session.run("find_held_keys", {"keys": list(keys)})]
 
+    def list_links(self, job_id: int) -> list[int]:
+        return list_links(self.session, job_id)
+
     def children(self, parent_id: int) -> list[Job]:
         return [Job(*row) for row in self.session.run("children", {"parent_id": parent_id})]
 
@@ -87,6 +90,10 @@ def read_job(session: Session | Transaction, job_id: int) -> Job:
     if not rows:
         raise JobNotFound(job_id)
     return Job(*rows[0])
+
+
+def list_links(session: Session, job_id: int) -> list[int]:
+    return [link_id for (link_id,) in session.run("list_links", {"job_id": job_id})]
 
 
 def _check_cap(stats: QueueStats) -> QueueStats:

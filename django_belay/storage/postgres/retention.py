@@ -63,11 +63,11 @@ class RetentionMixin(StoreMixin):
             page = self.session.run("find_prunable", {**params, "limit": remaining})
             ids = [
                 job_id
-                for job_id, _, inserted_at, window_key, is_needed, shares_budget in page
+                for job_id, _, inserted_at, window_key, is_needed, heads_tree in page
                 if not is_needed
                 and _is_window_closed(window_key, inserted_at, now)
-                # Unfinished descendants still charge the budget.
-                and not (shares_budget and self.session.run("find_descendants", {"job_id": job_id}))
+                # Unfinished descendants still charge its budget, or a tree cancellation reaches them through it.
+                and not (heads_tree and self.session.run("find_descendants", {"ids": [job_id]}))
             ]
             count, pending = _delete(self.session, ids, state, before=before)
             deleted += count

@@ -63,6 +63,7 @@ RELEASED = {
     "last_cron_slots": ("read", ""),
     "list_crons": ("read", ""),
     "list_events": ("read", "job_id after limit"),
+    "list_links": ("read", "job_id"),
     "list_nodes": ("read", ""),
     "list_queues": ("read", ""),
     "list_signals": ("read", "scope"),

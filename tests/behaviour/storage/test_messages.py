@@ -189,7 +189,7 @@ def test_pruning_keeps_the_messages_of_unfinished_jobs(store: Storage, clock: Si
 
 
 @pytest.mark.parametrize("key", [{}, KEY])
-def test_erasing_spares_only_a_continuation(store: Storage, clock: SimClock, key: dict[str, Any]) -> None:
+def test_erasing_waits_for_the_last_link(store: Storage, clock: SimClock, key: dict[str, Any]) -> None:
     [first] = add_running(store, clock, **key)
     inbox = Inbox.of(first)
     put(store, clock, inbox, "secret")
@@ -199,10 +199,11 @@ def test_erasing_spares_only_a_continuation(store: Storage, clock: SimClock, key
         store.write_signal(RECEIPT_SCOPE, inbox.prefix + name, {"job": job.id, "reply": 1}, now=clock.now())
     store.control(Erase(), [first.id], now=clock.now())
     assert unread(store) == ["secret"]
-    assert [bool(signal.payload) for signal in store.list_signals(RECEIPT_SCOPE)] == [False, True]
+    assert [bool(signal.payload) for signal in store.list_signals(RECEIPT_SCOPE)] == [True, True]
     ack_job(store, clock, second)
     store.control(Erase(), [second.id], now=clock.now())
     assert unread(store) == []
+    assert not any(signal.payload for signal in store.list_signals(RECEIPT_SCOPE))
 
 
 def test_sweeper_works_with_an_older_owner(

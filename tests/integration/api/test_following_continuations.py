@@ -6,7 +6,6 @@ import pytest
 from django.db import transaction
 
 from django_belay import client, job, streams
-from django_belay.exceptions import JobNotFound
 from django_belay.testing import drain
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry")]
@@ -37,7 +36,8 @@ def test_signal_and_steer_reach_the_continuation(first):
     assert first.signal("go", 1) == [client.find(first.id).id]
     drain()
     assert first.result(timeout=0) == [1, "left"]
-    assert "go" not in [signal.name for signal in first.signals()]
+    assert "go" in [signal.name for signal in first.signals()]
+    assert "go" not in [signal.name for signal in client.signals(f"job:{first.id}")]
 
 
 def test_signal_in_a_transaction_reaches_the_continuation(first):
@@ -53,13 +53,6 @@ def test_clear_signal_withdraws_from_the_continuation(first):
     client.find(first.id).signal("go", 1)
     drain()
     assert first.result(timeout=0) == [1, None]
-
-
-def test_signal_is_rejected_if_the_continuation_is_erased(first):
-    first.cancel()
-    client.find(first.id).erase_payload()
-    with pytest.raises(JobNotFound):
-        first.signal("go")
 
 
 def test_stream_has_the_events_of_every_continuation_and_resumes_after_any(first):

@@ -442,15 +442,6 @@ def test_first_handle_follows_the_continuations(collector, unique):
     assert [receipt.reply() for receipt in receipts] == list(range(1, 8))
 
 
-def test_pruned_first_job_without_a_key_is_still_an_address(clock):
-    first = define(collect).enqueue(count=2, turns=1)
-    first.send(1)
-    run()
-    assert storage_for_client().storage.prune_jobs({"succeeded": timedelta(0)}, now=clock.advance(1)) == 1
-    first.send(2)
-    assert result(client.find(first.id)) == [1, 2]
-
-
 def test_cancel_reaches_the_continuation():
     first = define(collect).enqueue(count=9, turns=1)
     first.send(1)
@@ -561,7 +552,6 @@ def test_impossible_continuations_are_refused():
     workflow = Workflow()
     workflow.add("member", forever)
     workflow.enqueue()
-    define(lambda ctx: ctx.spawn("child", forever, {})).enqueue()
     forever.using(unique=Unique("once", scope="always")).enqueue()
     define(in_block).enqueue()
     define(with_child, budget=Budget(usd=1, include_children=True)).enqueue()
@@ -569,7 +559,7 @@ def test_impossible_continuations_are_refused():
     run()
     errors = " ".join(handle.job.errors[-1]["error"] for handle in client.list_jobs(states=["failed"]))
     for reason, count in {
-        "parent or workflow": 2,
+        "its workflow": 1,
         "keeps its": 1,
         "atomic()": 1,
         "budget": 1,

@@ -104,6 +104,22 @@ def test_reads_workflow() -> None:
     assert "does not exist" in call("get_workflow", workflow_id="nothing")
 
 
+@job(kind="mcp.series")
+def series(ctx, again: bool = False) -> bool:
+    return bool(approvals.request("Refund?")) if again else ctx.continue_as_new(again=True)
+
+
+def test_tools_take_the_first_id_of_a_job_that_has_continued() -> None:
+    create_user("view_job", "retry_job", "cancel_job", "signal_job")
+    first = series.enqueue().id
+    drain()
+    assert call("get_job", job_id=first)["job"]["state"] == "awaiting"
+    [request] = approvals.pending()
+    assert "A person must answer" in call("signal_job", job_id=first, name=request.id, payload=True)
+    for tool in ("cancel_jobs", "retry_jobs"):
+        assert [result["done"] for result in call(tool, job_ids=[first])["jobs"]] == [True]
+
+
 def test_retry_skips_erased_jobs_and_those_that_are_cancelled_again() -> None:
     create_user("view_job", "retry_job")
     flow = Workflow("order")

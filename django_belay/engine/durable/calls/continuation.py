@@ -7,15 +7,16 @@ from dataclasses import replace
 from typing import Any, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.job import NewJob
-from django_belay.contract.names import job_scope
+from django_belay.contract.job import Job, NewJob
+from django_belay.contract.names import job_scope, spawn_key_prefix, spawn_step
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.cleanup import list_compensations
 from django_belay.records.messages import Continuation, Continue, Inbox
-from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, STATE_SIGNAL
+from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, SPAWN, STATE_SIGNAL
 from django_belay.records.shared_budget import shares_budget
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Storage
@@ -42,12 +43,14 @@ def continue_as_new(attempt: Attempt, arguments: Mapping[str, Any]) -> NoReturn:
 
 def _find_obstacle(attempt: Attempt) -> str | None:
     job, services = attempt.run.job, attempt.services
-    if job.parent_id is not None or job.workflow_id is not None:
-        return "because its parent or workflow would treat it as finished"
+    if job.workflow_id is not None:
+        return "because its workflow would treat it as finished"
+    if attempt.steps.retry(lambda: _has_foreign_parent(services.storage, job)):
+        return "because its parent runs on another SDK, which would treat it as finished"
     if (
         job.unique_key is not None
         and job.unique_mode != "incomplete"
-        and not job.unique_key.startswith(ENQUEUED)
+        and not job.unique_key.startswith((ENQUEUED, SPAWN))
     ):
         return "because it keeps its unique key after it has finished"
     if list_compensations(attempt.steps.history.steps.values()):
@@ -55,6 +58,13 @@ def _find_obstacle(attempt: Attempt) -> str | None:
     if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):
         return "while child jobs still spend its budget"
     return None
+
+
+def _has_foreign_parent(storage: Storage, job: Job) -> bool:
+    prefix, key = spawn_key_prefix(job.parent_id or 0, ""), job.unique_key or ""
+    name = spawn_step(key.removeprefix(prefix).rpartition(":")[0])
+    step = job.parent_id and key.startswith(prefix) and storage.find_step(job.parent_id, name)
+    return bool(step and find_foreign_step([step]))
 
 
 def _has_open_descendant(storage: Storage, job_id: int) -> bool:
@@ -84,4 +94,4 @@ def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
         (), arguments, path="input", max_depth=services.options.max_depth
     )
     row = builder.make(value, data, unique_key=inbox.address, unique_mode="incomplete")
-    return replace(row, meta=meta)
+    return replace(row, meta=meta, parent_id=job.parent_id)

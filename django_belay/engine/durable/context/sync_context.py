@@ -381,8 +381,8 @@ class JobContext(DeprecatedMethods):
 
         Raises:
             InvalidInput: The arguments do not match the job's signature.
-            ConfigurationError: The job has a parent or a workflow, keeps its unique key after finishing, is
-                inside ``atomic()``, or shares its budget with unfinished child jobs.
+            ConfigurationError: The job has a workflow or a parent on another SDK, keeps its unique key after
+                finishing, is inside ``atomic()``, or shares its budget with unfinished child jobs.
         """
         continuation.continue_as_new(self._attempt, arguments)
 

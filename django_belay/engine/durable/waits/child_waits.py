@@ -24,6 +24,7 @@ from django_belay.engine.durable.waits.deadlocks import cancel_deadlocked_childr
 from django_belay.exceptions import ChildrenFailed, JobError
 from django_belay.records.erasure import check_result_not_erased
 from django_belay.records.lines import list_held_keys
+from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
     CALLED,
@@ -44,6 +45,7 @@ from django_belay.records.step_history import (
 )
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import ChildOutcome
+from django_belay.storage.base.continuations import get_latest
 
 #: For up to this many child jobs, reading their outcomes replaces the query for an unfinished one.
 FEW_CHILDREN = 10
@@ -155,9 +157,9 @@ class ChildrenWait(Wait[list[JSON]]):
         storage, job = self._attempt.services.storage, self._attempt.job
         ids = {n for n in self._ids if f"{CHILD}{n}" not in self._steps.history.steps}
         children = self._steps.retry(
-            lambda: storage.children(job.id) if len(ids) > 1 else [storage.get_job(n) for n in ids]
+            lambda: storage.children(job.id) if len(ids) > 1 else [get_latest(storage, n) for n in ids]
         )
-        times = (child.finished_at for child in children if child.id in ids and child.finished_at)
+        times = (child.finished_at for child in children if get_first_id(child) in ids and child.finished_at)
         return max(times, default=job.inserted_at)
 
     def record(self) -> None:

@@ -27,15 +27,16 @@ from django_belay.records import cancel_requests
 from django_belay.records.cleanup import NOT_RESUMABLE
 from django_belay.records.erasure import ERASED, ERASED_TEXT
 from django_belay.records.lines import get_serial_key, must_rejoin
-from django_belay.records.reserved import ERASED_MARKER, FORCED_TIMEOUT
+from django_belay.records.messages import CONTINUED
+from django_belay.records.reserved import ERASED_MARKER, FIRST_KEY, FORCED_TIMEOUT, PREVIOUS_KEY
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.storage.base.control import Controlled
 from django_belay.storage.journal.legacy.actions import ReleasedActions
 
 from . import transitions
-from .inboxes import erase_messages
+from .inboxes import erase_messages, list_links
 from .operations import Operations
-from .row import Row, check_numbers, row_to_job
+from .row import Row, check_numbers, row_to_job, unpack
 from .steps import to_run_status
 from .transaction import Transaction
 
@@ -71,7 +72,8 @@ def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[C
     """Apply an action to jobs, then settle their workflows and signal their parents."""
     results: dict[int, Controlled] = {}
     for job_id in job_ids:
-        row = txn.find(job_id)
+        links = list_links(txn, job_id) if isinstance(action, Erase) else []
+        row = txn.find(links[-1] if links else job_id)
         if row is None:
             results[job_id] = Controlled.missing(job_id)
         elif row["state"] not in action.states:
@@ -86,7 +88,9 @@ def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[C
                 transitions.write_signal(txn, *signal)
             results[job_id] = Controlled(job_id=job_id, state="running", requested=True)
         elif isinstance(action, Erase):
-            _erase(txn, row)
+            for link_id in links:
+                _erase(txn, txn.get(link_id))
+            results[job_id] = Controlled(job_id=job_id, state=row["state"])
         elif isinstance(action, Dismiss):
             txn.edit(row)["errors"] = mark_dismissed(row["errors"])
         elif isinstance(action, Update):
@@ -106,8 +110,9 @@ def _control_one(action: Action, job_id: int, txn: Transaction) -> Controlled:
 
 def _cancel_tree(action: Cancel, job_id: int, txn: Transaction) -> list[Controlled]:
     """Cancel a job and its unfinished descendants, including those below finished jobs."""
-    descendants = txn.indexes.list_descendants(job_id) if txn.has(job_id) else []
-    return _control(action, [job_id, *(pk for pk in descendants if txn.get_state(pk) in INCOMPLETE)], txn)
+    links = list_links(txn, job_id)
+    descendants = [pk for pk in txn.indexes.list_descendants(*links) if txn.get_state(pk) in INCOMPLETE]
+    return _control(action, [links[-1] if links else job_id, *descendants], txn)
 
 
 def _update(txn: Transaction, row: Row, columns: Columns) -> None:
@@ -185,8 +190,9 @@ def _erase(txn: Transaction, row: Row) -> None:
     erase_messages(txn, row)
     job_id, updated = row["id"], txn.edit(row)
     updated["input"] = dict(ERASED)
-    updated["meta"] = dict(ERASED)
-    if row["result"] is not None:
+    meta = row["meta"] if isinstance(row["meta"], dict) else {}
+    updated["meta"] = {**ERASED, **{key: meta[key] for key in (FIRST_KEY, PREVIOUS_KEY) if key in meta}}
+    if unpack(row["result"]) not in (None, CONTINUED):
         updated["result"] = ERASED_TEXT
     updated["errors"] = (
         [_erase_error(entry) for entry in row["errors"]] if isinstance(row["errors"], list) else []

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from django_belay.contract.job import JSON, Job
-from django_belay.records.messages import Inbox
+from django_belay.records.messages import Inbox, has_continued
 from django_belay.records.reserved import Place, Trait, select
 
 from .row import Row, row_to_job
@@ -26,10 +26,27 @@ def list_records(
 
 
 def find_last_job(txn: Transaction, inbox: Inbox) -> Job | None:
+    return next(_list_holders(txn, inbox), None)
+
+
+def list_links(txn: Transaction, job_id: int) -> list[int]:
+    """Return the IDs of a job's links in order. The key of a job that never continued is not searched."""
+    if (row := txn.find(job_id)) is None:
+        return []
+    inbox = Inbox.of(job := row_to_job(row))
+    if inbox.first_id == job_id and not has_continued(job):
+        return [job_id]
+    first = txn.find(inbox.first_id or job_id)
+    links = {first["id"]} if first and Inbox.of(row_to_job(first)) == inbox else set()
+    return sorted(links.union(link.id for link in _list_holders(txn, inbox)))
+
+
+def _list_holders(txn: Transaction, inbox: Inbox) -> Iterator[Job]:
+    """Yield the inbox's jobs that have its address as their key: the unfinished one, and then newest first."""
     holder = txn.indexes.open_keys.get(inbox.address)
     ids = chain([holder] if holder else [], txn.indexes.finished.list_former_holders(inbox.address))
     jobs = (row_to_job(txn.get(job_id)) for job_id in ids)
-    return next((job for job in jobs if inbox.first_id in (None, Inbox.of(job).first_id)), None)
+    return (job for job in jobs if inbox.first_id in (None, Inbox.of(job).first_id))
 
 
 def is_awaited(txn: Transaction, record: JSON) -> bool:

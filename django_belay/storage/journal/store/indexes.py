@@ -239,15 +239,15 @@ class Indexes:
             if self.open.get(row["id"]) is row:
                 self.get_ready_queue(row["queue"]).push(row)
 
-    def list_descendants(self, job_id: int) -> list[int]:
-        """Return the IDs of a job's descendants in ascending order."""
+    def list_descendants(self, *job_ids: int) -> list[int]:
+        """Return the IDs of the jobs' descendants in ascending order."""
         descendants: set[int] = set()
-        to_visit = [job_id]
+        to_visit = list(job_ids)
         while to_visit:
             new = [child for child in self.list_children(to_visit.pop()) if child not in descendants]
             descendants.update(new)
             to_visit += new
-        return sorted(descendants - {job_id})
+        return sorted(descendants.difference(job_ids))
 
     def list_leased(self, queue: str, now_ms: int) -> list[Row]:
         """Return a queue's running jobs whose leases haven't expired (§6), allowing for postponed expiry."""

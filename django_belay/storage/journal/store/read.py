@@ -15,9 +15,11 @@ from django_belay.contract.job import Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.contract.state import TERMINAL, State
 from django_belay.records.lines import SERIAL_LINE
+from django_belay.records.messages import CONTINUED, Inbox, get_first_id, has_continued
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.base.marks import read
 
+from .inboxes import find_last_job, list_links
 from .operations import Operations, locked
 from .retention import find_cleanups
 from .row import Row, row_to_job, unpack
@@ -90,6 +92,10 @@ class ReadOperations(Operations):
         ]
 
     @locked
+    def list_links(self, txn: Transaction, job_id: int) -> list[int]:
+        return list_links(txn, job_id)
+
+    @locked
     def children(self, txn: Transaction, parent_id: int) -> list[Job]:
         return [row_to_job(txn.get(job_id)) for job_id in txn.indexes.list_children(parent_id)]
 
@@ -101,7 +107,12 @@ class ReadOperations(Operations):
         if spawns is None:
             return bool(children)
         stems = {spawn_key_prefix(parent_id, name) for name in spawns}
-        return any(_stem(txn.indexes.open[job_id]["unique_key"]) in stems for job_id in children)
+        rows = (txn.indexes.open[job_id] for job_id in children)
+        firsts = (
+            txn.find(get_first_id(row_to_job(row))) if row["unique_mode"] == "incomplete" else row
+            for row in rows
+        )
+        return any(first and _stem(first["unique_key"]) in stems for first in firsts)
 
     @locked
     def find_spawned(self, txn: Transaction, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
@@ -110,8 +121,10 @@ class ReadOperations(Operations):
 
     @locked
     def child_outcomes(self, txn: Transaction, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
-        rows = map(txn.find, dict.fromkeys(ids))
-        return [_to_child_outcome(row) for row in rows if row is not None and row["parent_id"] == parent_id]
+        rows = {job_id: _find_last_link(txn, job_id) for job_id in ids}
+        return [
+            _to_child_outcome(pk, row) for pk, row in rows.items() if row and row["parent_id"] == parent_id
+        ]
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
         scan = partial(self.memory.finished.oldest_first, since_ms=floor_ms(since), until_ms=2**63 - 1)
@@ -212,9 +225,16 @@ def _stem(key: str | None) -> str | None:
     return None if match is None else match[1]
 
 
-def _to_child_outcome(row: Row) -> ChildOutcome:
+def _find_last_link(txn: Transaction, job_id: int) -> Row | None:
+    if (row := txn.find(job_id)) is None or unpack(row["result"]) != CONTINUED:
+        return row
+    last = find_last_job(txn, Inbox.of_id(job_id))
+    return None if last is None or has_continued(last) else txn.get(last.id)
+
+
+def _to_child_outcome(job_id: int, row: Row) -> ChildOutcome:
     return ChildOutcome(
-        job_id=row["id"],
+        job_id=job_id,
         kind=row["kind"],
         state=row["state"],
         attempt=row["attempt"],

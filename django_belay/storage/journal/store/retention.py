@@ -9,18 +9,22 @@ import sys
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 
+from django_belay.contract.job import Job
 from django_belay.contract.state import TERMINAL, State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.records.cleanup import DECLARED, NEEDED, Cancellation
+from django_belay.records.messages import Inbox, get_first_id, has_continued
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
 
 from .finished import FinishedJob
+from .inboxes import find_last_job
 from .indexes import RETRIABLE
 from .memory import Memory
 from .row import Row, row_to_job
 from .timestamps import floor_ms, to_datetime
+from .transaction import Transaction
 
 
 def prune_jobs(
@@ -35,7 +39,8 @@ def prune_jobs(
 
     A job is kept if its parent or workflow is unfinished, if it succeeded and a retry of its parent or of
     another workflow member would need it, if it shares a budget with an unfinished descendant, if it needs
-    or has a cleanup job, or if its uniqueness window hasn't ended.
+    or has a cleanup job, or if its uniqueness window hasn't ended. A link that has continued is kept only for its
+    unfinished descendants or, if it is the first, for the later links.
 
     Args:
         workflow_times: A cache of workflow insertion times. Only :func:`prune_on_startup` passes it.
@@ -123,6 +128,8 @@ def _is_needed(memory: Memory, job: FinishedJob, now: datetime, *, is_id_reused:
         is_due or indexes.find_retained_key(key) for key, is_due in find_cleanups(memory, job.id, job.state)
     ):
         return True
+    if has_succeeded and (link := _read_continued(memory, job)):
+        return _is_link_needed(memory, link, now)
     if job.parent_id is not None:
         if job.parent_id in indexes.open:
             return True
@@ -139,6 +146,24 @@ def _is_needed(memory: Memory, job: FinishedJob, now: datetime, *, is_id_reused:
         return False
     ends_at = window_ends_at(job.unique_key, to_datetime(memory.read(job.id, job.key)["inserted_at"]))
     return ends_at is not None and ends_at > now
+
+
+def _read_continued(memory: Memory, job: FinishedJob) -> Job | None:
+    """Return a succeeded row if it has continued. One whose address was never a key need not be read."""
+    indexes, address = memory.indexes, Inbox.of_id(job.id).address
+    if job.unique_mode != "incomplete" and not (
+        address in indexes.open_keys or any(indexes.finished.list_former_holders(address))
+    ):
+        return None
+    return link if has_continued(link := row_to_job(memory.read(job.id, job.key))) else None
+
+
+def _is_link_needed(memory: Memory, link: Job, now: datetime) -> bool:
+    if get_first_id(link) == link.id:
+        last = find_last_job(Transaction(memory, "read", now), Inbox.of(link))
+        if last is not None and last.id != link.id:
+            return True
+    return any(child_id in memory.indexes.open for child_id in memory.indexes.list_descendants(link.id))
 
 
 def _is_budget_in_use(memory: Memory, job: FinishedJob) -> bool:

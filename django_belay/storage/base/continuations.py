@@ -1,0 +1,51 @@
+"""Lead from any ID of a job that has continued to its latest row.
+
+Each ``continue_as_new()`` adds a row, or *link*, to the job. The links share an ``Inbox``, and only the last one has
+the job's state. Retention keeps the first link while a later one exists.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from django_belay.contract.job import Job
+from django_belay.exceptions import JobNotFound
+from django_belay.records.messages import Inbox, has_continued
+from django_belay.storage.base import JobFilter, Storage
+
+
+def follow(storage: Storage, job: Job) -> Job:
+    """Return the last link of a row's job, or raise ``JobNotFound`` if that was pruned."""
+    return _get_last(storage, Inbox.of(job), job.id) if has_continued(job) else job
+
+
+def get_latest(storage: Storage, job_id: int) -> Job:
+    """Return the last link of the job with an ID, or raise ``JobNotFound``."""
+    try:
+        job = storage.get_job(job_id)
+    except JobNotFound:  # Earlier versions and other SDKs prune a first link.
+        return _get_last(storage, Inbox.of_id(job_id), job_id)
+    return follow(storage, job)
+
+
+def find_job(storage: Storage, address: int | str) -> Job | None:
+    """Return the last link of the job with an ID, or of the latest job with a unique key."""
+    if isinstance(address, str):
+        return storage.find_last_job(Inbox(address)) or storage.find_by_unique_key(address)
+    with suppress(JobNotFound):
+        return get_latest(storage, address)
+    return None
+
+
+def resolve_ids(storage: Storage, job_ids: Sequence[int]) -> dict[int, int]:
+    """Map each ID that leads to a job to the ID of its last link."""
+    rows = storage.list_jobs(JobFilter(ids=job_ids), limit=len(job_ids)) if job_ids else []
+    current = {row.id: row for row in rows if not has_continued(row)}
+    return {pk: job.id for pk in job_ids if (job := current.get(pk) or find_job(storage, pk))}
+
+
+def _get_last(storage: Storage, inbox: Inbox, job_id: int) -> Job:
+    if (last := storage.find_last_job(inbox)) is None or has_continued(last):
+        raise JobNotFound(job_id)
+    return last
