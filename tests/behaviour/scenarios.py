@@ -18,7 +18,8 @@ from django_belay.exceptions import JobNotFound
 from django_belay.records.cleanup import COMPENSATING, DECLARED
 from django_belay.records.messages import CONTINUED, Inbox
 from django_belay.records.reserved import FIRST_KEY
-from django_belay.storage.base import ClaimRound, Demand, NewStep, Storage
+from django_belay.storage.base import ClaimRound, Demand, NewStep, Storage, writes
+from django_belay.storage.base.continuations import get_latest
 from django_belay.storage.postgres.transitions import MAX_SCOPE_LOCKS
 from django_belay.testing.clock import SimClock
 from tests.behaviour.interleaving import Operation
@@ -297,6 +298,21 @@ def transactional_signal_while_continuing(store: Storage, clock: SimClock) -> Sc
     return signal_while_continuing(store, clock, "write_signal")
 
 
+def cancel_while_continuing(store: Storage, clock: SimClock) -> Scenario:
+    """A job continues while its tree is cancelled. Either way, no link is left to run."""
+    [job] = add_running(store, clock, queue=f"queue {next(_numbers)}")
+
+    def cancel(store: Storage) -> None:
+        writes.control(store, Cancel(tree=True).clean(), [job.id], clock.now())
+
+    def read(store: Storage) -> None:
+        scenario.results["state"] = get_latest(store, job.id).state
+
+    scripts = {"the job": [lambda store: continue_job(store, clock, job)], "the operator": [cancel]}
+    scenario = Scenario(jobs=[job.id], scripts=scripts, final_poll=read)
+    return scenario
+
+
 def retry_while_compensating(store: Storage, clock: SimClock) -> Scenario:
     """A job is retried while its compensations start. One of the two sees the other."""
     [job] = add_running(store, clock, queue=f"queue {next(_numbers)}")
@@ -331,5 +347,5 @@ SCENARIOS: Final[tuple[MakeScenario, ...]] = (
     late_ack, late_child_ack, signal_to_other_scope, transactional_signal, signal_to_frozen_job,
     last_deps, last_child, cancel_while_parking, last_slot, signal_to_one_of_several, signal_to_one_of_many,
     crossed_groups, signal_while_continuing, transactional_signal_while_continuing, retry_while_compensating,
-    join_line_while_finishing,
+    join_line_while_finishing, cancel_while_continuing,
 )  # fmt: skip
