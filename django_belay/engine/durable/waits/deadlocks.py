@@ -11,6 +11,7 @@ from django_belay.contract.state import INCOMPLETE
 from django_belay.engine.durable.calls.child_jobs import MAX_CHILDREN
 from django_belay.engine.telemetry import format_count, job_log_fields, worker_log
 from django_belay.records.lines import get_serial_key
+from django_belay.records.messages import get_first_id
 from django_belay.storage.base import JobFilter, Storage
 
 
@@ -20,7 +21,7 @@ def cancel_deadlocked_children(
     """Cancel those of the awaited child jobs that cannot start before their parent has finished."""
     lines: dict[str | None, list[int]] = {}
     for child in _list_open_children(storage, parent.id):
-        if child.state == "held" and child.id in awaited:
+        if child.state == "held" and get_first_id(child) in awaited:
             lines.setdefault(get_serial_key(child.meta), []).append(child.id)
     for ids in lines.values():
         if _leads_to(storage, holder_id := storage.find_turn_holder(ids[0]), parent.id):
