@@ -30,6 +30,9 @@ class FakeStorage:
     def write_signal(self, scope: str, name: str, payload: Any, *, now: datetime) -> None:
         self.signal = Signal(scope=scope, name=name, payload=payload, inserted_at=now)
 
+    def find_held_keys(self, keys: list[str]) -> list[str]:
+        return []
+
     def list_crons(self) -> list[CronRow]:
         return []
 

@@ -211,6 +211,9 @@ def test_sweeper_works_with_an_older_owner(
 ) -> None:
     monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
     del dispatcher.OPERATIONS["resettle_messages"], dispatcher.OPERATIONS["resettle_debounced"]
+    del dispatcher.OPERATIONS["find_held_keys"]
+    remote_store.insert_jobs([NewJob(kind="k", unique_key="held", unique_mode="always")], now=clock.now())
+    assert remote_store.find_held_keys(["free", "held"]) == ["held"]
     assert remote_store.resettle_lines(now=clock.now()) == 0
     assert remote_store.resettle_messages(now=clock.now()) == 0
 

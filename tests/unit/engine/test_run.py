@@ -234,7 +234,7 @@ def test_watchdog_kills_isolated_job_with_zero_grace_period() -> None:
         watchdog = Watchdog(grace_s=0.0)
         watchdog.add(run, 0.0)
         assert spin_until(lambda: watchdog.run_once() is None and killed.is_set(), 5)
-        assert (theirs.recv(), watchdog.stuck) == ("Timeout", 0)
+        assert (theirs.recv().partition(":")[0], watchdog.stuck) == ("Timeout", 0)
 
 
 def test_watchdog_frees_finished_runs_before_their_deadline() -> None:

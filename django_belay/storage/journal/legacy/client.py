@@ -70,6 +70,12 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return 0
 
+    def find_held_keys(self, keys: Sequence[str]) -> list[str]:
+        try:
+            return super().find_held_keys(keys)
+        except UnknownOperation:
+            return [key for key in keys if self.find_by_unique_key(key)]
+
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
         with suppress(UnknownOperation):
             return super().find_needing_cleanup(since=since, limit=limit)
