@@ -19,11 +19,12 @@ from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
+from django_belay.engine.durable.waits.deadlocks import list_blocked
 from django_belay.engine.run import active_run
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 from django_belay.inputs import return_codec
-from django_belay.records.lines import get_serial_key, list_held_keys
+from django_belay.records.lines import may_have_turn
 from django_belay.registry import registry
 from django_belay.storage.base.continuations import follow, get_latest
 
@@ -108,7 +109,7 @@ def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: 
             job, waiter.job_id = found, found.id
             if index == 0:
                 _reject_uncommitted_job(job.id)
-                _reject_own_line(job)
+                _reject_deadlock(job)
                 if timeout is None:
                     reject_wait_for_test_job(job.id)
             waiter.wait(delay)
@@ -126,7 +127,7 @@ async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_not
             job, waiter.job_id = found, found.id
             if index == 0:
                 await sync_to_async(_reject_uncommitted_job)(job.id)
-                _reject_own_line(job)
+                await sync_to_async(_reject_deadlock)(job)
             if index == ASYNC_TEST_POLLS and timeout is None:
                 await sync_to_async(reject_wait_for_test_job)(job.id)
             await waiter.wait(delay)
@@ -163,11 +164,13 @@ def _reject_uncommitted_job(job_id: int) -> None:
         )
 
 
-def _reject_own_line(job: Job) -> None:
-    if (run := active_run()) and get_serial_key(job.meta) in list_held_keys(run.job):
+@releasing_connections()
+def _reject_deadlock(job: Job) -> None:
+    run = active_run()
+    if run and may_have_turn(run.job) and list_blocked(storage_for_client().storage, run.job.id, [job]):
         raise ConfigurationError(
-            f"Job {run.job.id} cannot wait for job {job.id}, which has the same serial key and so starts only "
-            "after it has finished."
+            f"Job {run.job.id} cannot wait for job {job.id}, which needs the turn for a serial key that is "
+            f"released only after job {run.job.id} has finished."
         )
 
 

@@ -371,8 +371,7 @@ def _check_partitions(config: conf.Settings) -> Iterator[checks.CheckMessage]:
             )
         elif len({job.options.encrypted for job in matching}) > 1:
             yield checks.Warning(
-                f"Queue {queue!r} has encrypted and plain jobs, so its partition gives each value of "
-                f"{partition.key!r} a limit for each of the two.",
+                f"Queue {queue!r} has encrypted and plain jobs, so each value of {partition.key!r} gets two limits.",
                 hint="Encrypt all of its jobs that have this argument, or partition by a key of meta.",
                 id="belay.W035",
             )

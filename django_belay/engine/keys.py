@@ -6,6 +6,7 @@ Keys are stored, so their formats must not change.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,19 +20,20 @@ from django_belay.contract.json_value import check_json, json_text
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
-from django_belay.records.reserved import IDENTITY_PREFIX, RECORDS, SERIAL_KEY, Place
+from django_belay.records.reserved import IDENTITY_PREFIX, SERIAL_KEY
 from django_belay.registry import JobDefinition, Registry
 
 #: The limit for unique keys. An index entry holds 2,704 bytes, and an identity and a time window add to a key.
 MAX_KEY_BYTES = 2_000
-_RESERVED = tuple(record.prefix for record in RECORDS if record.place is Place.KEY)
+#: Matches the keys that already include their identity, or that only this app uses.
+_STORED = re.compile(rf"\$|{DERIVED_PREFIX}[0-9a-f]{{64}}")
 
 Decode: TypeAlias = Callable[[dict[str, Any]], Mapping[str, Any]]
 KeyOption: TypeAlias = str | Callable[..., str] | Literal[True] | None
 
 
 class MovedKey(str):
-    """A unique or serial key whose call an earlier job may hold under a ``former`` key. See ``keep_former_keys()``."""
+    """A key, with the ``former`` keys that the same call had before a rename or key rotation."""
 
     former: Mapping[str, str]
 
@@ -76,7 +78,7 @@ def get_identity(meta: Mapping[str, JSON], settings: BaseSettings) -> list[JSON]
 
 def qualify(key: str, identity: list[JSON]) -> str:
     """Return the stored form of a key that the project chose. A key in a stored form is left as it is."""
-    if not identity or key.startswith(_RESERVED):
+    if not identity or _STORED.match(key):
         return key
     return f"{IDENTITY_PREFIX}{hashlib.sha256(json_text(identity).encode()).hexdigest()[:32]}:{key}"
 

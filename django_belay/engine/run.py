@@ -34,18 +34,18 @@ from django_belay.storage.base import Storage
 class Interrupted(Cancel):
     """The ``Cancel`` of ``cancel(interrupt=True)``. Python instantiates it in the thread that it was sent to."""
 
-    def __init__(self) -> None:
-        run = active_run()
-        super().__init__(run.cancel_reason if run else CANCEL_REQUESTED)
+    def __init__(self, reason: str | None = None) -> None:
+        run = None if reason else active_run()  # Only a copy is given its reason.
+        super().__init__(reason or (run.cancel_reason if run else CANCEL_REQUESTED))
         if run:
             run.advance_cancel(CancelStage.RAISED)
 
 
 class CancelStage(IntEnum):
-    """How far a run has got in handling its cancellation, which must not interrupt its own cleanup."""
+    """How far a run is in handling its cancellation, which must not interrupt its own cleanup."""
 
     NONE = 0
-    RAISED = 1  # The code has got the exception, and has the grace period to end.
+    RAISED = 1  # The code has received the exception, and has the grace period to end.
     CLEANUP = 2  # Its handlers are making durable calls, and have no limit but the job's timeout.
 
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.records.debounce import is_debounced, is_next, next_key
-from django_belay.records.reserved import CLEANUP, SERIAL_ANCESTORS_KEY, SERIAL_KEY
+from django_belay.records.reserved import CLEANUP, SERIAL_ANCESTOR_KEY, SERIAL_KEY
 
 #: The ranks in a serial line. Jobs of the same rank are ordered by ID.
 HAS_TURN, CLEANS_UP, WAITS = range(3)
@@ -58,7 +58,6 @@ def join_line(job: NewJob) -> NewJob:
     return job if get_serial_key(job.meta) is None else replace(job, state="held")
 
 
-def list_held_keys(job: Job) -> list[str]:
-    """Return the serial keys of a job and its ancestors, whose lines may be waiting for it."""
-    inherited = job.meta.get(SERIAL_ANCESTORS_KEY, []) if isinstance(job.meta, dict) else []
-    return [*inherited, key] if (key := get_serial_key(job.meta)) else inherited
+def may_have_turn(job: Job) -> bool:
+    """Return whether a job or one of its ancestors is serial, so that a line may be waiting for it."""
+    return isinstance(job.meta, dict) and (SERIAL_KEY in job.meta or SERIAL_ANCESTOR_KEY in job.meta)

@@ -120,6 +120,7 @@ WAIT_LIST = _signal("$waits", "The signals that a job parked on `$any` waits for
 FORCED_TIMEOUT = _signal("$timeout", "An operator rescheduled the job while it was waiting.", _HIDDEN)
 CANCEL_SIGNAL = _signal("$cancel", "The reason for cancelling a running job, and its attempt.")
 IN_PLACE = _signal("$in_place", "The lease holder of a run that waits in place, or just has.", _HIDDEN)
+AWAITED = _signal("$awaited", "The children that a serial job, or its descendant, waits for.", _HIDDEN)
 PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to park.", _HIDDEN)
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
 DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
@@ -154,7 +155,7 @@ FIRST_KEY = _meta("$first_job", "The first job in a continuation's series.", _HI
 PREVIOUS_KEY = _meta("$continues", "A continuation's number and the job before it.", _HIDDEN, _NOT_FORKED)
 _meta(STATE_SIGNAL, "The published value that a continuation inherits.", _HIDDEN, _NOT_FORKED)
 SERIAL_KEY = _meta("$serial", "A digest of the job's serial key.", _HIDDEN)
-SERIAL_ANCESTORS_KEY = _meta("$serial_ancestors", "The same for its ancestors.", _HIDDEN, _NOT_FORKED)
+SERIAL_ANCESTOR_KEY = _meta("$serial_ancestor", "True if an ancestor is serial.", _HIDDEN, _NOT_FORKED)
 LOCALE_KEY = _meta("$locale", "The language and the time zone that `CARRY_LOCALE` captured.")
 DELAYS_KEY = _meta("$debounce", "The delays of a debounced call. Merging the call removes them.")
 

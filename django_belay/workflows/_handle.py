@@ -86,7 +86,7 @@ def _check_keys(rows: Sequence[NewJob]) -> None:
     for row in rows:
         if get_serial_key(row.meta):
             raise InvalidWorkflow(
-                f"Member {row.wf_name!r} cannot be serial. Use job.using(serial=None), or enqueue the serial "
+                f"Member {row.wf_name!r} cannot be serial. Use job.using(serial=None), or call the serial "
                 "job from a member with ctx.call()."
             )
         if row.unique_key is None:

@@ -32,7 +32,7 @@ from django_belay.db.transactions import call_in_thread
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.durable.context.sync_context import get_attempt
 from django_belay.exceptions import ConfigurationError, PayloadTooLarge
-from django_belay.registry import JobOptions, Unique
+from django_belay.registry import JobOptions
 from django_belay.storage.base import Inserted
 from django_belay.utils.log import get_logger
 from django_belay.utils.masking import clean_text
@@ -93,7 +93,6 @@ class JobProducer:
 
     def _build_job(self, message: Message, options: dict[str, Any]) -> NewJob:
         options["run_after"] = message.get_time("eta", self._app)
-        options["unique"] = Unique(unique_key(message.task_id), scope="always")
         # The worker reads only the message. "args" and "kwargs" are for the admin.
         value = {
             "args": clean_text(str(message.headers.get("argsrepr")), max_bytes=TEXT_BYTES),
@@ -105,9 +104,10 @@ class JobProducer:
         validated = merge_options(JobOptions(), options, where=message.name, allowed=OF_THE_ROW)
         build = partial(enqueue.build_foreign_job, message.name, options=validated, now=conf.clock().now())
         try:
-            return build(value)
+            job = build(value)
         except PayloadTooLarge:  # Released workers cannot read a compressed message, so it is a last resort.
-            return build({**value, "message": message.compress().to_json()})
+            job = build({**value, "message": message.compress().to_json()})
+        return replace(job, unique_key=unique_key(message.task_id), unique_mode="always")
 
 
 def _survives_rollback(task: Task | None) -> bool:

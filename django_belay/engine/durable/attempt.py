@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Generator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import replace
 from datetime import datetime
@@ -58,14 +58,15 @@ class Attempt:
         debits: The run's rate limit debits, once it has made any.
         parked_on: The waits for which the run was suspended.
         saved: ``calls.begun`` when the job last saved a model outside its steps, and the data that it saved.
+        awaited_ids: The child jobs of its current waits, if the job or an ancestor is serial.
         spawned_at: When a first run last began a spawn whose insert then added every child job.
         succeeded: The outcomes of successful child jobs that the run has read but not used, once it has read any.
     """
 
     __slots__ = (
         "_calls", "_continuation", "_coordinators", "_pinned_services", "_process_services", "_tokens",
-        "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "saved", "spawned_at",
-        "started", "succeeded", "variables",
+        "awaited_ids", "caller", "contexts", "debits", "has_returned", "parked_on", "root", "run", "saved",
+        "spawned_at", "started", "succeeded", "variables",
     )  # fmt: skip
 
     def __init__(
@@ -80,6 +81,7 @@ class Attempt:
         self.contexts: dict[type, Any] = {}
         self.debits: Debits | None = None
         self.parked_on: Sequence[Wait[object]] = ()
+        self.awaited_ids: Collection[int] = ()
         self.saved: tuple[int, object] | None = None
         self.spawned_at: datetime | None = None
         self.succeeded: dict[int, ChildOutcome] | None = None

@@ -50,6 +50,14 @@ def build_follow_ups(
         return ()
 
 
+def build_reclaim_follow_ups(services: Services, job_id: int, kind: str) -> tuple[NewJob, ...]:
+    """Return the ``on_failure`` job for an expired lease. The storage adds the ``meta``, too late for a serial key."""
+    handler = services.registry.find(name) if (name := _get_on_failure(services, kind)) else None
+    if handler and handler.options.serial:
+        return _load_follow_ups(services, job_id, error="lease_expired")
+    return build_follow_ups(services, job_id, kind, error="lease_expired")
+
+
 def _build_follow_up(services: Services, on_failure: str, fields: dict[str, Any], meta: JSON) -> NewJob:
     """Build the ``on_failure`` job with a unique key, so that it is inserted only once.
 

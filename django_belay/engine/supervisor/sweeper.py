@@ -13,7 +13,7 @@ from functools import partial
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Retried
-from django_belay.engine.execution.on_failure import build_follow_ups, defer_failure, enqueue_deferred
+from django_belay.engine.execution.on_failure import build_reclaim_follow_ups, defer_failure, enqueue_deferred
 from django_belay.engine.outcomes import default_delay
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.cleanups import CleanupScanner
@@ -157,7 +157,7 @@ class Sweeper:
             batch = self._storage.reclaim_expired(
                 now=now,
                 backoff=default_delay,
-                follow_ups=partial(build_follow_ups, self._services, error="lease_expired"),
+                follow_ups=partial(build_reclaim_follow_ups, self._services),
                 limit=RECLAIM_BATCH,
             )
             if time.monotonic() - started > self._options.renew_interval_s:

@@ -9,7 +9,7 @@ from django_belay.engine.run import Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.timeouts import Watchdog
-from django_belay.exceptions import LeaseLost
+from django_belay.exceptions import LeaseLost, StorageError
 from django_belay.records.cancel_requests import get_interruption
 
 POLL_S = 1.0
@@ -28,7 +28,12 @@ class Interruptions:
         active, before = self._executor.active(), monotonic() - MIN_AGE_S
         self._found.intersection_update(active)
         runs = [run for run in active if run.created_at < before and run not in self._found]
-        requested = self._find_requests([lease for run in runs for lease in run.leases]) if runs else set()
+        try:
+            requested = (
+                self._find_requests([lease for run in runs for lease in run.leases]) if runs else set()
+            )
+        except StorageError:  # The claim loop reports an outage, and an older journal owner has no requests.
+            return
         for run in runs:
             if requested.issuperset(run.leases):  # A chunk continues while any of its jobs is wanted.
                 run.read_cancel_reason(self._services.storage)

@@ -23,7 +23,7 @@ class Watchdog:
 
     An overdue run is sent ``Timeout`` every second, because the job may catch it. A thread cannot be killed,
     so after the grace period the run is abandoned and its attempt is finished without it. ``Interrupted`` is
-    sent in the same way, but only until the job's code has got it.
+    sent in the same way, but only until the job's code has received it.
 
     Attributes:
         on_abandoned: Called with a run that did not stop.

@@ -14,6 +14,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import parse_workflow_scope, workflow_scope
 from django_belay.contract.state import INCOMPLETE
 from django_belay.exceptions import StorageError
+from django_belay.records.lines import get_serial_key
 from django_belay.records.reserved import INBOX_SCOPE
 from django_belay.storage.base import ForeignCronRow
 from django_belay.storage.postgres.rows import to_params
@@ -141,8 +142,14 @@ class PostgresRows:
             if (name := self._workflow_ids[job["workflow_id"]]) != job["workflow_id"]:
                 conflicts.append(_set_aside(job, f"its workflow's ID is taken and becomes {name!r}", now))
                 job["workflow_id"] = name
-        for (job_id,) in self._insert("jobs", jobs.values()):
-            del jobs[job_id]
+        for _ in range(2):
+            for (job_id,) in self._insert("jobs", jobs.values()) if jobs else ():
+                del jobs[job_id]
+            for (
+                job
+            ) in jobs.values():  # Another job may have the turn. A job that was waiting will wait again.
+                if get_serial_key(job["meta"]) and job["state"] in ("ready", "awaiting"):
+                    job.update(state="held", await_scope=None, await_name=None)
         for job in jobs.values():
             conflicts.append(_set_aside(job, "another job has its unique key or schedule slot", now))
             job.update(cron_name=None, cron_slot=None)

@@ -97,6 +97,17 @@ def test_cleanup_runs_before_the_next_job(store, clock, marks):
     assert [job.id for job in claim(store, clock)] == [second]
 
 
+def test_later_cancellation_does_not_hide_a_cleanup(store, clock):
+    retried, undone, last = add_serial(store, clock, "a", 3)
+    ack_job(store, clock, claim_one(store, clock), Failed(error={}))
+    job = claim_one(store, clock)
+    store.control(Retry(), [retried], now=clock.now())
+    store.put_step(undone, NewStep(name=DECLARED, value=b"1"), now=clock.now())
+    ack_job(store, clock, job, Failed(error={}))
+    store.control(Cancel(), [retried], now=clock.advance(timedelta(seconds=1)))
+    assert get_states(store, [last]) == ["held"]
+
+
 def test_line_goes_on_if_all_compensations_were_withdrawn(store, clock):
     first, second = add_serial(store, clock, "a", 2)
     job = claim_one(store, clock)

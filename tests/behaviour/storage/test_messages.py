@@ -211,7 +211,8 @@ def test_sweeper_works_with_an_older_owner(
 ) -> None:
     monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
     del dispatcher.OPERATIONS["resettle_messages"], dispatcher.OPERATIONS["resettle_debounced"]
-    del dispatcher.OPERATIONS["find_held_keys"]
+    del dispatcher.OPERATIONS["find_held_keys"], dispatcher.OPERATIONS["find_last_job"]
+    assert remote_store.find_last_job(ANYONE) is None
     remote_store.insert_jobs([NewJob(kind="k", unique_key="held", unique_mode="always")], now=clock.now())
     assert remote_store.find_held_keys(["free", "held"]) == ["held"]
     assert remote_store.resettle_lines(now=clock.now()) == 0

@@ -209,6 +209,7 @@ class TestIdentity:
         [
             {"unique": True},
             {"unique": "all"},
+            {"unique": "celery:sync"},
             {"unique": Unique(lambda article: f"article-{article}", within=timedelta(9999))},
             {"debounce": 0},
             {"debounce": Debounce(0, key="all")},

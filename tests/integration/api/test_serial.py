@@ -7,8 +7,10 @@ import pytest
 from django.db import transaction
 
 from django_belay import Workflow, client, job, schedules, step
-from django_belay.exceptions import ConfigurationError, InvalidWorkflow, JobFailed
+from django_belay.db import storage_for_client
+from django_belay.exceptions import ConfigurationError, InvalidWorkflow, JobFailed, ResultTimeout
 from django_belay.testing import Crons, assert_enqueued, drain, override_belay, run_inline, simulated_time
+from tests.behaviour.operations import claim
 from tests.integration.lookups import rows
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry", "clock")]
@@ -227,7 +229,7 @@ def test_jobs_that_wait_for_each_others_key_do_not_hang(post):
     first, second = transfer.enqueue(1, 2), transfer.enqueue(2, 1)
     drain()
     assert (first.refresh().state, seen) == ("succeeded", ["to 2"])
-    with pytest.raises(JobFailed, match=f"deadlock: job {first.id} has the turn"):
+    with pytest.raises(JobFailed, match=f"deadlock: job {second.id} waits for"):
         second.result(timeout=0)
 
 
@@ -240,6 +242,58 @@ def test_child_with_its_parents_key_runs_afterward_if_nothing_waits_for_it(post)
     first.enqueue()
     drain()
     assert seen == ["other", "later"]
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_descendant_is_cancelled_only_once_its_ancestor_waits(post, waits):
+    @job(kind="serial.middle")
+    def middle(ctx):
+        ctx.call(post, 1, "inner")
+
+    @job(kind="serial.outer", serial="account-1")
+    def outer(ctx):
+        ctx.spawn("middle", middle, {})
+        ctx.sleep("pause", 60)
+        if waits:
+            ctx.wait_children()
+
+    outer.enqueue()
+    drain()
+    assert states() == ["ready", "awaiting", "held"]
+    drain(with_scheduled=True)
+    assert states() == (["failed", "failed", "cancelled"] if waits else ["succeeded"] * 3)
+
+
+def test_child_can_wait_for_the_key_of_a_finished_parent(post):
+    @job(kind="serial.child")
+    def child():
+        with pytest.raises(ResultTimeout):
+            post.enqueue(1).result(timeout=0)
+
+    @job(kind="serial.parent", serial="account-1")
+    def parent(ctx):
+        ctx.spawn("child", child, {})
+
+    parent.enqueue()
+    drain(raise_failures=True)
+    assert states() == ["succeeded"] * 3
+
+
+def test_failure_handler_of_a_lost_job_joins_its_tenants_line(post, clock):
+    @job(kind="serial.handler", serial="account-1")
+    def handler(): ...
+
+    @job(kind="serial.lost", on_failure=handler, max_attempts=1)
+    def lost(): ...
+
+    with override_belay(IDENTITY_META=["tenant"]):
+        lost.using(meta={"tenant": "a"}).enqueue()
+        claim(storage_for_client().storage, clock)
+        post.using(meta={"tenant": "a"}).enqueue(1, "park")
+        drain()
+        clock.advance(timedelta(hours=1))
+        drain()
+    assert states() == ["failed", "awaiting", "held"]
 
 
 def test_invalid_combinations_are_refused(post):

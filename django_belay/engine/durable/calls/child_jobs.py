@@ -32,8 +32,8 @@ from django_belay.exceptions import (
     SpawnChanged,
     StepReused,
 )
-from django_belay.records.lines import list_held_keys
-from django_belay.records.reserved import CALLED, SERIAL_ANCESTORS_KEY, SPAWN, SPAWN_INPUT
+from django_belay.records.lines import may_have_turn
+from django_belay.records.reserved import CALLED, SERIAL_ANCESTOR_KEY, SPAWN, SPAWN_INPUT
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import Inserted
@@ -143,8 +143,8 @@ class ChildJobs:
             for index, arguments in enumerate(inputs)
         ]
         inherited = get_child_meta(self._run.job)
-        if held_keys := list_held_keys(self._run.job):
-            inherited[SERIAL_ANCESTORS_KEY] = held_keys
+        if may_have_turn(self._run.job):
+            inherited[SERIAL_ANCESTOR_KEY] = True
         rows = [replace(row, meta={**row.meta, **inherited}) for row in rows] if inherited else rows
         return self._steps.retry(lambda: keep_former_keys(rows, services.storage.find_held_keys))
 

@@ -93,7 +93,7 @@ class Cleanup:
 
     @property
     def is_delivered(self) -> bool:
-        """Whether the job's code has got ``Cancel``. Without known cleanup, that happens at any status check."""
+        """Whether the job's code has received ``Cancel``. Without known cleanup, that happens at any status check."""
         return self._is_delivered or (self._steps.is_cancel_requested and not self._steps.defers_cancel)
 
     def check_abandoned(self) -> None:
@@ -238,7 +238,7 @@ class Cleanup:
         own = [*stack.list_own_frames(), *chain(*owners[:1])]
         # An outer task is also leaving a block while its TaskGroup does ordinary work.
         is_leaving = any(caller.f_code.co_name in EXIT_METHODS for caller in own)
-        # Once the job has got Cancel, an outer task may be unwinding although this one started earlier.
+        # Once the job has received Cancel, an outer task may be unwinding although this one started earlier.
         outer = () if self._is_delivered else owners[1:]
         return is_leaving or any(is_unwinding(caller, package) for caller in chain(own, *outer))
 

@@ -20,10 +20,10 @@ from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls.child_jobs import ChildJobs, read_ids
 from django_belay.engine.durable.waits.base import Wait
-from django_belay.engine.durable.waits.deadlocks import cancel_deadlocked_children
+from django_belay.engine.durable.waits.deadlocks import cancel_deadlocked
 from django_belay.exceptions import ChildrenFailed, JobError
 from django_belay.records.erasure import check_result_not_erased
-from django_belay.records.lines import list_held_keys
+from django_belay.records.lines import may_have_turn
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
@@ -136,10 +136,10 @@ class ChildrenWait(Wait[list[JSON]]):
             steps = (await_until_step(names.CHILDREN_SIGNAL, number) for number in itertools.count(1))
             step = next(step for step in steps if step not in self._steps.history.steps)
             self._steps.record(step, {**wait_record(until=None), "spawns": self._spawns})
-        if list_held_keys(job := self._attempt.run.job) and not self._steps.is_read_only:
-            self._attempt.write(
-                cancel_deadlocked_children, self._attempt.services.storage, job, set(self._ids)
-            )
+        attempt = self._attempt
+        if may_have_turn(attempt.run.job) and not self._steps.is_read_only:
+            attempt.awaited_ids = {*(() if is_alone else attempt.awaited_ids), *self._ids}
+            attempt.write(cancel_deadlocked, attempt.services.storage, attempt.run.job, attempt.awaited_ids)
         is_new, self._is_new = self._is_new, False
         if is_new and is_alone and self._is_first_spawn_fresh():
             return False  # The park finds the signal of any child that has finished since the insert (§7).

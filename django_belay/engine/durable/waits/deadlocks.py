@@ -1,51 +1,60 @@
-"""Cancel the child jobs that a parent would wait for forever, because they wait for its turn to end."""
+"""Find the serial jobs that a job would wait for forever, because their turn comes only after it has finished.
+
+A held job waits for the job that has its turn, and a parent waits for the children in its ``AWAITED`` signal. Each
+parent writes that signal before it reads the others, so the last one to join a cycle sees all of it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import datetime
 
 from django_belay.contract.actions import Cancel
 from django_belay.contract.job import Job
+from django_belay.contract.names import job_scope
 from django_belay.contract.state import INCOMPLETE
 from django_belay.engine.durable.calls.child_jobs import MAX_CHILDREN
-from django_belay.engine.telemetry import format_count, job_log_fields, worker_log
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
+from django_belay.records.reserved import AWAITED
 from django_belay.storage.base import JobFilter, Storage
 
 
-def cancel_deadlocked_children(
-    storage: Storage, parent: Job, awaited: Collection[int], *, now: datetime
-) -> None:
-    """Cancel those of the awaited child jobs that cannot start before their parent has finished."""
-    lines: dict[str | None, list[int]] = {}
-    for child in _list_open_children(storage, parent.id):
-        if child.state == "held" and get_first_id(child) in awaited:
-            lines.setdefault(get_serial_key(child.meta), []).append(child.id)
-    for ids in lines.values():
-        if _leads_to(storage, holder_id := storage.find_turn_holder(ids[0]), parent.id):
-            reason = (
-                f"deadlock: job {holder_id} has the turn for its serial key, and cannot finish while job "
-                f"{parent.id} waits for it. Use job.using(serial=None), or enqueue() instead of waiting"
-            )
-            count, fields = format_count(len(ids), "child job"), job_log_fields(parent)
-            worker_log.error("Cancelling %s of job %s. Reason: %s.", count, parent.id, reason, extra=fields)
-            storage.control(Cancel(reason=reason), ids, now=now)
+def cancel_deadlocked(storage: Storage, parent: Job, child_ids: Collection[int], *, now: datetime) -> None:
+    """Note that a job waits for these children, and cancel the descendants that it would wait for forever."""
+    children = _list_unfinished(storage, parent.id, child_ids)
+    storage.write_signal(job_scope(parent.id), AWAITED, list(map(get_first_id, children)), now=now)
+    if blocked := list_blocked(storage, parent.id, children):
+        reason = (
+            f"deadlock: job {parent.id} waits for this job, which gets the turn for its serial key only after that "
+            "one has finished. Use job.using(serial=None), or enqueue() instead of waiting"
+        )
+        worker_log.error("Cancelling job %s. Reason: %s.", blocked[0], reason, extra=job_log_fields(parent))
+        storage.control(Cancel(reason=reason), blocked, now=now)
 
 
-def _leads_to(storage: Storage, start_id: int | None, goal_id: int) -> bool:
-    """Return whether a job is the goal or waits for it, assuming that jobs wait for their unfinished children."""
-    pending, seen = [start_id], set[int]()
-    while pending and goal_id not in pending:
-        if (job_id := pending.pop()) is not None and job_id not in seen:
-            seen.add(job_id)
-            children = _list_open_children(storage, job_id)
-            held = {get_serial_key(child.meta): child.id for child in children if child.state == "held"}
-            pending += map(storage.find_turn_holder, held.values())
-            pending += (child.id for child in children if child.state != "held")
-    return bool(pending)
+def list_blocked(storage: Storage, waiter_id: int, awaited: Sequence[Job]) -> list[int]:
+    """Return the ID of the first held job on each path of waits that leads from ``awaited`` back to the waiter."""
+    blocked: list[int] = []
+    pending: list[tuple[Sequence[Job], tuple[int, ...]]] = [(awaited, ())]
+    seen: set[tuple[int | None, tuple[int, ...]]] = set()
+    while pending:
+        jobs, held_ids = pending.pop()
+        lines: dict[str | None, list[int]] = {}
+        for job in (job for job in jobs if job.state == "held"):
+            lines.setdefault(get_serial_key(job.meta), []).append(job.id)
+        steps = {(storage.find_turn_holder(ids[0]), held_ids or tuple(ids)) for ids in lines.values()}
+        steps |= {(job.id, held_ids) for job in jobs if job.state != "held" and job.started_at}
+        for job_id, first_held in steps - seen:
+            if job_id == waiter_id:
+                blocked += first_held
+            elif job_id and (signal := storage.find_signal([job_scope(job_id)], AWAITED)):
+                pending.append((_list_unfinished(storage, job_id, set(signal.payload)), first_held))
+        seen |= steps
+    return blocked
 
 
-def _list_open_children(storage: Storage, parent_id: int) -> list[Job]:
-    return storage.list_jobs(JobFilter(parent_id=parent_id, states=list(INCOMPLETE)), limit=MAX_CHILDREN)
+def _list_unfinished(storage: Storage, parent_id: int, child_ids: Collection[int]) -> list[Job]:
+    children = storage.list_jobs(JobFilter(parent_id=parent_id, states=INCOMPLETE), limit=MAX_CHILDREN)
+    return [child for child in children if get_first_id(child) in child_ids]

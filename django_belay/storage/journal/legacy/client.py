@@ -11,6 +11,7 @@ from django_belay.contract.actions import Action
 from django_belay.contract.admission import Limits
 from django_belay.contract.job import Job, Lease
 from django_belay.exceptions import Contended
+from django_belay.records.messages import Inbox
 from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Controlled, Demand, LimitedDemand
 from django_belay.storage.journal.legacy.actions import call_released_operations
 from django_belay.storage.journal.rpc.connection import UnknownOperation
@@ -75,6 +76,12 @@ class OlderOwnerFallbacks(JournalOperations):
             return super().find_held_keys(keys)
         except UnknownOperation:
             return [key for key in keys if self.find_by_unique_key(key)]
+
+    def find_last_job(self, inbox: Inbox) -> Job | None:
+        try:
+            return super().find_last_job(inbox)
+        except UnknownOperation:
+            return None
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
         with suppress(UnknownOperation):
