@@ -390,7 +390,9 @@ def _answer(
     if not check_text("by", by):
         raise InvalidInput("must be a name or an authenticated user.", path="by")
     check_text("comment", comment)
-    job, steps = control.get_row(job_id), control.get_steps(job_id)
+    # Each continuation numbers its requests from the start, so a request's ID belongs to one row.
+    job = control.get_latest(job_id) if request_id is None else control.get_row(job_id)
+    job_id, steps = job.id, control.get_steps(job.id)
     matches = [approval for approval in _list_pending(job, steps) if request_id in (None, approval.id)]
     if not matches:
         recorded = {record.name for record in steps}

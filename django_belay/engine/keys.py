@@ -20,6 +20,7 @@ from django_belay.contract.json_value import check_json, json_text
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
+from django_belay.inputs.signatures import call_with_accepted
 from django_belay.records.reserved import IDENTITY_PREFIX, SERIAL_KEY
 from django_belay.registry import JobDefinition, Registry
 
@@ -165,7 +166,10 @@ class CallKeys:
     def evaluate(self, name: str, key: str | Callable[..., str] | None, input: dict[str, Any]) -> str | None:
         """Return a string or the result of a callable, which may be ``None`` for no key."""
         if callable(key):
-            key = key(**self._decode(input))
+            arguments, definition = self._decode(input), self._definition
+            key = call_with_accepted(
+                key, definition.codec.list_arguments(arguments) if definition else arguments
+            )
             if key is not None and not (isinstance(key, str) and key):
                 actual = "an empty string" if isinstance(key, str) else type(key).__name__
                 raise InvalidInput(

@@ -147,6 +147,11 @@ class InputCodec:
         """Re-encode a stored input without default values, so that equivalent calls have equal inputs."""
         return self.encode((), omit_defaults(self._signature, self.decode(input)))
 
+    def list_arguments(self, decoded: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a decoded call's arguments by name, including the defaults that it omits."""
+        parameters = self.call_signature.parameters.values()
+        return {**{p.name: p.default for p in parameters if p.default is not p.empty}, **decoded}
+
     def get_argument(self, input: Mapping[str, Any], name: str) -> Any:
         """Return the JSON value of an argument or of its default. Raise ``KeyError`` if it has neither."""
         if name in input:

@@ -7,6 +7,7 @@ import inspect
 import sys
 import typing
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -56,6 +57,15 @@ def require_annotation(function: Callable[..., Any], parameter: inspect.Paramete
 
 def _format_annotation(annotation: Any) -> str:
     return repr(annotation) if isinstance(annotation, str) else inspect.formatannotation(annotation)
+
+
+def call_with_accepted(function: Callable[..., Any], arguments: Mapping[str, Any]) -> Any:
+    """Call a function with those of the keyword arguments that it accepts."""
+    with suppress(ValueError):  # A built-in, such as str.format(), has no signature.
+        parameters = read_signature(function).parameters
+        if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters.values()):
+            arguments = {name: value for name, value in arguments.items() if name in parameters}
+    return function(**arguments)
 
 
 def omit_defaults(signature: inspect.Signature, arguments: Mapping[str, Any]) -> dict[str, Any]:

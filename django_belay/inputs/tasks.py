@@ -36,6 +36,12 @@ class TaskCodec(InputCodec):
         bound = self.call_signature.bind(*input.get("args", ()), **input.get("kwargs", {}))
         return omit_defaults(bound.signature, bound.arguments)
 
+    def list_arguments(self, decoded: Mapping[str, Any]) -> dict[str, Any]:
+        """Also include ``args`` and ``kwargs``, which released versions pass to key functions."""
+        args, kwargs = decoded.get("args", ()), decoded.get("kwargs", {})
+        named = self.call_signature.bind_partial(*args).arguments
+        return super().list_arguments({**decoded, **named, **kwargs})
+
     def get_argument(self, input: Mapping[str, Any], name: str) -> Any:
         try:
             call = getattr(self._task, "decode", dict)(input)

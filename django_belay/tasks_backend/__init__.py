@@ -7,7 +7,7 @@ imports no models, because ``@task`` creates the backend at import time.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
 from functools import cache
@@ -66,7 +66,7 @@ class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
     # Some values are unhashable, so these fields are compared but not hashed.
     max_attempts: int | None = field(default=None, hash=False)
     unique: bool | str | Unique | None = field(default=None, hash=False)
-    serial: bool | str | None = field(default=None, hash=False)
+    serial: bool | str | Callable[..., str] | None = field(default=None, hash=False)
     budget: Budget | None = field(default=None, hash=False)
     meta: Mapping[str, JSON] | None = field(default=None, hash=False)
     partition_key: str | None = field(default=None, hash=False)

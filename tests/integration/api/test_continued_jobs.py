@@ -12,7 +12,7 @@ from django_belay import Budget, Cost, approvals, bulk, client, job
 from django_belay.contract.job import NewJob
 from django_belay.contract.state import TERMINAL
 from django_belay.engine.durable.waits.child_waits import FEW_CHILDREN
-from django_belay.exceptions import BudgetExceeded, JobFailed, JobNotFound
+from django_belay.exceptions import ApprovalNotPending, BudgetExceeded, JobFailed, JobNotFound
 from django_belay.records.erasure import ERASED
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain, simulated_time
@@ -65,6 +65,24 @@ def list_ids(**criteria):
 def prune(clock, states=TERMINAL):
     for _ in range(2):  # A first link is pruned in the sweep after the last.
         storage().prune_jobs(dict.fromkeys(states, timedelta(0)), now=clock.advance(1))
+
+
+def test_duplicate_has_the_id_that_outlives_retention():
+    handle = start(unique="key")
+    duplicate = turns.using(unique="key").enqueue()
+    assert (duplicate.id, duplicate.duplicate, duplicate.state) == (handle.id, True, "awaiting")
+
+
+def test_answer_follows_the_job_unless_it_names_a_request():
+    def ask(ctx, again: bool = False):
+        return approvals.request("Pay?").approved if again else ctx.continue_as_new(again=True)
+
+    handle = start(define(ask))
+    with pytest.raises(ApprovalNotPending):
+        approvals.approve(handle.id, by="ann", request_id=approvals.pending(handle.id)[0].id)
+    approvals.approve(handle.id, by="ann")
+    drain()
+    assert handle.result(timeout=0) is True
 
 
 @with_and_without_key

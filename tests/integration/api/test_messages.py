@@ -436,7 +436,7 @@ def test_first_handle_follows_the_continuations(collector, unique):
     assert first.send(0, key="0").duplicate
     assert first.replay().agrees
     if unique:
-        assert collector.using(unique=unique).enqueue(count=1).id == latest.id
+        assert collector.using(unique=unique).enqueue(count=1).id == first.id
     receipts += [first.send(5), latest.send(6)]
     assert result(first) == list(range(7))
     assert [receipt.reply() for receipt in receipts] == list(range(1, 8))

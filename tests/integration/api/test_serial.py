@@ -99,6 +99,28 @@ def test_default_key_is_the_kind_and_the_arguments(post):
     assert states() == ["ready", "held", "ready"]
 
 
+@pytest.mark.parametrize(
+    "key", [lambda account: account, lambda **named: named.get("account"), "{account}".format]
+)
+def test_key_function_receives_defaults(key):
+    @job(kind="serial.default", serial=key)
+    def work(number: int, account: str = "main"): ...
+
+    work.enqueue_many([{"number": 1}, {"number": 2, "account": "main"}, {"number": 3, "account": "other"}])
+    assert states() == ["ready", "held", "ready"]
+
+
+def test_job_cannot_continue_with_another_key():
+    @job(kind="serial.move", serial=by_account)
+    def move(ctx, account: int):
+        ctx.continue_as_new(account=account + 1)
+
+    handle = move.enqueue(1)
+    drain(limit=2)
+    with pytest.raises(JobFailed, match="another serial key"):
+        handle.result(timeout=0)
+
+
 def test_renamed_kind_keeps_its_lines():
     @job(kind="serial.old", serial=True)
     def work(account: int): ...

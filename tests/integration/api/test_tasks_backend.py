@@ -799,6 +799,14 @@ def test_unique_by_arguments() -> None:
     assert echo.enqueue(1).id == echo.enqueue(twice=False, value=1).id != echo.enqueue(2).id
 
 
+def test_key_function_receives_the_tasks_arguments() -> None:
+    echo = tasks.echo.using(serial=lambda value, twice: f"{value} {twice}")
+    handles = _handles(echo.enqueue(1), echo.enqueue(value=1, twice=False), echo.enqueue(2))
+    assert [handle.refresh().state for handle in handles] == ["ready", "held", "ready"]
+    stored = tasks.echo.using(unique=lambda args, kwargs: f"echo-{args[0]}")
+    assert _handles(stored.enqueue(7))[0].job.unique_key == "echo-7"
+
+
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_partition_reads_the_tasks_argument(settings: Any, encrypted: bool) -> None:
     settings.TASKS = {"default": {"BACKEND": BACKEND, "OPTIONS": {"encrypted": encrypted}}}

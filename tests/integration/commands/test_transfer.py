@@ -165,6 +165,17 @@ def test_imported_job_can_be_claimed(tmp_path: Path) -> None:
     assert (claimed.id, claimed.input) == (job.id, {"value": 1})
 
 
+def test_imported_serial_job_waits_for_the_one_that_has_the_turn(tmp_path: Path) -> None:
+    serial = jobs.echo.using(serial="account")
+    imported = serial.enqueue_many([{"value": 1}, {"value": 2}]).ids
+    transfer("export", str(tmp_path / "file"))
+    with connection.cursor() as cursor:
+        cursor.execute("DELETE FROM belay_jobs")
+    existing = serial.enqueue(3)
+    transfer("import", str(tmp_path / "file"))
+    assert [run(Succeeded()).id for _ in range(3)] == [existing.id, *imported]
+
+
 def transfer_error(*arguments: str) -> str:
     with pytest.raises(CommandError) as caught:
         call_command("belay_journal", *arguments, stdout=StringIO())

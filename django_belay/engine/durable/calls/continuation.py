@@ -12,11 +12,12 @@ from django_belay.contract.names import job_scope, spawn_key_prefix, spawn_step
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.step_records import find_foreign_step
+from django_belay.engine.keys import CallKeys
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.cleanup import list_compensations
 from django_belay.records.messages import Continuation, Continue, Inbox
-from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, SPAWN, STATE_SIGNAL
+from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, SERIAL_KEY, SPAWN, STATE_SIGNAL
 from django_belay.records.shared_budget import shares_budget
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Storage
@@ -93,5 +94,12 @@ def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
     value, data = definition.codec.encode_json(
         (), arguments, path="input", max_depth=services.options.max_depth
     )
+    if callable(serial := definition.options.serial) and SERIAL_KEY in meta:
+        keys = CallKeys(definition.kind, services.registry, meta, services.options, encrypted=False)
+        if keys.get("serial", serial, value) != keys.get("serial", serial, job.input):
+            raise ConfigurationError(
+                f"Job {job.id} cannot continue as a new job with another serial key, because it would not wait "
+                "for that key's turn. Use enqueue() instead."
+            )
     row = builder.make(value, data, unique_key=inbox.address, unique_mode="incomplete")
     return replace(row, meta=meta, parent_id=job.parent_id)

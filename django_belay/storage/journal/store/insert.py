@@ -12,6 +12,7 @@ from django_belay.contract.workflow_graph import duplicate_member_error, duplica
 from django_belay.exceptions import Conflict, StorageError
 from django_belay.records.debounce import is_next
 from django_belay.records.lines import get_serial_key
+from django_belay.records.messages import get_first_id
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.journal.format.messages import REJECTED
@@ -22,7 +23,7 @@ from .indexes import WINDOWED
 from .lines import merge_call
 from .operations import atomic
 from .read import ReadOperations
-from .row import BLANK, Row, check_numbers, check_payloads
+from .row import BLANK, Row, check_numbers, check_payloads, row_to_job
 from .steps import add_steps
 from .timestamps import floor_ms
 from .transaction import Transaction
@@ -155,7 +156,9 @@ class Inserter:
         if holder is not None:
             state = self.get_state(holder)
             assert state is not None
-            return Inserted(job_id=holder, state=state, duplicate=True)
+            # The first link of a job that has continued is kept for as long as the job is.
+            first_id = get_first_id(row_to_job(held)) if (held := txn.indexes.open.get(holder)) else holder
+            return Inserted(job_id=first_id if txn.has(first_id) else holder, state=state, duplicate=True)
         id_map = txn.memory.ids
         if reserved is None and not self._has_serial_jobs and get_serial_key(job.meta):
             self._has_serial_jobs = True

@@ -3,6 +3,7 @@
 -- IDs are allocated in input order before the insert, so results do not depend on the order of RETURNING and
 -- known duplicates consume no ID. Rows are inserted in key order, so that concurrent batches with the same
 -- keys cannot deadlock. If several input rows share a key, the first is inserted.
+-- A holder that has continued is identified by its first link, which is kept for as long as the job is.
 -- Returns no rows if the jobs are the children of a pinned job that no longer exists, or if new_workflow
 -- already has a member (belay_jobs_workflow_idx). That lookup steers the planner as _held_calls.sql does, because
 -- one large workflow would make it scan the table.
@@ -31,7 +32,8 @@ drawn AS MATERIALIZED (
     FROM given AS g
    CROSS JOIN (SELECT pg_get_serial_sequence('belay_jobs', 'id')::regclass AS name) AS s
     LEFT JOIN LATERAL (
-      (SELECT j.id, j.state FROM belay_jobs AS j
+      (SELECT COALESCE((SELECT f.id FROM belay_jobs AS f WHERE f.id = {first_id}), j.id) AS id, j.state
+         FROM belay_jobs AS j
         WHERE g.unique_mode = 'incomplete' AND j.unique_key = g.unique_key
           AND j.unique_mode = 'incomplete'
           AND j.state IN ('ready', 'running', 'awaiting', 'held', 'paused')
