@@ -310,6 +310,9 @@ def test_cancellation(guide):
     guide.execute("fork = handle.fork('book#1')")
     guide.wait_for_state("awaiting", "fork")
     assert guide.notes()[4:] == ["book flight", "book hotel"]
+    guide.execute("job_id = fork.id")
+    guide.run_next()
+    assert guide("fork.refresh().job.errors[-1]['reason']") == "The export is too large."
 
 
 def test_child_jobs(guide):
