@@ -109,9 +109,10 @@ def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: 
             job, waiter.job_id = found, found.id
             if index == 0:
                 _reject_uncommitted_job(job.id)
-                _reject_deadlock(job)
                 if timeout is None:
                     reject_wait_for_test_job(job.id)
+            if job.state == "held":
+                _reject_deadlock(job)
             waiter.wait(delay)
     raise _timeout_error(waiter.job_id, verb, timeout)
 
@@ -127,9 +128,10 @@ async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_not
             job, waiter.job_id = found, found.id
             if index == 0:
                 await sync_to_async(_reject_uncommitted_job)(job.id)
-                await sync_to_async(_reject_deadlock)(job)
             if index == ASYNC_TEST_POLLS and timeout is None:
                 await sync_to_async(reject_wait_for_test_job)(job.id)
+            if job.state == "held":
+                await sync_to_async(_reject_deadlock)(job)
             await waiter.wait(delay)
     raise await sync_to_async(_timeout_error)(waiter.job_id, verb, timeout)
 

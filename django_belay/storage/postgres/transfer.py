@@ -142,12 +142,11 @@ class PostgresRows:
             if (name := self._workflow_ids[job["workflow_id"]]) != job["workflow_id"]:
                 conflicts.append(_set_aside(job, f"its workflow's ID is taken and becomes {name!r}", now))
                 job["workflow_id"] = name
+        # If another job has the turn in a serial job's line, try again as held. One that was waiting waits again.
         for _ in range(2):
             for (job_id,) in self._insert("jobs", jobs.values()) if jobs else ():
                 del jobs[job_id]
-            for (
-                job
-            ) in jobs.values():  # Another job may have the turn. A job that was waiting will wait again.
+            for job in jobs.values():
                 if get_serial_key(job["meta"]) and job["state"] in ("ready", "awaiting"):
                     job.update(state="held", await_scope=None, await_name=None)
         for job in jobs.values():

@@ -119,6 +119,9 @@ def test_job_cannot_continue_with_another_key():
     drain(limit=2)
     with pytest.raises(JobFailed, match="another serial key"):
         handle.result(timeout=0)
+    move.using(serial="chosen").enqueue(1)
+    drain(limit=1)
+    assert states() == ["failed", "succeeded", "ready"]
 
 
 def test_renamed_kind_keeps_its_lines():
@@ -284,6 +287,34 @@ def test_descendant_is_cancelled_only_once_its_ancestor_waits(post, waits):
     assert states() == ["ready", "awaiting", "held"]
     drain(with_scheduled=True)
     assert states() == (["failed", "failed", "cancelled"] if waits else ["succeeded"] * 3)
+
+
+def test_retry_finds_the_deadlock_again(post):
+    @job(kind="serial.outer", serial="account-1")
+    def outer(ctx):
+        ctx.call(post, 1)
+
+    outer.enqueue()
+    drain()
+    assert all(client.retry(row.id).done for row in rows())
+    drain()
+    assert states() == ["failed", "cancelled"]
+
+
+def test_cleanup_that_waits_for_the_own_key_does_not_block_the_line(post):
+    @job(kind="serial.outer", serial="account-1", max_attempts=1)
+    def outer(ctx):
+        try:
+            ctx.wait_signal("never")
+        finally:
+            ctx.call(post, 1, "inner")
+
+    handle = outer.enqueue()
+    post.enqueue(1, "next")
+    drain()
+    handle.cancel()
+    drain()
+    assert seen == ["next"]
 
 
 def test_child_can_wait_for_the_key_of_a_finished_parent(post):

@@ -16,6 +16,7 @@ from django_belay.engine.keys import CallKeys
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.cleanup import list_compensations
+from django_belay.records.lines import digest_key
 from django_belay.records.messages import Continuation, Continue, Inbox
 from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, SERIAL_KEY, SPAWN, STATE_SIGNAL
 from django_belay.records.shared_budget import shares_budget
@@ -96,7 +97,8 @@ def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
     )
     if callable(serial := definition.options.serial) and SERIAL_KEY in meta:
         keys = CallKeys(definition.kind, services.registry, meta, services.options, encrypted=False)
-        if keys.get("serial", serial, value) != keys.get("serial", serial, job.input):
+        old, new = (digest_key(keys.get("serial", serial, one) or "") for one in (job.input, value))
+        if meta[SERIAL_KEY] == old != new:  # Otherwise using() has chosen the key.
             raise ConfigurationError(
                 f"Job {job.id} cannot continue as a new job with another serial key, because it would not wait "
                 "for that key's turn. Use enqueue() instead."

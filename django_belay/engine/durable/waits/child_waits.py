@@ -139,7 +139,8 @@ class ChildrenWait(Wait[list[JSON]]):
         attempt = self._attempt
         if may_have_turn(attempt.run.job) and not self._steps.is_read_only:
             attempt.awaited_ids = {*(() if is_alone else attempt.awaited_ids), *self._ids}
-            attempt.write(cancel_deadlocked, attempt.services.storage, attempt.run.job, attempt.awaited_ids)
+            storage = attempt.services.storage
+            attempt.write(cancel_deadlocked, storage, attempt.run.job, attempt.job.id, attempt.awaited_ids)
         is_new, self._is_new = self._is_new, False
         if is_new and is_alone and self._is_first_spawn_fresh():
             return False  # The park finds the signal of any child that has finished since the insert (§7).
@@ -186,7 +187,9 @@ class ChildrenWait(Wait[list[JSON]]):
 
 def park_again(attempt: Attempt) -> Awaiting | None:
     """Return the wait of a job that was woken although the children that it alone waits for are unfinished."""
-    last = None if attempt.run.is_first else _find_last_wait(attempt)
+    # A job that was retried may have a new place in its line, so it must look for a deadlock again.
+    must_replay = attempt.run.is_first or (attempt.run.job.errors and may_have_turn(attempt.run.job))
+    last = None if must_replay else _find_last_wait(attempt)
     if not (spawns := _read_spawns(last)):
         return None
     ids = _list_ids(attempt, spawns)

@@ -14,23 +14,30 @@ from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import INCOMPLETE
 from django_belay.engine.durable.calls.child_jobs import MAX_CHILDREN
-from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.engine.telemetry import format_count, job_log_fields, worker_log
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
 from django_belay.records.reserved import AWAITED
 from django_belay.storage.base import JobFilter, Storage
 
 
-def cancel_deadlocked(storage: Storage, parent: Job, child_ids: Collection[int], *, now: datetime) -> None:
-    """Note that a job waits for these children, and cancel the descendants that it would wait for forever."""
-    children = _list_unfinished(storage, parent.id, child_ids)
-    storage.write_signal(job_scope(parent.id), AWAITED, list(map(get_first_id, children)), now=now)
-    if blocked := list_blocked(storage, parent.id, children):
+def cancel_deadlocked(
+    storage: Storage, waiter: Job, parent_id: int, child_ids: Collection[int], *, now: datetime
+) -> None:
+    """Note that a job waits for these children, and cancel the descendants that it would wait for forever.
+
+    ``parent_id`` is the waiter's own ID, unless it is a cleanup job.
+    """
+    children = _list_unfinished(storage, parent_id, child_ids)
+    payload = {"parent": parent_id, "children": list(map(get_first_id, children))}
+    storage.write_signal(job_scope(waiter.id), AWAITED, payload, now=now)
+    if blocked := list_blocked(storage, waiter.id, children):
         reason = (
-            f"deadlock: job {parent.id} waits for this job, which gets the turn for its serial key only after that "
-            "one has finished. Use job.using(serial=None), or enqueue() instead of waiting"
+            f"deadlock: job {waiter.id} waits for this job, which gets the turn for its serial key only after "
+            f"job {waiter.id} has finished. Use job.using(serial=None), or enqueue() instead of waiting"
         )
-        worker_log.error("Cancelling job %s. Reason: %s.", blocked[0], reason, extra=job_log_fields(parent))
+        count = format_count(len(blocked), "serial job")
+        worker_log.error("Cancelling %s. Reason: %s.", count, reason, extra=job_log_fields(waiter))
         storage.control(Cancel(reason=reason), blocked, now=now)
 
 
@@ -50,7 +57,8 @@ def list_blocked(storage: Storage, waiter_id: int, awaited: Sequence[Job]) -> li
             if job_id == waiter_id:
                 blocked += first_held
             elif job_id and (signal := storage.find_signal([job_scope(job_id)], AWAITED)):
-                pending.append((_list_unfinished(storage, job_id, set(signal.payload)), first_held))
+                parent_id, child_ids = signal.payload["parent"], set(signal.payload["children"])
+                pending.append((_list_unfinished(storage, parent_id, child_ids), first_held))
         seen |= steps
     return blocked
 
