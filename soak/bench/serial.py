@@ -41,7 +41,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--storage", choices=["postgres", "journal"], default="postgres")
     parser.add_argument("--jobs", type=int, default=10_000, help="ten times the number of keys")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--dir", help="where to create the journal")
     add_postgres_option(parser)
     args = parser.parse_args()
