@@ -1,14 +1,16 @@
 -- find_stalled_lines · belay_x_jobs_line_idx, belay_x_jobs_key_idx, belay_jobs_unique_incomplete_idx
 -- Return the lines that can advance, and the debounced ones that have a call to merge. See records.lines.
 -- A loose index scan reads one entry per serial line. Debounce keys end in hexadecimal digits, so they sort before
--- "z" in any collation.
+-- "z" in any collation. The LIMITs lower the estimated cost, which could otherwise trigger JIT.
 WITH RECURSIVE heads (key, rank) AS (
   SELECT '' COLLATE "C", 0
   UNION ALL
   SELECT head.key, head.rank
     FROM heads, LATERAL (SELECT heads.key || ' ') AS k (key), LATERAL ({first_in_line}) AS head
 )
-SELECT '$serial:' || head.key FROM heads AS head WHERE head.rank > 0 AND {awaits_cleanup} IS NULL
+SELECT '$serial:' || head.key
+  FROM (SELECT heads.key, heads.rank FROM heads WHERE heads.rank > 0 LIMIT (SELECT NULL::int)) AS head
+ WHERE {awaits_cleanup} IS NULL
 UNION ALL
 SELECT n.unique_key
   FROM (SELECT j.unique_key, j.unique_mode FROM belay_jobs AS j, generate_series(1, (SELECT 1))
