@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime, timedelta
+from functools import lru_cache
 from inspect import isawaitable
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -14,6 +15,7 @@ from django.utils import timezone, translation
 
 from django_belay.contract.job import JSON
 from django_belay.engine.options import CallNext
+from django_belay.engine.telemetry import worker_log
 from django_belay.records.reserved import LOCALE_KEY
 
 
@@ -30,7 +32,12 @@ def restore_locale(context: Any, call_next: CallNext) -> Any:
     """Run a job in its locale, and a chunk in the locale that all of its jobs share."""
     jobs = getattr(context, "jobs", None) or [context.job]
     first, *others = (job.meta.get(LOCALE_KEY) if isinstance(job.meta, dict) else None for job in jobs)
-    if not isinstance(first, list) or len(first) != 2 or any(other != first for other in others):
+    if any(other != first for other in others):
+        _warn_once(
+            f"A chunk of {jobs[0].kind} runs in the default locale because its jobs have different ones."
+        )
+        return call_next(context)
+    if not isinstance(first, list) or len(first) != 2:
         return call_next(context)
     with _override(*first):
         value = call_next(context)
@@ -52,7 +59,17 @@ def _override(language: JSON, zone: JSON) -> Iterator[None]:
         with suppress(TypeError, OSError):
             if language in dict(settings.LANGUAGES) or translation.check_for_language(language):
                 stack.enter_context(translation.override(language))
-        with suppress(TypeError, ValueError, LookupError, OSError, OverflowError):
+        if language is not None and str(language).lower() != str(translation.get_language()).lower():
+            _warn_once(f"Jobs with the unknown language {language!r:.60} run in the default language.")
+        try:
             tzinfo = ZoneInfo(zone) if isinstance(zone, str) else timezone.get_fixed_timezone(zone)
+        except (TypeError, ValueError, LookupError, OSError, OverflowError):
+            _warn_once(f"Jobs with the unknown time zone {zone!r:.60} run in the default time zone.")
+        else:
             stack.enter_context(timezone.override(tzinfo))
         yield
+
+
+@lru_cache(maxsize=100)
+def _warn_once(message: str) -> None:
+    worker_log.warning("%s", message)

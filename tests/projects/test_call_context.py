@@ -43,7 +43,8 @@ def test_locale_in_each_kind_of_job(project):
             mixed.enqueue()
     """
     project.python(enqueue)
-    project.manage("belay_worker", "--until-empty")
+    worker = project.manage("belay_worker", "--until-empty")
+    assert "A chunk of shop.mixed runs in the default locale" in worker.stdout + worker.stderr
     assert sorted((project.path / "notes").read_text().splitlines()) == [
         "async de Europe/Vienna",
         "isolated de Europe/Vienna",

@@ -7,6 +7,7 @@ from asgiref.sync import sync_to_async
 from django.utils import timezone, translation
 
 from django_belay import client, job
+from django_belay.conf import _locale
 from django_belay.exceptions import RetryAfter
 from django_belay.testing import drain, override_belay, simulated_time
 
@@ -69,6 +70,21 @@ def test_invalid_locale_is_ignored(stored):
     handle = job(kind="locale.get")(get_locale).using(meta={"$locale": stored}).enqueue()
     drain()
     assert handle.result() == get_locale()
+
+
+def test_fallback_to_the_default_is_reported_once(caplog):
+    _locale._warn_once.cache_clear()
+    get = job(kind="locale.get")(get_locale)
+    get.enqueue()
+    in_locale(GERMAN, get.enqueue)
+    drain()
+    assert caplog.messages == []
+    get.using(meta={"$locale": ["xx", "Mars/Base"]}).enqueue_many([{}, {}])
+    drain()
+    assert sorted(caplog.messages) == [
+        "Jobs with the unknown language 'xx' run in the default language.",
+        "Jobs with the unknown time zone 'Mars/Base' run in the default time zone.",
+    ]
 
 
 @pytest.mark.parametrize("how", ["sleep", "retry"])
