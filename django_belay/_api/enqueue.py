@@ -15,11 +15,11 @@ from django.utils.crypto import salted_hmac
 
 from django_belay import conf
 from django_belay._api import saved_models
-from django_belay._compat.django import has_receivers, is_test_block
+from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
-from django_belay.deferred import JoiningDeferred, list_pending_writes
+from django_belay.deferred import JoiningDeferred
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls import enqueues
 from django_belay.engine.durable.concurrency.pools import join_submitter
@@ -156,11 +156,7 @@ def insert_many(
     if not in_transaction:
         committed()
     elif (connection := client.session.connection).in_atomic_block:
-        write = JoiningDeferred.until_commit(
-            committed, using=connection.alias, description="noting an enqueue"
-        )
-        if is_test_block(connection, 0):
-            effects.before_call.append(lambda: _emulate_commit(connection, write))
+        JoiningDeferred.until_commit(committed, using=connection.alias, description="noting an enqueue")
     return insertion
 
 
@@ -193,12 +189,6 @@ def _insert_with_keys(insert: Callable[..., Insertion], jobs: Sequence[NewJob], 
         return insertion
     results = zip(jobs, insertion.results, strict=True)
     return Insertion([one if job.unique_key else replace(one, duplicate=False) for job, one in results])
-
-
-def _emulate_commit(connection: Any, write: JoiningDeferred[None]) -> None:
-    """Run a write whose ``atomic()`` block has exited inside a ``TestCase``, which never commits."""
-    if not write.is_done and is_test_block(connection, -1) and write in list_pending_writes(connection):
-        write.run()
 
 
 def insert_rows(

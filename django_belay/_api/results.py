@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -42,6 +43,14 @@ ASYNC_TEST_POLLS = 20
 _DRAIN_HINT = "Call django_belay.testing.drain() first to run the job."
 # The kinds of the jobs for which this process has logged a blocking wait.
 _warned_kinds: set[str] = set()
+
+
+class _Thread(threading.local):
+    #: Called when a job blocks. ``drain()`` sets it, because it has no other thread for the awaited job.
+    run_due_jobs: Callable[[], None] = staticmethod(lambda: None)
+
+
+this_thread = _Thread()
 
 
 def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
@@ -122,6 +131,7 @@ async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_not
     job = None
     with AsyncResultWaiter(0, after_s=LISTEN_AFTER_S if is_notified else inf) as waiter:
         for index, delay in enumerate(_get_delays(timeout, is_notified)):
+            await arun_due_jobs(delay)
             found: T = await sync_to_async(poll)(job)
             if not isinstance(found, Job) or is_terminal(found.state):
                 return found
@@ -241,6 +251,13 @@ def poll_delays(
     deadline = inf if limit is None else time.monotonic() + limit
     delay = first_s
     while (remaining := deadline - time.monotonic()) > 0:
+        this_thread.run_due_jobs()
         yield min(delay, remaining)
         delay = min(delay * growth, last_s)
     yield 0.0
+
+
+async def arun_due_jobs(delay: float) -> None:
+    """Call the hook that ``poll_delays()`` cannot reach from an event loop."""
+    if delay and active_run():
+        await sync_to_async(lambda: this_thread.run_due_jobs())()

@@ -41,9 +41,19 @@ def is_test_block(connection: Any, index: int) -> bool:
     return bool(connection.atomic_blocks and connection.atomic_blocks[index]._from_testcase)
 
 
-def list_atomic_blocks(connection: Any) -> list[tuple[object, str | None]]:
-    """Return the open atomic blocks, outermost first, each with the ID of its savepoint."""
-    return list(zip(connection.atomic_blocks, [None, *connection.savepoint_ids], strict=False))
+def list_test_blocks(connection: Any) -> list[tuple[object, str | None]]:
+    """Return the blocks of a ``TestCase`` with their savepoints, including those that a job does not see."""
+    blocks = zip(connection.atomic_blocks, [None, *connection.savepoint_ids], strict=False)
+    return [
+        *getattr(connection, "_belay_test_blocks", ()),
+        *(pair for pair in blocks if pair[0]._from_testcase),
+    ]
+
+
+def find_callers_savepoint(connection: Any) -> str | None:
+    """Return the savepoint of the outermost block that is not a test's, or ``""`` if there is no such block."""
+    blocks = zip(connection.atomic_blocks, [None, *connection.savepoint_ids], strict=False)
+    return next((savepoint for block, savepoint in blocks if not block._from_testcase), "")
 
 
 def has_open_block(connection: Any) -> bool:
@@ -68,13 +78,6 @@ def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[
 
 def count_commit_callbacks(connection: Any) -> int:
     return len(connection.run_on_commit)
-
-
-def pop_commit_callbacks(connection: Any, start: int) -> Iterator[tuple[Callback, bool]]:
-    """Remove and yield the callbacks from position ``start`` on, each with its ``robust`` argument."""
-    while len(connection.run_on_commit) > start:
-        _, callback, is_robust = connection.run_on_commit.pop(start)
-        yield callback, is_robust
 
 
 def prioritize_last_callback(connection: Any, has_priority: Callable[[Callback], bool]) -> None:

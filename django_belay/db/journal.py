@@ -19,6 +19,7 @@ from typing import Any, Self, cast
 from django.core.signals import setting_changed
 
 from django_belay import conf, db
+from django_belay._compat.django import find_callers_savepoint
 from django_belay.contract.actions import Cancel, Unfreeze
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import InsertCallback, Insertion, journal_connection
@@ -93,7 +94,7 @@ class JournalClient:
             then(results)
             return results
 
-        if db.after_insert_hooks or not in_transaction:
+        if not in_transaction or (db.after_insert_hooks and not active_run()):
             return Insertion(work())
         deferred = JoiningDeferred.until_commit(work, using=self.session.alias, description=str(write))
         deferred.job_ids = frozenset(write.ids)
@@ -111,8 +112,9 @@ class JournalClient:
 
         Its transaction never commits, but on PostgreSQL the test would see these writes.
         """
-        if self.session.is_in_tests_transaction():
-            for deferred in list_pending_writes(self.session.connection):
+        connection = self.session.connection
+        if self.session.count_test_blocks() and (savepoint := find_callers_savepoint(connection)) is not None:
+            for deferred in list_pending_writes(connection, outside=savepoint):
                 self.storage  # noqa: B018 - the temporary journal first saves the writes of setUpTestData()
                 deferred.run()
         return self

@@ -165,11 +165,15 @@ class DjangoSession(CallersTransaction, Transaction):
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        in_transaction = self.is_joined()
+        is_new = self.would_begin()
         with _storage_errors(), transaction.atomic(using=self.alias, savepoint=False):
-            if not in_transaction:
+            if is_new:
                 self._set_read_committed()
             yield self
+
+    def would_begin(self) -> bool:
+        """Return whether ``atomic()`` would begin a transaction. In ``drain()``, only the driver can tell."""
+        return not self.is_joined() and bool(self.connection.connection.autocommit)
 
     def _set_read_committed(self) -> None:
         """Set the isolation level. This must be the first query, so skip wrappers and pooler detection."""
@@ -203,9 +207,9 @@ class DjangoSession(CallersTransaction, Transaction):
     def durable(self) -> Iterator[None]:
         """Open an outermost READ COMMITTED transaction, or raise ``ConfigurationError`` if nested."""
         self.reject_atomic_step()
-        in_transaction = self.is_joined()
+        is_new = self.would_begin()
         with transaction.atomic(using=self.alias, durable=True):
-            if not in_transaction:
+            if is_new:
                 self._set_read_committed()
             yield
 
@@ -219,18 +223,6 @@ class _UncountedSession(DjangoSession):
             register_adapters(cursor)
             cursor.execute(statement(name), params)
             return _fetch(cursor)
-
-
-class _SharedSession(DjangoSession):
-    """A session that uses one connection in every thread."""
-
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        super().__init__(connection.alias)
-        self._connection = connection
-
-    @property
-    def connection(self) -> BaseDatabaseWrapper:
-        return self._connection
 
 
 def _open(connection: BaseDatabaseWrapper) -> None:
@@ -400,12 +392,18 @@ def storage_for_client() -> PostgresClient:
 
 @contextmanager
 def shared_storage() -> Iterator[Storage]:
-    connection = storage_for_client().session.connection
-    connection.inc_thread_sharing()
+    from django_belay.db.shared_session import SharedSession
+
+    session = storage_for_client().session
+    if session.would_begin():
+        with closing(_postgres_store(worker_session())) as storage:
+            yield storage
+        return
+    session.connection.inc_thread_sharing()
     try:
-        yield _postgres_store(_SharedSession(connection))
+        yield _postgres_store(SharedSession(session.connection))
     finally:
-        connection.dec_thread_sharing()
+        session.connection.dec_thread_sharing()
 
 
 def rollup_store(storage: PostgresStore) -> PostgresRollups:

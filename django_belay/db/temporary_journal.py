@@ -20,7 +20,7 @@ from django.db import connections
 from django.db.models.signals import post_migrate
 
 from django_belay import conf
-from django_belay._compat.django import is_test_block, list_atomic_blocks
+from django_belay._compat.django import list_test_blocks
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb, loads
 from django_belay.db import temporary_directories
@@ -108,7 +108,7 @@ class _TemporaryJournal:
         """Django sends no signal when a test finishes, so the next use of the journal rolls it back."""
         while self._savepoints:
             last = self._savepoints[-1]
-            if any(block is last.block for block, _ in list_atomic_blocks(last.connection)):
+            if any(block is last.block for block, _ in list_test_blocks(last.connection)):
                 break
             self._replace(self._savepoints.pop().copy)
 
@@ -116,8 +116,8 @@ class _TemporaryJournal:
         journal = conf.get().journal
         connection: Any = connections[journal.transaction_alias if journal else "default"]
         known = [savepoint.block for savepoint in self._savepoints]
-        for index, (block, sid) in enumerate(list_atomic_blocks(connection)):
-            if is_test_block(connection, index) and block not in known:
+        for block, sid in list_test_blocks(connection):
+            if block not in known:
                 # An enclosing block is known if setUpTestData() used the journal.
                 copy = self._copy(connection, sid) if known else None
                 self._savepoints.append(_Savepoint(connection, block, copy))

@@ -10,7 +10,7 @@ from typing import TypeVar
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_belay._compat.django import is_test_block, list_atomic_blocks
+from django_belay._compat.django import is_test_block, list_test_blocks
 from django_belay.exceptions import ConfigurationError
 
 T = TypeVar("T")
@@ -45,12 +45,11 @@ class CallersTransaction:
 
     def is_in_tests_transaction(self) -> bool:
         """Return whether the only open transaction belongs to a ``TestCase``."""
-        return is_test_block(self.connection, -1)
+        return self.count_test_blocks() > 0 and not self.is_in_callers_transaction()
 
     def count_test_blocks(self) -> int:
         """Return the number of open blocks that belong to a ``TestCase``."""
-        connection = self.connection
-        return sum(is_test_block(connection, index) for index in range(len(list_atomic_blocks(connection))))
+        return len(list_test_blocks(self.connection))
 
     def has_failed(self) -> bool:
         """Return whether a transaction is open that can only be rolled back."""

@@ -67,7 +67,6 @@ class Services:
     Attributes:
         reuses_status: Whether a step may use the run status from a write or claim directly before it. That
             depends on timing, so the testing tools leave it off.
-        shares_connection: Whether the storage uses the jobs' own connection, as in ``drain()``.
         crash_test: Set by ``drain(interrupt=True)``.
         in_place_waits: Set in a worker process. Without it, every run parks.
         wake_claims: Tells the process's claim loop that a job has become ready.
@@ -81,7 +80,6 @@ class Services:
     gate: WriteGate = field(default_factory=WriteGate)
     rollups: Recorder = field(default_factory=Recorder)
     reuses_status: bool = False
-    shares_connection: bool = False
     crash_test: CrashTest | None = None
     in_place_waits: InPlaceWaits | None = None
     wake_claims: Callable[[], None] = lambda: None

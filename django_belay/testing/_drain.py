@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any
+from unittest.mock import patch
 
 from django_belay import conf, queues
 from django_belay._api.async_wrappers import make_async
+from django_belay._api.results import this_thread
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried, Snoozed
 from django_belay.contract.state import State
 from django_belay.db import after_insert_hooks, shared_storage
 from django_belay.engine.clock import Clock
-from django_belay.engine.durable.context.sync_context import JobContext, get_attempt
 from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
@@ -101,9 +102,10 @@ def drain(
 ) -> DrainReport:
     """Run due jobs one at a time in the calling thread until none remain, and return a report.
 
-    The jobs use the test's database connection, so they see its uncommitted data. Jobs that they enqueue
-    also run if they are due. As in a worker, expired leases are reclaimed, missed wake-ups are reconciled,
-    and priorities, limits and pauses apply. Queues take turns. Only the timeouts of steps are enforced.
+    The jobs see the test's uncommitted data, but their own transactions behave as in a worker. Jobs that they
+    enqueue also run if they are due. As in a worker, expired leases are reclaimed, missed wake-ups are
+    reconciled, and priorities, limits and pauses apply. Queues take turns.
+    Only the timeouts of steps are enforced.
 
     Args:
         queue: Run only the jobs in this queue.
@@ -185,15 +187,12 @@ class _Drain:
             storage=self._storage,
             clock=self._clock,
             registry=registry,
-            # The savepoint is outermost, so the project's middleware behaves as it does in a worker.
             options=replace(
                 options,
-                middleware=(_savepoint_middleware, *options.middleware),
                 new_argument_wait=timedelta(0),
                 strict_replay=options.strict_replay or interrupt,
             ),
             hooks=replace(signal_hooks(), attempt_failed=self._record_error),
-            shares_connection=True,
             crash_test=self._interruptions if interrupt else None,
         )
         self._services.queues.apply(self._storage.list_queues())
@@ -261,6 +260,7 @@ class _Drain:
 
     def _run(self, job: Job, claimed_at: datetime) -> None:
         self._error = self._written = None
+        first = len(self._runs)
         if self._interrupt:
             self._interruptions.run(job.id, lambda: self._execute(job, claimed_at))
         else:
@@ -280,7 +280,8 @@ class _Drain:
                 error=self._error,
             )
         )
-        self._raise_if_needed(self._runs[-1])
+        for run in self._runs[first:]:
+            self._raise_if_needed(run)
 
     def _execute(self, job: Job, now: datetime) -> bool:
         """Run a job, and return whether its outcome was stored."""
@@ -291,15 +292,26 @@ class _Drain:
             prepared = build_start_failure(job, error, now=now)
         if isinstance(prepared, Run):
             prepared.is_first &= not self._interruptions.counts
-            self._runner.execute(prepared)
+            with (
+                emulate_autocommit() as self._end_transactions,
+                patch.object(this_thread, "run_due_jobs", self._run_while_blocked),
+            ):
+                self._runner.execute(prepared)
         else:
             self._written = self._write(prepared)
         return self._written is not None
+
+    def _run_while_blocked(self) -> None:
+        """Run the due jobs of all queues, as other workers would while a job waits for a result."""
+        others = _Drain(self._storage, None, limit=None, raise_failures=False, interrupt=False)
+        others._run_due()
+        self._runs += others._runs
 
     def _submit(self, acks: Sequence[Ack], _wait: bool) -> list[StoredOutcome | None]:
         if not acks:
             return []
         [ack] = acks
+        self._end_transactions()
         if self._interruptions.point and isinstance(ack.outcome, Snoozed):
             return [None]  # The job resumes under the same claim, which counts toward no limit.
         self._written = self._write(ack)
@@ -364,15 +376,6 @@ class _OffsetClock:
             self._clock.set(timestamp)
         else:
             self._offset = timestamp - self._clock.now()
-
-
-def _savepoint_middleware(context: JobContext, call_next: Callable[[JobContext], Any]) -> Any:
-    try:
-        with emulate_autocommit():
-            return call_next(context)
-    finally:
-        if isinstance(context, JobContext):  # A chunk has no steps.
-            get_attempt(context).steps.restore()
 
 
 def _error_from_entry(job: Job, entry: dict[str, Any]) -> JobFailed:

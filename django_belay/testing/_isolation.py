@@ -1,90 +1,169 @@
-"""Approximate a worker's autocommit mode for jobs that run inside a test's transaction.
+"""Give a job that runs inside a test's transaction the autocommit mode that it has in a worker.
 
-In a worker, a failed query does not affect later queries, and ``on_commit()`` callbacks run. In a test's
-transaction, a failed query aborts the whole transaction, and nothing ever commits.
+Django manages the job's transactions as usual, but a savepoint takes the place of the last commit: a commit
+moves the savepoint forward, and a rollback returns to it.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
+from inspect import currentframe
+from threading import RLock
+from traceback import walk_stack
 from typing import Any
 
-from django.db import connections
-from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.transaction import TransactionManagementError
+from django.db import IntegrityError, connections
 
-from django_belay._compat.django import (
-    has_open_block,
-    is_test_block,
-    list_commit_callbacks,
-    pop_commit_callbacks,
-)
-from django_belay.utils.log import get_logger
+from django_belay._compat.autocommit import allow_locks_in_autocommit, hide_transaction, reset_to_autocommit
+from django_belay._compat.django import has_open_block, keep_execute_wrapper, remove_execute_wrapper
+from django_belay.db import CallersTransaction
+from django_belay.engine.run import active_run
+from django_belay.routers import index_alias
+from django_belay.storage.postgres.statements import statement
 
-logger = get_logger("django_belay.testing")
+_SAVEPOINT = "belay_job"
 
 
 @contextmanager
-def emulate_autocommit() -> Iterator[None]:
-    """Wrap a job in a savepoint in each open transaction, then run its ``on_commit()`` callbacks."""
-    opened = filter(has_open_block, connections.all(initialized_only=True))
-    savepoints = [_JobSavepoint(connection) for connection in opened]
-    try:
-        yield
-    except BaseException:
-        for savepoint in savepoints:
-            savepoint.close()
-        raise
-    broken = [savepoint.alias for savepoint in savepoints if savepoint.close()]
-    if broken:
-        raise TransactionManagementError(
-            f"The job continued after a failed query on the database {broken[0]!r}. That works in a worker, "
-            "but inside a test's transaction the job's changes are lost. Wrap the query in "
-            "transaction.atomic(), or use a TransactionTestCase."
+def emulate_autocommit() -> Iterator[Callable[[], None]]:
+    """Hide the open transactions of this thread. Yield a function that rolls back those that a job left open."""
+    emulated = [
+        _Savepoints(connection)
+        for connection in connections.all(initialized_only=True)
+        if has_open_block(connection)
+        and connection.alias != index_alias()
+        and not CallersTransaction(connection.alias).has_failed()
+    ]
+
+    def end_transactions() -> None:
+        for savepoints in emulated:
+            savepoints.end_transaction()
+
+    with ExitStack() as stack:
+        for savepoints in emulated:
+            stack.enter_context(savepoints.replace_transactions())
+        yield end_transactions
+
+
+class _Savepoints:
+    """Begins, commits and rolls back the transactions of one connection with a savepoint."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._lock = RLock()  # The steps of a thread pool are recorded through this connection.
+        self._create = connection.ops.savepoint_create_sql(_SAVEPOINT)
+        # Where a savepoint cannot be released, a new one replaces the old one of the same name.
+        can_release = connection.features.can_release_savepoints
+        self._release = [connection.ops.savepoint_commit_sql(_SAVEPOINT)] if can_release else []
+        self._checks_constraints = True
+
+    @contextmanager
+    def replace_transactions(self) -> Iterator[None]:
+        connection = self._connection
+        self._run(self._create)
+        try:
+            self.commit()
+        except IntegrityError:  # The test's own rows would fail every statement of the job.
+            self._checks_constraints = False
+            self.rollback()
+        with hide_transaction(connection, self), allow_locks_in_autocommit(connection, _warn_about_lock):
+            keep_execute_wrapper(connection, self._execute)
+            try:
+                yield
+            finally:
+                remove_execute_wrapper(connection, self._execute)
+                self.end_transaction()
+                self._run(*self._release)
+
+    def end_transaction(self) -> None:
+        if not self._connection.autocommit or self._is_aborted():
+            self.rollback()
+            reset_to_autocommit(self._connection)
+
+    def begin(self) -> None:
+        if self._is_aborted():  # COPY bypasses execute wrappers.
+            self.rollback()
+        self._run(*self._release, self._create)
+
+    def commit(self) -> None:
+        if not self._is_aborted():
+            self._check_constraints()
+        self.begin()
+
+    def rollback(self) -> None:
+        self._run(self._connection.ops.savepoint_rollback_sql(_SAVEPOINT))
+
+    def _execute(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        """Run a statement outside ``atomic()`` in a transaction of its own.
+
+        The savepoint moves at the next statement, because SQLite cannot release it until the rows are fetched.
+        """
+        with _deferring_timeouts(), self._lock:
+            if not self._connection.autocommit:
+                return execute(sql, *arguments)
+            self.begin()
+            try:
+                result = execute(sql, *arguments)
+                if not str(sql).startswith("SELECT"):
+                    self._check_constraints()
+            except BaseException:
+                self.rollback()
+                raise
+            return result
+
+    def _check_constraints(self) -> None:
+        """Raise ``IntegrityError`` if a commit would, as for a missing row that a foreign key refers to."""
+        vendor, raw = self._connection.vendor, self._connection.connection
+        if not self._checks_constraints:
+            return
+        if vendor == "postgresql":
+            self._run(statement("check_constraints"))
+        elif vendor == "sqlite" and raw.execute("PRAGMA foreign_key_check").fetchall():
+            raise IntegrityError("FOREIGN KEY constraint failed")
+
+    def _is_aborted(self) -> bool:
+        connection = self._connection
+        return (
+            connection.vendor == "postgresql"
+            and connection.connection.info.transaction_status.name == "INERROR"
         )
 
-
-class _JobSavepoint:
-    """A savepoint around a job that also tracks the job's ``on_commit()`` callbacks."""
-
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        self._connection = connection
-        self.alias = connection.alias
-        self._savepoint: str = connection.savepoint() or ""  # None only outside of atomic blocks
-        self._first_callback = len(list_commit_callbacks(connection))
-
-    def close(self) -> bool:
-        """Release or roll back the savepoint, and return whether it was rolled back."""
+    def _run(self, *statements: str) -> None:
+        """Run statements without logging them, so that a test counts the queries that a worker would make."""
         connection = self._connection
-        if not connection.in_atomic_block:
-            return False  # The job closed the connection, which ended the transaction.
-        # The test's own callbacks are left for captureOnCommitCallbacks().
-        callbacks = pop_commit_callbacks(connection, self._first_callback)
-        if _is_aborted(connection):
-            connection.set_rollback(False)
-            connection.savepoint_rollback(self._savepoint)
-            list(callbacks)  # Discards them.
-            return True
-        connection.savepoint_commit(self._savepoint)
-        if is_test_block(connection, -1):
-            for callback, is_robust in callbacks:
-                _call(callback, is_robust)
-        return False
+        with (
+            _deferring_timeouts(),
+            self._lock,
+            connection.wrap_database_errors,
+            closing(connection.create_cursor()) as cursor,
+        ):
+            for sql in statements:
+                cursor.execute(sql)
 
 
-def _is_aborted(connection: BaseDatabaseWrapper) -> bool:
-    if connection.get_rollback():
-        return True
-    if connection.vendor != "postgresql" or connection.connection is None:
-        return False
-    return bool(connection.connection.info.transaction_status.name == "INERROR")
+@contextmanager
+def _deferring_timeouts() -> Iterator[None]:
+    """Let a statement finish before a step times out. The test could not replace an interrupted connection."""
+    run = active_run()
+    steps = [step for step in run.list_timed_steps() if not step.is_interrupted] if run else []
+    with run.uninterrupted() if run else nullcontext():
+        yield
+    for step in steps:
+        if step.pending is not None:
+            step.interrupt(step.pending)
 
 
-def _call(callback: Callable[[], Any], is_robust: bool) -> None:
-    try:
-        callback()
-    except Exception:
-        if not is_robust:
-            raise
-        logger.exception("Error in robust on_commit() callback %r.", callback)
+def _warn_about_lock() -> None:
+    """Warn at the line that evaluated the queryset."""
+    packages = (
+        frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in walk_stack(currentframe())
+    )
+    level = next((n for n, name in enumerate(packages, 1) if name not in ("django", "django_belay")), 1)
+    warnings.warn(
+        "This job uses select_for_update() outside transaction.atomic(). That works only inside a test's "
+        "transaction: in a worker, it raises TransactionManagementError.",
+        RuntimeWarning,
+        stacklevel=level,
+    )

@@ -18,6 +18,7 @@ from django_belay._api import control, enqueue
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.results import (
     ASYNC_TEST_POLLS,
+    arun_due_jobs,
     poll_delays,
     reject_wait_for_test_job,
     reject_wait_in_transaction,
@@ -177,11 +178,11 @@ class WorkflowHandle:
         """
         if timeout is None:
             reject_wait_in_transaction()
-            if self._is_unfinished():
-                self._reject_wait_in_test()
-        for delay in poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
+        for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             if not self._is_unfinished():
                 return self.status()
+            if index == 0 and timeout is None:
+                self._reject_wait_in_test()
             time.sleep(delay)
         raise self._timeout_error(timeout)
 
@@ -190,6 +191,7 @@ class WorkflowHandle:
         if timeout is None:
             await sync_to_async(reject_wait_in_transaction)()
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
+            await arun_due_jobs(delay)
             if not await sync_to_async(self._is_unfinished)():
                 return await self.astatus()
             if index == ASYNC_TEST_POLLS and timeout is None:

@@ -8,6 +8,7 @@ from uuid import UUID
 
 from django_belay import Budget, Unique, job
 from tests.app import (  # noqa: F401
+    database_jobs,
     debounced_jobs,
     interrupted_jobs,
     isolated_jobs,

@@ -54,6 +54,8 @@ IMPORTS = {
     "conf/__init__.py:import_callable": "dotted paths in the BELAY setting",
 }
 SQL = {
+    "testing/_isolation.py:_execute": "an execute wrapper, which passes on the job's own query",
+    "testing/_isolation.py:_run": "a packaged SQL file, and Django's statements for a constant savepoint",
     "testing/_interruptions.py:_watch": "an execute wrapper, which passes on the job's own query",
     "_compat/psycopg.py:_exchange": "waits for the packaged SQL files that pipeline.py has sent",
     "admin/job_query.py:_filter_ids": "one of two constant strings",

@@ -31,11 +31,13 @@ _admission = Admission()
 
 
 @dataclass(slots=True)
-class _Write:
+class Write:
+    """A statement of the storage that ran in a job's transaction, and the rows that it returned."""
+
     name: str
     params: Params | None
     rows: Rows
-    savepoint: int
+    savepoint: int = 0
 
 
 class JobTransactions(Transaction):
@@ -50,7 +52,7 @@ class JobTransactions(Transaction):
         self._is_pooled = is_pooled
         self._run: Run | None = None
         self._has_room: threading.Event | None = None
-        self._writes: list[_Write] = []
+        self._writes: list[Write] = []
         self._transaction_id = 0
         self._thread_id = threading.get_ident()
         self._lock = threading.RLock()  # Any thread or task of the job can call the storage.
@@ -107,10 +109,10 @@ class JobTransactions(Transaction):
                 "give the pooler at least two server connections."
             ) from error
         rows = [] if cursor.rownumber is None else cursor.fetchall()
-        if _WRITE.search(statement(name)):
+        if is_write(name):
             if not self._writes:
                 [(self._transaction_id,)] = cursor.execute(statement("read_transaction_id"), prepare=False)
-            self._writes.append(_Write(name, params, rows, last_savepoint_number(self._connection)))
+            self._writes.append(Write(name, params, rows, last_savepoint_number(self._connection)))
         return rows
 
     def update(self, *, expects_query: bool) -> None:
@@ -142,7 +144,7 @@ class JobTransactions(Transaction):
 
             def repeat(transaction: Transaction) -> None:
                 if not transaction.run("is_committed", {"id": self._transaction_id})[0][0]:
-                    _repeat(writes, transaction)
+                    repeat_writes(writes, transaction)
 
             if writes:
                 operation = partial(atomically, _admission.session, repeat)
@@ -160,11 +162,15 @@ class JobTransactions(Transaction):
             result = execute(sql, *args)
             undone = [write for write in self._writes if write.savepoint >= int(match[1])]
             del self._writes[len(self._writes) - len(undone) :]
-            _repeat(undone, self)
+            repeat_writes(undone, self)
         return result
 
 
-def _repeat(writes: Sequence[_Write], transaction: Transaction) -> None:
+def is_write(name: str) -> bool:
+    return bool(_WRITE.search(statement(name)))
+
+
+def repeat_writes(writes: Sequence[Write], transaction: Transaction) -> None:
     for write in writes:
         rows = transaction.run(write.name, write.params)
         if write.name == "insert_jobs":  # The job already knows the IDs of its children.

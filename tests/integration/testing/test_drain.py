@@ -15,10 +15,9 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.db import IntegrityError, connection, transaction
-from django.db.transaction import TransactionManagementError
 from django.test import TestCase, TransactionTestCase
 
-from django_belay import Cost, client, queues, step
+from django_belay import Cost, client, get_job, queues, step
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.outcome import Awaiting
 from django_belay.db import storage_for_client
@@ -79,15 +78,9 @@ def fails(ctx, error: str = "no") -> None:
     raise ValueError(error)
 
 
-@job(kind="drain.breaks_the_transaction", max_attempts=1)
-def breaks_the_transaction(ctx, swallow: bool) -> str:
-    Group.objects.create(name="from the job")
-    try:
-        Group.objects.create(name="from the job")
-    except IntegrityError:
-        if not swallow:
-            raise
-    return "continued"
+@job(kind="drain.locks")
+def locks() -> int:
+    return len(Group.objects.select_for_update())
 
 
 @job(kind="drain.enqueues")
@@ -95,13 +88,6 @@ def enqueues(ctx, remaining: int) -> None:
     ran.append(remaining)
     if remaining:
         enqueues.using(queue="mail" if remaining % 2 else "ai").enqueue(remaining - 1)
-
-
-@job(kind="drain.breaks_after_on_commit", max_attempts=1)
-def breaks_after_on_commit(ctx) -> None:
-    transaction.on_commit(lambda: ran.append("rolled back"))
-    Group.objects.create(name="twice")
-    Group.objects.create(name="twice")
 
 
 @job(kind="drain.on_commit")
@@ -116,9 +102,9 @@ def calls_back(ctx, error: str = "") -> None:
 
 
 @job(kind="drain.makes_group_in_step")
-def makes_group_in_step(ctx, in_block: bool) -> None:
+def makes_group_in_step(ctx, in_block: bool, atomic: bool = False) -> None:
     with transaction.atomic() if in_block else nullcontext():
-        ctx.step("make", lambda: Group.objects.create(name="made").pk)
+        ctx.step("make", lambda: Group.objects.create(name="made").pk, atomic=atomic)
 
 
 @job(kind="drain.maps_steps")
@@ -135,6 +121,13 @@ def fails_the_test(ctx) -> None:
 @job(kind="drain.gives_up")
 def gives_up(ctx) -> None:
     ctx.fail("no use")
+
+
+@job(kind="drain.blocks")
+def blocks() -> None:
+    with pytest.raises(JobFailed):
+        gives_up.using(queue="mail").enqueue().result()
+    ran.append("continued")
 
 
 @job(kind="drain.drains")
@@ -188,29 +181,57 @@ def test_connection_stays_open() -> None:
     assert not before.closed
 
 
-def test_failed_query_rolls_back_only_job_changes() -> None:
-    Group.objects.create(name="from the test")
-    handle = breaks_the_transaction.enqueue(swallow=False)
-    [run] = drain().runs
-    assert run.outcome == "failed"
-    assert isinstance(run.error, IntegrityError)
-    assert handle.refresh().state == "failed"
-    assert [group.name for group in Group.objects.all()] == ["from the test"]
+@pytest.mark.postgres
+def test_lock_outside_a_block_is_warned_of() -> None:
+    handle = locks.enqueue()
+    with pytest.warns(RuntimeWarning, match=r"select_for_update\(\) outside transaction.atomic") as caught:
+        drain(raise_failures=True)
+    assert (caught[0].filename, handle.result(timeout=0)) == (__file__, 0)
 
 
-def test_swallowed_database_error_is_reported() -> None:
-    breaks_the_transaction.enqueue(swallow=True)
-    [run] = drain().runs
-    assert isinstance(run.error, TransactionManagementError)
-    assert "TransactionTestCase" in str(run.error)
-
-
-@committed
-def test_swallowed_database_error_is_harmless_outside_transaction() -> None:
-    handle = breaks_the_transaction.enqueue(swallow=True)
+def test_invalid_foreign_key_of_the_test_does_not_fail_the_job() -> None:
+    link = Group.permissions.through.objects.create(group_id=10**8, permission_id=10**8)
+    make_group.enqueue("made")
     drain(raise_failures=True)
-    assert handle.result(timeout=0) == "continued"
-    assert Group.objects.count() == 1
+    link.delete()
+    assert Group.objects.get().name == "made"
+
+
+@pytest.mark.postgres
+def test_constraints_keep_their_modes() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            'CREATE TABLE "Modes" (early int UNIQUE DEFERRABLE, late int UNIQUE DEFERRABLE INITIALLY DEFERRED)'
+        )
+        make_group.enqueue("made")
+        drain(raise_failures=True)
+        cursor.execute('INSERT INTO "Modes" VALUES (1, 1), (2, 1)')
+        with pytest.raises(IntegrityError), transaction.atomic():
+            cursor.execute('INSERT INTO "Modes" VALUES (1, 3)')
+        cursor.execute('DELETE FROM "Modes"')
+
+
+@pytest.mark.postgres
+@committed
+def test_atomic_step_runs_at_the_callers_isolation_level() -> None:
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        makes_group_in_step.enqueue(False, atomic=True)
+        assert drain(raise_failures=True).counts == {"succeeded": 1}
+
+
+def test_job_of_an_earlier_block_is_visible_in_a_later_one() -> None:
+    with transaction.atomic():  # As two requests under ATOMIC_REQUESTS.
+        job_id = note.enqueue("x").id
+    with transaction.atomic():
+        assert get_job(job_id).state == "ready"
+
+
+def test_failure_of_an_awaited_job_is_raised() -> None:
+    blocks.enqueue()
+    with pytest.raises(JobFailed, match="no use"):
+        drain("default", raise_failures=True)
+    assert ran == ["continued"]
 
 
 def test_job_on_commit_callbacks_run() -> None:
@@ -225,23 +246,6 @@ def test_failing_callback_fails_attempt() -> None:
     [run] = drain().runs
     assert run.outcome == "retry"
     assert str(run.error) == "no"
-
-
-def test_rolled_back_callbacks_do_not_run() -> None:
-    breaks_after_on_commit.enqueue()
-    with TestCase.captureOnCommitCallbacks(execute=True) as captured:
-        assert drain().counts == {"failed": 1}
-    assert captured == []
-    assert ran == []
-
-
-@pytest.mark.postgres
-def test_callbacks_wait_for_enclosing_atomic_block() -> None:
-    with TestCase.captureOnCommitCallbacks(execute=True), transaction.atomic():
-        calls_back.enqueue()
-        drain(raise_failures=True)
-        assert ran == []
-    assert ran == ["committed"]
 
 
 @pytest.mark.parametrize("in_block", [True, False])

@@ -256,8 +256,6 @@ class Calls:
         self.check_suspended()
         self.begun += 1
         path_checks.check_insert(self)
-        for function in self.effects.before_call if self.effects else ():
-            function()
         self.cleanup.begin_call()
         for name in self.cleanup.find_markers(self.frame):
             marker = DeferredRecord(

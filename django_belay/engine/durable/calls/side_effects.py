@@ -60,7 +60,6 @@ class SideEffects:
         held: The skipped calls that may still have to be made. A later one replaces one with the same key.
         saved: For each recorded enqueue, signal or message, the fingerprint of the model saved before it, if any.
         searched: The frames and kinds whose enqueues a crashed run has not made under a former identity.
-        before_call: Functions to call at the start of each durable call. They must not block.
     """
 
     def __init__(self, run: Run, calls: Calls) -> None:
@@ -80,7 +79,6 @@ class SideEffects:
         self._replaced: dict[int, tuple[str, set[str]]] = {}
         self.replies: dict[str, bool] = {}
         self.held: dict[str, Held] = {}
-        self.before_call: list[Callable[[], None]] = []
 
     @property
     def is_full(self) -> bool:

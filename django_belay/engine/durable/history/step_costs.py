@@ -14,8 +14,8 @@ from django_belay.engine.durable.history.step_records import StepRecords
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Fail
-from django_belay.records.reserved import ABORT, CHILDREN_WAIT, COST, NOW, SLEEP, TRANSACTION
-from django_belay.records.step_history import Header, without_until
+from django_belay.records.reserved import COST, TRANSACTION
+from django_belay.records.step_history import Header
 from django_belay.storage.base import NewStep
 
 CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
@@ -42,7 +42,6 @@ class StepCosts(StepRecords):
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         super().__init__(run, services, started)
         self._cost_errors: list[Fail] = []
-        self._to_restore: list[NewStep] = []
 
     def is_uncharged(self, name: str) -> bool:
         """Return whether a step was recorded without its cost, because its cost function failed."""
@@ -65,24 +64,6 @@ class StepCosts(StepRecords):
         """Return whether an unrecorded step has returned before, as in a transaction that rolled back."""
         steps = self.history.steps
         return f"{COST}{name}:1" in steps or f"{TRANSACTION}{name}:1" in steps
-
-    def restore(self) -> None:
-        """Write again what a rollback has removed, if the storage shares the job's connection, as in tests."""
-        for step in self._to_restore:
-            if self._services.storage.find_step(self._run.job.id, step.name) is None:
-                self._write(step)
-
-    def record_once(self, name: str, value: Any) -> Any:
-        stored = super().record_once(name, value)
-        is_deadline = without_until(name) != name and not name.startswith(CHILDREN_WAIT)
-        if name.startswith((ABORT, NOW, SLEEP)) or is_deadline:
-            self._keep_for_restore(NewStep(name=name, value=envelope.encode(stored)))
-        return stored
-
-    def _keep_for_restore(self, step: NewStep) -> None:
-        """Note a record that must outlast any transaction that is open."""
-        if self._services.shares_connection:
-            self._to_restore.append(step)
 
     def _note_cost_error(self, name: str, cause: Exception) -> Fail:
         error = Fail(
@@ -111,7 +92,6 @@ class StepCosts(StepRecords):
             self._remember(step, written.value)
         if written.inserted:
             self._services.rollups.count_cost(self._run.job, step)
-        self._keep_for_restore(step)
         return written.status
 
 

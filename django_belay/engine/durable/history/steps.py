@@ -148,8 +148,6 @@ class Steps(StepCosts):
             if changed := [one for one in transactions if self._has_changed(one, spec.name)]:
                 self._record_with(changed, step, spec.header)
                 return decoded
-            if transactions:
-                self._keep_for_restore(step)
             requested_at = self._services.clock.now()
             with self.write_lock:
                 stored = self._after_write(step, self._write(step), decoded, spec.header)

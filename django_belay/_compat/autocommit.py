@@ -1,0 +1,74 @@
+"""Make Django treat a connection that is in a test's transaction as being in autocommit mode."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Protocol
+from unittest.mock import patch
+
+from django.db.backends.utils import debug_transaction
+
+from django_belay._compat.django import break_open_block, list_test_blocks
+
+
+class Transactions(Protocol):
+    """Stands in for the transactions of a database driver."""
+
+    def begin(self) -> None: ...
+
+    def commit(self) -> None: ...
+
+    def rollback(self) -> None: ...
+
+
+@contextmanager
+def hide_transaction(connection: Any, substitute: Transactions) -> Iterator[None]:
+    """Set aside the connection's atomic blocks, and send its transaction commands to ``substitute``."""
+    with patch.multiple(
+        connection,
+        create=True,
+        **_get_autocommit_state(),
+        _belay_test_blocks=list_test_blocks(connection),
+        _set_autocommit=lambda autocommit: None if autocommit else substitute.begin(),
+        _start_transaction_under_autocommit=substitute.begin,
+        _commit=debug_transaction(connection, "COMMIT")(substitute.commit),
+        _rollback=debug_transaction(connection, "ROLLBACK")(substitute.rollback),
+        close=lambda: break_open_block(connection),
+    ):
+        yield
+
+
+def reset_to_autocommit(connection: Any) -> None:
+    """Forget the atomic blocks that were opened inside ``hide_transaction()``."""
+    vars(connection).update(_get_autocommit_state())
+
+
+def _get_autocommit_state() -> dict[str, Any]:
+    return {
+        "autocommit": True,
+        "in_atomic_block": False,
+        "atomic_blocks": [],
+        "savepoint_ids": [],
+        "commit_on_exit": True,
+        "needs_rollback": False,
+        "run_on_commit": [],
+        "run_commit_hooks_on_set_autocommit_on": False,
+    }
+
+
+@contextmanager
+def allow_locks_in_autocommit(connection: Any, report: Callable[[], None]) -> Iterator[None]:
+    """Call ``report`` where ``select_for_update()`` would raise ``TransactionManagementError``."""
+    original = connection.ops.for_update_sql
+
+    def for_update_sql(*args: Any, **kwargs: Any) -> Any:
+        if connection.autocommit:
+            report()
+        return original(*args, **kwargs)
+
+    with (
+        patch.object(connection.features, "supports_transactions", False),
+        patch.object(connection.ops, "for_update_sql", for_update_sql),
+    ):
+        yield

@@ -1,0 +1,65 @@
+"""The storage that ``drain()`` uses inside a test's transaction, which no other connection can see."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+from threading import RLock
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from django_belay.db.job_connections.transactions import Write, is_write, repeat_writes
+from django_belay.db.postgres import DjangoSession
+from django_belay.storage.postgres.session import Params, Rows, Transaction
+
+_write_numbers = count(1)
+
+
+class SharedSession(DjangoSession):
+    """A session that uses the jobs' own connection, in every thread.
+
+    A worker's events, steps, costs and child jobs survive a rollback of the job's transaction, so their
+    statements are repeated after one. The number of the last write is kept in a setting, which the rollback
+    also reverts.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        super().__init__(connection.alias)
+        self._connection = connection
+        self._lock = RLock()
+        self._writes: dict[int, Write] = {}
+
+    @property
+    def connection(self) -> BaseDatabaseWrapper:
+        return self._connection
+
+    @contextmanager
+    def transaction(self) -> Iterator[Transaction]:
+        with self._lock:
+            self._repeat_lost_writes()
+            earlier = dict(self._writes)
+            try:
+                with super().transaction():
+                    yield self
+            except BaseException:
+                self._writes = earlier
+                raise
+
+    def _run(self, name: str, params: Params | None) -> Rows:
+        with self._lock:
+            self._repeat_lost_writes()
+            rows = super()._run(name, params)
+            if is_write(name) and self.is_in_callers_transaction():
+                self._writes[number := next(_write_numbers)] = Write(name, params, rows)
+                super()._run("mark_last_write", {"number": number})
+            return rows
+
+    def _repeat_lost_writes(self) -> None:
+        if not self._writes:
+            return
+        [(last,)] = super()._run("read_last_write", None)
+        writes, self._writes = self._writes, {}
+        if self.is_in_callers_transaction():
+            self._writes = {number: write for number, write in writes.items() if number <= last}
+        repeat_writes([write for number, write in writes.items() if number > last], self)
