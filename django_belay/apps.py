@@ -65,9 +65,9 @@ def _note_request(**_: Any) -> None:
 
 def _create_tables(**kwargs: Any) -> None:
     # Imported here so that only "migrate" loads the migration framework.
-    from django_belay.migrations._operation import create_tables_without_migrations
+    from django_belay.migrations._operation import prepare_tables
 
-    create_tables_without_migrations(**kwargs)
+    prepare_tables(**kwargs)
 
 
 def _report_unfinished_jobs(verbosity: int, **kwargs: Any) -> None:

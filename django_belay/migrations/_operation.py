@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from django.apps import AppConfig
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
@@ -64,20 +66,34 @@ class MigrateSchema(Operation):
         return "Run the belay_* DDL (backwards: keep the tables)"
 
 
-def create_tables_without_migrations(app_config: AppConfig, using: str, **kwargs: Any) -> None:
-    """Create the tables on ``pre_migrate`` if the app's migrations are disabled, as in many test setups.
+def prepare_tables(
+    app_config: AppConfig, using: str, plan: Sequence[tuple[Migration, bool]] = (), **kwargs: Any
+) -> None:
+    """On ``pre_migrate``, make sure that the tables exist before any migration can enqueue a job.
 
-    Django would create them from the models, but it skips unmanaged models. The journal's outbox is always
-    created here, because a project can switch to the journal after it has applied the migrations.
+    If the app's migrations are disabled, as in many test setups, they are created here, because Django skips
+    unmanaged models. So is the journal's outbox, because a project can switch to the journal at any time.
     """
     journal = conf.get_for_checks().journal
     if journal and journal.transaction_alias == using and _default_journal.is_supported():
         from django_belay.db.outbox import table  # cannot be imported on Windows
 
         table.create(using)
-    module, _ = MigrationLoader.migrations_module(app_config.label)
-    if module is None and _applies_to(connections[using], app_config.label):
-        _migrate(connections[using])
+    connection = connections[using]
+    if not _applies_to(connection, app_config.label):
+        return
+    if MigrationLoader.migrations_module(app_config.label)[0] is None:
+        _migrate(connection)
+    elif not journal and "belay_jobs" not in connection.introspection.table_names():
+        # Add an operation, as contenttypes does, because this signal is also sent for "migrate --fake".
+        for migration, is_backwards in plan:
+            if not is_backwards and any(map(_runs_code, migration.operations)):
+                create = RunPython(lambda _apps, _editor: _migrate(connection))
+                migration.operations = [create, *migration.operations]
+
+
+def _runs_code(operation: Operation) -> bool:
+    return not operation.reduces_to_sql or isinstance(operation, SeparateDatabaseAndState)
 
 
 def _applies_to(connection: BaseDatabaseWrapper, app_label: str) -> bool:
