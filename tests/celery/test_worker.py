@@ -51,12 +51,38 @@ def test_startup_signals_and_bootsteps(project, isolation):
     assert summary(project) == [("look", "succeeded", 1)] * 2
     notes = project.notes()
     assert [note for note in notes if "_" not in note] == ["bootstep", "acme Asia/Tokyo"] * 2
-    assert [note for note in notes if "_" in note] == [
-        "celeryd_after_setup",
+    assert notes[0] == "celeryd_after_setup"
+    assert notes.count("celeryd_after_setup") == (3 if isolation == "process" else 2)  # With the fork server.
+    assert [note for note in notes if note.startswith("worker_")] == [
         "worker_ready",
         "worker_shutting_down",
         "worker_shutdown",
     ]
+
+
+@pytest.mark.parametrize("has_setup_receiver", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_logging_signals_keep_the_handlers_of_django(project, has_setup_receiver):
+    tasks = f"""
+        from celery.utils.log import get_task_logger
+
+        for name in ["after_setup_logger", "after_setup_task_logger"] + ["setup_logging"] * {has_setup_receiver}:
+            getattr(signals, name).connect(lambda signal, **kwargs: note(signal.name), weak=False)
+
+        @app.task
+        def speak():
+            get_task_logger(__name__).warning("stock is low")
+    """
+    settings = """
+        handler = {"class": "logging.FileHandler", "filename": "site.log"}
+        LOGGING = {"version": 1, "disable_existing_loggers": False, "handlers": {"file": handler}}
+        LOGGING["root"] = {"handlers": ["file"]}
+    """
+    create(project, tasks, settings, celery={"ISOLATION": "thread"})
+    call(project, "speak.delay()")
+    assert "belay.W019" not in project.work()
+    sent = ["setup_logging"] if has_setup_receiver else ["after_setup_logger", "after_setup_task_logger"]
+    assert project.notes() == sent
+    assert (project.path / "site.log").read_text().count("stock is low") == 1
 
 
 @pytest.mark.full

@@ -49,8 +49,7 @@ EQUIVALENTS = {
     "result_expires": 'Use BELAY["RETENTION"] and BELAY["SIGNAL_TTL"].',
 }
 UNSENT_SIGNALS = (
-    "after_setup_logger", "after_setup_task_logger", "beat_embedded_init",
-    "heartbeat_sent", "setup_logging", "task_received", "task_rejected", "task_unknown",
+    "beat_embedded_init", "heartbeat_sent", "task_received", "task_rejected", "task_unknown",
     "worker_before_create_process",
 )  # fmt: skip
 #: The task attributes that only Celery's worker reads, with the values that need no support.
@@ -152,10 +151,9 @@ def _find_task_options(app: Celery) -> Iterator[tuple[str, str]]:
 def _find_extensions(app: Celery) -> Iterator[tuple[str, str]]:
     for name in UNSENT_SIGNALS:
         if _compat.has_project_receivers(getattr(signals, name)):
-            hint = "Use Django's LOGGING setting." if "logg" in name else None
             yield (
                 f"receivers of the signal {name}",
-                hint or "Use worker_init, worker_process_shutdown, task_prerun or AppConfig.ready().",
+                "Use worker_init, worker_process_shutdown, task_prerun or AppConfig.ready().",
             )
     for name, steps in sorted(app.steps.items()):
         if not all(map(_compat.can_build_step, steps)):

@@ -50,11 +50,13 @@ class Worker:
 
     def start(self) -> None:
         self._is_started = True
-        self._steps = _compat.set_up_worker(_compat.StandIn(self._app, _hostname()))
+        worker = _compat.StandIn(self._app, _hostname())
+        self._steps = _compat.set_up_worker(worker)
+        _set_up_logging(self._app)
+        signals.celeryd_after_setup.send(worker.hostname, instance=worker, conf=self._app.conf)
         self._variables = copy_context()
         # A thread that holds one of Celery's producers may be waiting for a database connection.
         self._app.conf.broker_pool_limit = None
-        show_logs(self._app)
 
     def start_process(self) -> None:
         self._monitor = Monitor()
@@ -121,16 +123,32 @@ class Worker:
         return not max_kib or (rss_bytes(os.getpid()) or 0) <= max_kib * 1024
 
 
+def _set_up_logging(app: Celery) -> None:
+    """Send Celery's logging signals. Unlike Celery, keep the handlers of the project's ``LOGGING``."""
+    root, task_logger = logging.getLogger(), logging.getLogger("celery.task")
+    options = {"loglevel": root.getEffectiveLevel(), "logfile": None, "colorize": False}
+    after_setup = signals.after_setup_logger, signals.after_setup_task_logger
+    if not _has_handlers() and any(map(_compat.has_project_receivers, after_setup)):
+        app.log.setup_logging_subsystem(**options)  # The receivers expect Celery's handlers.
+    elif not signals.setup_logging.send(None, format=app.log.format, **options):
+        show_logs(app)
+        signals.after_setup_logger.send(None, logger=root, format=app.log.format, **options)
+        signals.after_setup_task_logger.send(None, logger=task_logger, format=app.log.task_format, **options)
+
+
+def _has_handlers() -> bool:
+    handlers = [item for name in ("celery.task", "celery", "") for item in logging.getLogger(name).handlers]
+    return not all(isinstance(handler, logging.NullHandler) for handler in handlers)
+
+
 def show_logs(app: Celery) -> None:
     """Print the warnings of Celery and of task loggers, unless the project's ``LOGGING`` handles them."""
-    task_logger, logger, root = map(logging.getLogger, ("celery.task", "celery", ""))
-    handlers = [*task_logger.handlers, *logger.handlers, *root.handlers]
-    if all(isinstance(handler, logging.NullHandler) for handler in handlers):
+    if not _has_handlers():
         handler = logging.StreamHandler()
         handler.setFormatter(TaskFormatter(app.conf.worker_task_log_format, use_color=False))
         # The tracer attaches "data" to its record of a task's outcome, which the worker logs itself.
         handler.addFilter(lambda record: record.name != "celery.app.trace" or not hasattr(record, "data"))
-        logger.addHandler(handler)
+        logging.getLogger("celery").addHandler(handler)
 
 
 def _hostname() -> str:
