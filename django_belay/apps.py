@@ -30,6 +30,7 @@ class BelayConfig(AppConfig):
         from django_belay._api import discovery
         from django_belay.conf._default_journal import is_supported
         from django_belay.db import temporary_directories
+        from django_belay.management import startup
         from django_belay.management.worker_logging import enable_loggers
 
         enable_loggers()
@@ -55,6 +56,7 @@ class BelayConfig(AppConfig):
             from django_belay.contrib.celery import install
 
             install(config.celery)
+        startup.on_ready(self)
 
 
 def _note_request(**_: Any) -> None:

@@ -1,19 +1,22 @@
-"""Import the modules that define jobs, and find those that a worker does not import.
-
-A worker process runs ``django.setup()`` but loads neither the URLconf nor the views.
-"""
+"""Import the modules that define jobs, and find those that a worker does not import."""
 
 from __future__ import annotations
 
 import ast
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
 
 from django.apps import apps
+from django.conf import settings
+from django.core.checks import run_checks
+from django.template import engines
+from django.utils.module_loading import import_string
 
+from django_belay import conf
+from django_belay.engine.telemetry import worker_log
 from django_belay.registry import JobDefinition, registry
 
 #: The exception raised by each ``tasks`` module that could not be imported.
@@ -50,9 +53,37 @@ def import_tasks_modules() -> None:
                     import_errors[module] = error
 
 
+def imports_site() -> bool:
+    """Return whether workers import the URLconf, the middleware and the template tags."""
+    config = conf.get_for_checks()
+    return config.autodiscover_tasks if config.celery is None else not os.environ.get("CELERY_SKIP_CHECKS")
+
+
+def import_site(*, runs_jobs: bool = True) -> None:
+    """Register the jobs that only code for requests imports. An error there must not stop other jobs."""
+
+    def load(function: Callable[[], object]) -> None:
+        try:
+            function()
+        except Exception:
+            if runs_jobs:
+                worker_log.warning("Could not import code that may define jobs.", exc_info=True)
+
+    if not imports_site():
+        return
+    for path in settings.MIDDLEWARE:
+        load(lambda: import_string(path))  # noqa: B023 - it is called at once
+    if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str) and urlconf:
+        load(lambda: import_module(urlconf))
+    load(engines.all)
+    if runs_jobs and conf.get_for_checks().celery is not None:
+        load(run_checks)  # Celery's worker has the tasks that any check imports.
+
+
 def find_undiscovered() -> list[str]:
-    """Return the modules that define jobs and were not imported by ``django.setup()``."""
-    jobs = [definition for definition in registry if definition.extension is None]
+    """Return the modules that define jobs and that a worker does not import."""
+    import_site(runs_jobs=False)
+    jobs = [] if imports_site() else [definition for definition in registry if definition.extension is None]
     undiscovered = {definition.function.__module__ for definition in jobs} - _startup_modules
     for app in apps.get_app_configs():
         path = Path(app.path)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, cast
 
+from django.apps import AppConfig, apps
 from django.conf import settings
 from django.db import connections, router
 from django.db.models.fields import json as json_fields
@@ -30,10 +31,19 @@ def is_test_run() -> bool:
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
-def get_manage_command() -> list[str]:
-    """Return the command line that started this process, such as ``python manage.py``, without its arguments."""
-    command = autoreload.get_child_arguments()
-    return [str(word) for word in command[: len(command) - len(sys.argv[1:])]]
+def get_manage_command(subcommand: str) -> list[str]:
+    """Return this process's command line up to ``subcommand``, such as ``python manage.py``."""
+    command = [str(word) for word in autoreload.get_child_arguments()]
+    return command[: command.index(subcommand)]
+
+
+def finish_setup(current: AppConfig) -> None:
+    """Do the rest of ``django.setup()`` from an app's ``ready()`` that will not return."""
+    configs = list(apps.get_app_configs())
+    for config in configs[configs.index(current) + 1 :]:
+        config.ready()
+    apps.ready = True
+    apps.ready_event.set()
 
 
 def is_test_block(connection: Any, index: int) -> bool:

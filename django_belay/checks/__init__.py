@@ -81,7 +81,7 @@ def check_belay_deployment(**_: Any) -> list[checks.CheckMessage]:
 
 @checks.register(checks.Tags.urls)
 def check_discovery(**_: Any) -> list[checks.CheckMessage]:
-    """Report jobs that workers do not import. Not tagged "belay": workers must not load the URLconf."""
+    """Report jobs that workers do not import. Not tagged "belay", because it loads the URLconf."""
     if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str) and urlconf:
         import_module(urlconf)  # registers the jobs that views import; checks run in any order
     return list(_check_undiscovered(conf.get_for_checks()))

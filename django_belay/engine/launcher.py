@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import ctypes
+import inspect
+import json
 import os
 import signal
 import socket
 import subprocess
 import sys
+import traceback
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from django_belay.engine.ipc import Channel
@@ -20,9 +24,40 @@ GEVENT_VARIABLE = "BELAY_PARENT_USES_GEVENT"
 #: The seconds without clients after which a journal owner exits, if this subprocess has to start one.
 IDLE_EXIT_VARIABLE = "BELAY_OWNER_IDLE_EXIT"
 
+_PROGRAM_VARIABLE = "BELAY_PARENT_PROGRAM"
 _LAST_STANDARD_FILE = 2
 _SWITCH_INTERVAL_S = 0.0005
 _PR_GET_CHILD_SUBREAPER = 37
+
+
+@dataclass
+class Program:
+    """The module that set Django up, such as ``manage.py`` or ``wsgi.py``. Subprocesses can run it again."""
+
+    name: str = ""
+    file: str = ""  # Empty if there is none, as with "python -c".
+    module: str = ""  # The name to import it by, unless it is a script.
+    arguments: list[str] = field(default_factory=list)
+    is_repeated: bool = False
+
+    def record(self) -> None:
+        """Describe the innermost module that is being executed, unless the parent's program is known."""
+        stack = traceback.walk_stack(inspect.currentframe())
+        module = next((frame.f_globals for frame, _ in stack if frame.f_code.co_name == "<module>"), {})
+        if not self.name:
+            self.name, self.arguments = module.get("__name__", ""), sys.argv.copy()
+            self.file = file if os.path.isfile(file := module.get("__file__") or "") else ""
+            self.module = getattr(module.get("__spec__"), "name", "")
+
+    def repeat_if_main(self) -> None:
+        """Have subprocesses run the module if it is this process's main program, as ``runserver`` does."""
+        self.is_repeated |= self.file == getattr(sys.modules["__main__"], "__file__", None)
+
+    def inherit(self) -> None:
+        vars(self).update(json.loads(os.environ.get(_PROGRAM_VARIABLE, "{}")))
+
+
+program = Program()
 
 
 class MarkedProcess(subprocess.Popen[bytes]):
@@ -61,6 +96,7 @@ def _has_terminal() -> bool:
 def child_environment() -> dict[str, str]:
     """Return the environment of a Python process that loads the same project as this one."""
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
+    environment[_PROGRAM_VARIABLE] = json.dumps(vars(program))
     if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
         environment[GEVENT_VARIABLE] = "1"
     return environment

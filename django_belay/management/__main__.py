@@ -1,9 +1,17 @@
 """Runs a management command in a process that this package starts."""
 
-from django.core.management import execute_from_command_line
+import sys
+from functools import partial
 
-from django_belay.management.startup import prepare_setup
+from django.core.management import ManagementUtility
+
+from django_belay.management import startup
+
+
+def main(arguments: list[str]) -> None:
+    sys.argv[:] = arguments  # Django's reloader reads them.
+    ManagementUtility().fetch_command(arguments[1]).run_from_argv(arguments)
+
 
 if __name__ == "__main__":
-    prepare_setup()
-    execute_from_command_line()
+    startup.run(partial(main, sys.argv.copy()))

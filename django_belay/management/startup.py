@@ -1,28 +1,96 @@
-"""Loads the project in processes that do not start through its ``manage.py``."""
+"""Loads the project in every process that this package starts.
+
+The processes of the ``belay_worker`` command run its program, such as ``manage.py``, until that calls
+``django.setup()``. Other programs may not be safe to run twice, so their processes run them only if
+``DJANGO_SETTINGS_MODULE`` is not enough to load the project.
+"""
 
 from __future__ import annotations
 
 import os
+import runpy
+import sys
+from collections.abc import Callable
+from functools import partial
+from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
+from typing import NoReturn
 
 import django
+from django.apps import AppConfig
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 
-from django_belay.engine.launcher import GEVENT_VARIABLE
+from django_belay._compat.django import finish_setup
+from django_belay.engine.launcher import GEVENT_VARIABLE, child_environment, program
+from django_belay.exceptions import ConfigurationError
+from django_belay.utils.log import get_logger
+
+logger = get_logger("django_belay.worker")
+
+_take_over: Callable[[AppConfig], NoReturn] | None = None
 
 
-def setup_django() -> None:
-    prepare_setup()
-    django.setup()
-
-
-def prepare_setup() -> None:
-    """Prepare for ``django.setup()`` in projects that use django-configurations or gevent."""
-    if os.environ.get("DJANGO_CONFIGURATION") and find_spec("configurations"):
-        from configurations import importer
-
-        importer.install()
+def run(main: Callable[[], int | None]) -> NoReturn:
+    """Set Django up as the parent process did, call ``main``, and exit with its result."""
+    global _take_over
+    program.inherit()
     if os.environ.get(GEVENT_VARIABLE):
         _prevent_monkey_patching()
+    if program.is_repeated:
+        _take_over = partial(_run_instead_of_program, main, sys.modules["__main__"].__spec__)
+        _run_program()
+        _take_over = None
+    try:
+        if os.environ.get("DJANGO_CONFIGURATION") and find_spec("configurations"):
+            from configurations import importer
+
+            importer.install()
+        django.setup()
+    except (ImportError, ImproperlyConfigured, ConfigurationError):
+        if program.is_repeated or not program.file:
+            raise
+        program.is_repeated = True
+        os.execve(sys.executable, sys.orig_argv, child_environment())  # noqa: S606 - setup cannot run twice
+    sys.exit(main())
+
+
+def on_ready(app_config: AppConfig) -> None:
+    """Record the program that is setting Django up, or stop it here if ``run()`` is repeating it."""
+    global _take_over
+    take_over, _take_over = _take_over, None
+    if take_over is not None:
+        take_over(app_config)
+    program.record()
+
+
+def _run_program() -> None:
+    """Run the parent's program. Return if it does not set Django up, unless it fails with the settings loaded."""
+    sys.argv[:] = program.arguments
+    try:
+        if program.module:
+            runpy.run_module(program.module, run_name=program.name, alter_sys=True)
+        else:
+            runpy.run_path(program.file, run_name=program.name)
+    except (Exception, SystemExit):  # It may need a port or a lock that the parent holds.
+        if settings.configured:
+            raise
+        logger.warning(
+            "Could not run %s again. Loading the settings without it.", program.file, exc_info=True
+        )
+
+
+def _run_instead_of_program(
+    main: Callable[[], int | None], spec: ModuleSpec | None, app_config: AppConfig
+) -> NoReturn:
+    # multiprocessing and Django's reloader start the module that this names.
+    sys.modules["__main__"].__spec__ = spec
+    try:
+        finish_setup(app_config)
+        sys.exit(main())
+    except Exception as error:  # The program could catch it and continue.
+        sys.excepthook(type(error), error, error.__traceback__)
+        sys.exit(1)
 
 
 def _prevent_monkey_patching() -> None:

@@ -78,6 +78,12 @@ CALLS = {
     "send_task_with_wrong_arguments": ["FAILURE", "TypeError"],
     "send_task_with_unknown_name": "NotRegistered('shop.tasks.missing')",
     "task_imported_by_urlconf": ["SUCCESS", "confirmed"],
+    "task_imported_by_system_check": ["SUCCESS", "audited"],
+    "setup_signals_reach_tasks": [
+        ["after_setup_logger", "root", 1],
+        ["after_setup_task_logger", "celery.task", 1],
+        ["celeryd_after_setup"],
+    ],
     "task_imported_by_imports_option": ["SUCCESS", "exported"],
     "explicit_producer": ["SUCCESS", 3],
     "eager_mode": {

@@ -132,6 +132,23 @@ def test_both_test_runners_isolate_tests(stock):
     assert not list(stock.path.glob("*.belay"))
 
 
+@pytest.mark.full
+def test_first_migration_enqueues_to_the_default_journal(stock):
+    migration = """
+        from django.db import migrations
+        from shop.tasks import add
+
+        class Migration(migrations.Migration):
+            run_before = [("contenttypes", "0001_initial")]
+            operations = [migrations.RunPython(lambda apps, editor: add.enqueue(1, 2))]
+    """
+    stock.write("shop/migrations/__init__.py")
+    stock.write("shop/migrations/0001_initial.py", migration)
+    assert stock.manage("migrate", "--skip-checks").stderr == ""
+    stock.work()
+    assert [job["result"] for job in stock.jobs()] == [3]
+
+
 def test_jobs_that_workers_do_not_import_are_reported(stock):
     def write_job(module, before=""):
         stock.write(module.replace(".", "/") + ".py", before + ADD.replace("add", module.replace(".", "_")))
@@ -163,11 +180,11 @@ def test_jobs_that_workers_do_not_import_are_reported(stock):
     settings += 'INSTALLED_APPS += ["broken", "other_queue", "package"]\n'
     stock.write("config/settings.py", settings)
     reasons = reported()
-    assert set(reasons) == {"config.views", "shop.lazy", "shop.aliased", "broken.tasks"}
+    assert set(reasons) == {"shop.lazy", "shop.aliased", "broken.tasks"}
     assert "missing_dependency" in reasons["broken.tasks"]
 
     stock.write("config/settings.py", settings + 'BELAY = {"AUTODISCOVER": "jobs"}')
-    assert set(reported()) == {*reasons, "shop.tasks", "package.tasks.mail"}
+    assert set(reported()) == {*reasons, "config.views", "shop.tasks", "package.tasks.mail"}
 
 
 def test_enqueue_starts_the_journal_owner_with_django_configurations(stock):

@@ -24,7 +24,7 @@ UNSAFE_MODULES = {
     "pickle", "_pickle", "cPickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "jsonpickle", "yaml",
     "runpy", "code", "codeop", "imp", "multiprocessing",
 }  # fmt: skip
-#: Modules that import multiprocessing, whose connections pickle their messages.
+#: Modules that import one of those, mostly multiprocessing, whose connections pickle their messages.
 PICKLED = {
     "_compat/cpython.py:<module>": "only wraps the start of a process",
     "db/temporary_directories.py:<module>": "only asks which test run this process belongs to",
@@ -32,6 +32,7 @@ PICKLED = {
     "engine/worker/isolated_executor.py:<module>": "isolated jobs have the same privileges as their worker",
     "engine/worker/job_process.py:<module>": "the isolated job's end of the socket pair",
     "engine/programs.py:<module>": "only records the ids of processes that jobs start",
+    "management/startup.py:<module>": "runpy runs the program that started the parent process",
 }
 UNSAFE_CALLS = {"eval", "exec", "__import__", "system", "popen"}
 IMPORTERS = {
@@ -50,6 +51,7 @@ IMPORTS = {
     "apps.py:_is_belay_backend": "the TASKS setting",
     "checks/__init__.py:check_discovery": "the ROOT_URLCONF setting",
     "contrib/celery/bridge.py:_import_tasks": "the ROOT_URLCONF setting",
+    "_api/discovery.py:import_site": "the MIDDLEWARE and ROOT_URLCONF settings",
     "_api/discovery.py:import_tasks_modules": "the tasks module of installed apps",
     "conf/__init__.py:import_callable": "dotted paths in the BELAY setting",
 }
@@ -69,6 +71,7 @@ SQL = {
     "inspection/base.py:_has_tables": "a constant string",
     "inspection/base.py:get_new_connection": "packaged SQL files",
     "management/arguments.py:execute": "executes a management command, not SQL",
+    "management/commands/belay_worker.py:execute": "executes a management command, not SQL",
     "management/output.py:execute": "executes a management command, not SQL",
     "storage/journal/index/file.py:_set_up": "constant pragmas",
     "storage/journal/index/file.py:create_indexes": "packaged SQL files",
@@ -214,6 +217,9 @@ def test_loggers_escape_their_arguments() -> None:
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/postgres.py:<module>", "contrib/sentry.py:report_worker_errors",
+        # These only configure Celery's loggers.
+        "contrib/celery/worker.py:_set_up_logging", "contrib/celery/worker.py:_has_handlers",
+        "contrib/celery/worker.py:show_logs",
     }  # fmt: skip
 
 

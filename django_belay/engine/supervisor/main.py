@@ -22,6 +22,7 @@ from django_belay.contract.job import Lease
 from django_belay.contract.notification import Poke
 from django_belay.engine.ipc import ChannelClosed, Message
 from django_belay.engine.launcher import OrphanReaper, rss_bytes
+from django_belay.engine.liveness import hash_kind
 from django_belay.engine.loop import Loop
 from django_belay.engine.programs import kill_programs
 from django_belay.engine.queue_table import rows_to_json
@@ -373,6 +374,10 @@ class Supervisor:
 
     def _on_ready(self, member: PoolMember, incarnation: str) -> None:
         worker_log.info("%s is ready.", member)
+        known = set(member.kinds or ())
+        if missing := sorted(one.kind for one in self._services.registry if hash_kind(one.kind) not in known):
+            hint = "Import their modules from an app's jobs.py."
+            worker_log.warning("%s cannot run these job kinds: %s. %s", member, ", ".join(missing), hint)
         member.incarnation = incarnation
         member.ready_at = member.claimed_at = self._services.clock.now()
         if self._rows is not None:

@@ -130,6 +130,8 @@ class ForkServer:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if not pid:
                 return
+            if pid not in self._tokens:  # The project started it while it was loading.
+                continue
             if status:
                 _kill_group(pid)
             self._report_exit(self._tokens.pop(pid), status)

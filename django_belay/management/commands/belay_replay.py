@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_belay import client
+from django_belay._api import discovery
 from django_belay.engine.durable.replay import Replay, display_text, replay_to_json
 from django_belay.management import arguments, output
 
@@ -25,6 +26,7 @@ class Command(output.PrintingCommand):
         output.add_format(parser, jsonl=False)
 
     def run(self, options: dict[str, Any]) -> None:
+        discovery.import_site()
         replay = client.replay(options["id"])
         if self.format == "json":
             self.stdout.write(

@@ -12,9 +12,9 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf, db, schedules
-from django_belay._api import queue_names
+from django_belay._api import discovery, queue_names
 from django_belay.contrib import sentry
-from django_belay.engine.launcher import set_up_service_process, spawn
+from django_belay.engine.launcher import program, set_up_service_process, spawn
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
@@ -78,6 +78,14 @@ class Command(arguments.ParsingCommand):
             "paused queues do not keep the worker running.",
         )
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        program.repeat_if_main()
+        super().run_from_argv(argv)
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        discovery.import_site()  # The checks need the jobs too.
+        return super().execute(*args, **options)
 
     def handle(self, *args: Any, **flags: Any) -> None:
         require_posix("belay_worker")

@@ -10,8 +10,10 @@ import socket
 import sys
 from functools import partial
 
+from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.engine.launcher import ignore_signal
 from django_belay.engine.worker.forkserver import serve
+from django_belay.management import startup
 from django_belay.management.processes.worker import Overrides, load_project
 
 # One connection for the job's thread and one for the thread that handles interrupts.
@@ -21,9 +23,7 @@ POOL_SIZE = 2
 def main(arguments: list[str]) -> int:
     """Fork job processes until the worker process exits. In each fork, run jobs."""
     overrides = Overrides.loads(arguments[0])
-    # The worker process decides when jobs stop.
-    ignore_signal(signal.SIGINT)
-    ignore_signal(signal.SIGTERM)
+    _ignore_signals()  # The project's program may have set handlers.
     load_project(overrides)
 
     from django_belay import conf, db
@@ -52,5 +52,13 @@ def main(arguments: list[str]) -> int:
     return run_jobs(job_socket, services, open_storage)
 
 
+def _ignore_signals() -> None:
+    """Let the worker process decide when jobs stop."""
+    ignore_signal(signal.SIGINT)
+    ignore_signal(signal.SIGTERM)
+
+
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    _ignore_signals()
+    reuse_metric_files()
+    startup.run(partial(main, sys.argv[1:]))

@@ -12,11 +12,12 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final
 
 from django_belay.contract.job import JSON
 from django_belay.engine.launcher import child_environment, open_standard_files
-from django_belay.management.startup import setup_django
+from django_belay.management import startup
 from django_belay.utils.interpreter import find_python
 
 TIMEOUT_S: Final = 30.0
@@ -58,13 +59,13 @@ def replay_in_subprocess(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mappin
 
 def main(arguments: list[str]) -> int:
     """Replay the job and write the JSON report to the given file descriptor."""
-    setup_django()
-
     from django_belay import client
+    from django_belay._api import discovery
     from django_belay.engine.durable.replay import replay_to_json
     from django_belay.exceptions import BelayError
     from django_belay.management import output
 
+    discovery.import_site()
     report: Mapping[str, Any]
     try:
         report = replay_to_json(client.replay(int(arguments[0])))
@@ -76,4 +77,4 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    startup.run(partial(main, sys.argv[1:]))

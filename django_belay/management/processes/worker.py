@@ -15,9 +15,13 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from types import FrameType
 from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
 
 from django_belay._compat.cpython import run_exit_handlers
 from django_belay.contrib._prometheus_files import reuse_metric_files
@@ -26,7 +30,8 @@ from django_belay.engine.launcher import ignore_signal, open_standard_files
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
-from django_belay.management.startup import setup_django
+from django_belay.exceptions import ConfigurationError
+from django_belay.management import startup
 from django_belay.management.worker_logging import configure_logging, logs_every_job
 from django_belay.registry import registry
 from django_belay.utils.log import get_logger
@@ -73,29 +78,28 @@ class Overrides:
 
 def main(arguments: list[str]) -> int:
     """Run the worker process until it stops, and return the exit code."""
-    open_standard_files()
     overrides = Overrides.loads(arguments[0])
-    # Ctrl-C reaches the whole process group, but only the supervisor handles it.
-    ignore_signal(signal.SIGINT)
-
-    from django.core.exceptions import ImproperlyConfigured
-
-    from django_belay.exceptions import ConfigurationError
-
-    try:
+    ignore_signal(signal.SIGINT)  # The project's program may have set a handler.
+    with _exit_if_misconfigured():
         load_project(overrides)
         return _run(Channel(socket.socket(fileno=int(arguments[1]))), overrides)
+
+
+@contextlib.contextmanager
+def _exit_if_misconfigured() -> Iterator[None]:
+    try:
+        yield
     except (ConfigurationError, ImproperlyConfigured):
         logger.exception("The worker process cannot start because of a configuration error.")
-        return EXIT_CONFIG
+        sys.exit(EXIT_CONFIG)
 
 
 def load_project(overrides: Overrides) -> None:
-    """Prepare this process to run the project's jobs."""
+    """Prepare this process to run the project's jobs, once Django is set up."""
     from django_belay import conf, steps
+    from django_belay._api import discovery
 
-    reuse_metric_files()
-    setup_django()
+    discovery.import_site()
     for extension in registry.extensions:
         extension.start_worker()
     configure_logging(overrides.verbosity)
@@ -168,4 +172,9 @@ def _exit_now(code: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    open_standard_files()
+    # Ctrl-C reaches the whole process group, but only the supervisor handles it.
+    ignore_signal(signal.SIGINT)
+    reuse_metric_files()
+    with _exit_if_misconfigured():
+        startup.run(partial(main, sys.argv[1:]))

@@ -15,6 +15,7 @@ from datetime import timedelta
 from typing import Any
 from unittest import mock
 
+import django
 from django.db import connection
 
 from django_belay import Budget, Cost, JobContext, Workflow, client, conf, db, job, step
@@ -249,6 +250,7 @@ def main() -> None:
     with Distance(lambda: dial(address), delay_s=0.001) as distance:
         database |= {"HOST": "127.0.0.1", "PORT": distance.port}
         os.environ["BELAY_TEST_WORKER_DATABASE"] = json.dumps(database)
+        django.setup()
         load_project(Overrides())
         for name, value in CONSTANTS.items():
             mock.patch(name, value).start()

@@ -197,6 +197,16 @@ def task_imported_by_urlconf():
 
 
 @scenario
+def task_imported_by_system_check():
+    return outcome(app.send_task("shop.audits.audit_orders"))
+
+
+@scenario
+def setup_signals_reach_tasks():
+    return get(app.send_task("shop.startup.list_signals"))
+
+
+@scenario
 def task_imported_by_imports_option():
     return outcome(app.send_task("shop.exports.export_orders"))
 

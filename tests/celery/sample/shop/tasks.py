@@ -8,7 +8,7 @@ from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from django.db import connection
 from proj.celery import app
 
-from shop import receivers
+from shop import receivers, startup  # noqa: F401 - startup registers its hooks
 from shop.notes import TIMEOUT, audit, describe, note, read, wait_for
 
 #: The time limit of the tasks that exceed it, in seconds.
