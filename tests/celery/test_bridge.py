@@ -381,6 +381,9 @@ def test_testing_tools_accept_celery_tasks(project):
                 self.assertEqual(result.get(), [2, 3])
                 with run_inline():
                     self.assertEqual(add.delay(2, 2).get(), 4)
+                with self.modify_settings(INSTALLED_APPS={"append": "django.contrib.humanize"}):
+                    add.delay(5, 5)
+                self.assertEnqueued(add, a=5)
         """,
     )
     assert "Ran 1 test" in project.manage("test", "shop").stderr

@@ -26,6 +26,8 @@ def install(settings: CelerySettings) -> None:
         ConfigurationError: Celery is not installed, or the app cannot be imported.
     """
     global _bridge
+    if _bridge is not None and _bridge.settings.app == settings.app:
+        return  # Django calls ready() again when a test overrides INSTALLED_APPS.
     if find_spec("celery") is None:
         raise ConfigurationError('BELAY["CELERY"] needs Celery. Run: pip install "django-belay[celery]"')
     from django_belay.contrib.celery.bridge import Bridge
