@@ -460,6 +460,17 @@ def test_task_can_be_sent_and_awaited_in_an_event_loop(project):
     assert call(project, code) == "3"
 
 
+def test_option_that_cannot_be_stored_is_reported(project):
+    create(project)
+    code = """
+        import logging, sys
+        logging.basicConfig(stream=sys.stdout)
+        add.apply_async((1, 2), owner=object())
+    """
+    assert "The task option 'owner' is not in request.properties" in call(project, code)
+    assert summary(project) == [("add", "ready", 0)]
+
+
 def test_cancelled_job_is_a_revoked_task(project):
     create(project)
     assert call(project, "result = add.delay(1, 2); get_job(1).cancel(); print(result.state)") == "REVOKED"

@@ -66,6 +66,8 @@ CALLS = {
     "routes": ["reports", "reports", "mail"],
     "priority_order": ["0", "default", "3", "6a", "6b", "9"],
     "headers": {"headers": {"tenant": "acme", "flags": [1, {"beta": True}]}, "tenant": "acme"},
+    "custom_options": "[UUID('00000000-0000-0000-0000-000000000001'), "
+    "['a', {'due': datetime.date(2024, 2, 29)}], 'missing']",
     "task_id": ["order/17: é", {"id": "order/17: é"}, {"id": "order/17: é"}],
     "task_id_reused_after_finishing": [2, 4],
     "task_id_reused_after_failing": [["FAILURE", "OutOfStock"], 4],

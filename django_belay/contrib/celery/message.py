@@ -14,6 +14,9 @@ from kombu import serialization
 from kombu.utils import json
 
 from django_belay.contract.job import JSON
+from django_belay.utils.log import get_logger
+
+logger = get_logger("django_belay.client")
 
 #: The arguments of ``publish()`` that only concern a broker. The others are properties of the message.
 _BROKER_OPTIONS = ("compression", "confirm_timeout", "declare", "retry", "retry_policy", "timeout")
@@ -23,8 +26,8 @@ _BROKER_OPTIONS = ("compression", "confirm_timeout", "declare", "retry", "retry_
 class Message:
     """A message in version 2 of Celery's protocol.
 
-    The headers and the body are stored as text, because ``jsonb`` would reorder dictionaries and reject some
-    characters and numbers.
+    The headers, the body and the properties that are not scalars are stored as text, because ``jsonb`` would
+    reorder dictionaries and reject some characters and numbers.
     """
 
     headers: dict[str, Any]
@@ -43,7 +46,7 @@ class Message:
             properties={
                 name: value
                 for name, value in properties.items()
-                if name not in _BROKER_OPTIONS and isinstance(value, str | int | float)
+                if name not in _BROKER_OPTIONS and _is_storable(name, value)
             },
             body=data if isinstance(data, str) else b64encode(data).decode(),
             content_type=content_type,
@@ -53,10 +56,20 @@ class Message:
 
     @classmethod
     def from_json(cls, value: JSON) -> Message | None:
-        return cls(**{**value, "headers": json.loads(value["headers"])}) if value else None
+        if not value:
+            return None
+        properties = {
+            name: json.loads(item["json"]) if isinstance(item, dict) else item
+            for name, item in value["properties"].items()
+        }
+        return cls(**{**value, "headers": json.loads(value["headers"]), "properties": properties})
 
     def to_json(self) -> JSON:
-        return {**vars(self), "headers": json.dumps(self.headers)}
+        properties = {
+            name: item if isinstance(item, str | int | float | None) else {"json": json.dumps(item)}
+            for name, item in self.properties.items()
+        }
+        return {**vars(self), "headers": json.dumps(self.headers), "properties": properties}
 
     def compress(self) -> Message:
         data = self._read_body()
@@ -114,6 +127,15 @@ class Message:
                 "redelivered": is_redelivered,
             },
         }
+
+
+def _is_storable(name: str, value: object) -> bool:
+    try:
+        json.dumps(value)
+    except (TypeError, ValueError):  # RabbitMQ accepts such an option, for example one for a router.
+        logger.warning("The task option %r is not in request.properties, because it is not JSON data.", name)
+        return False
+    return True
 
 
 def read_input(value: JSON) -> dict[str, Any]:

@@ -115,6 +115,12 @@ def headers():
 
 
 @scenario
+def custom_options():
+    options = {"owner": UUID(int=1), "tags": ["a", {"due": date(2024, 2, 29)}], "note": None}
+    return get(tasks.describe_properties.apply_async(list(options), **options))
+
+
+@scenario
 def task_id():
     result = tasks.request_fields.apply_async(("id",), task_id="order/17: é")
     return [result.id, get(result), get(app.AsyncResult("order/17: é"))]

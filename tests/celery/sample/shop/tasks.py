@@ -94,6 +94,11 @@ def request_fields(self, *names, **_):
 
 
 @app.task(bind=True)
+def describe_properties(self, *names):
+    return repr([self.request.properties.get(name, "missing") for name in names])
+
+
+@app.task(bind=True)
 def context(self):
     return {
         "current_task": current_task.name,
