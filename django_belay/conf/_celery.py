@@ -37,6 +37,7 @@ class CelerySettings:
     rerun: bool | None = setting(None, Section.optional_flag, key="RERUN")
     tasks: tuple[str, ...] = setting((), _read_patterns, key="TASKS")
     queues: tuple[str, ...] = setting((), _read_patterns, key="QUEUES")
+    broker_apps: tuple[str, ...] = setting((), _read_patterns, key="BROKER_APPS")
     beat: bool = setting(True, Section.flag, key="BEAT")
     high_priority_first: bool | None = setting(None, Section.optional_flag, key="HIGH_PRIORITY_FIRST")
     is_partial: bool = False

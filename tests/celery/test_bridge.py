@@ -788,8 +788,10 @@ def test_health_checks_see_a_worker_only_once_it_runs(project):
     code = """
         print(app.control.ping(["celery@web2"], timeout=0), app.control.inspect(pattern="x*").ping())
         print(app.control.inspect().ping())
+        add.apply_async((1, 2), task_id="later", countdown=3600)
+        print(app.control.inspect().query_task("later")["belay@web1"]["later"][0])
     """
-    assert call(project, code).splitlines() == ["[] None", "{'belay@web1': {'ok': 'pong'}}"]
+    assert call(project, code).splitlines() == ["[] None", "{'belay@web1': {'ok': 'pong'}}", "scheduled"]
     worker.terminate()
     worker.wait()
     assert call(project, "print(app.control.ping(timeout=0))") == "[]"

@@ -249,6 +249,7 @@ RESULTS = {
     "result_as_tuple": [9, 3],
     "inspect_workers": {
         "ping": [{"ok": "pong"}, True],
+        "query_task": True,
         "active": [
             10,
             "shop.tasks.occupy_slot",

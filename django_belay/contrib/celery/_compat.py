@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator
+from functools import wraps
 from typing import Any
 
 from celery import Celery, Task, _state, beat, bootsteps, signals
@@ -25,6 +26,50 @@ def extend_component(app: Celery, name: str, mixin: type) -> None:
     base = symbol_by_name(getattr(app, f"{name}_cls"))
     setattr(app, f"{name}_cls", type(base.__name__, (mixin, base), {}))
     vars(app).pop(name, None)
+
+
+def extend_channels(app: Celery, extend: Callable[[Any], Any]) -> None:
+    """Pass each channel that the app opens to its own broker through ``extend``."""
+
+    def after(target: Any, name: str, change: Callable[[Any], Any]) -> Any:
+        method = getattr(target, name)
+        setattr(target, name, lambda *args, **kwargs: change(method(*args, **kwargs)))
+        return target
+
+    def extend_connection(connection: Any) -> Any:
+        # A subclass would not do, because Kombu's pools create connections of a fixed class.
+        if "channel" not in vars(connection):
+            after(connection, "channel", extend)
+            after(connection, "clone", extend_connection)
+            after(connection, "Pool", lambda pool: after(pool, "prepare", extend_connection))
+            after(connection, "__eqhash__", lambda key: (key, "belay"))  # Share no pool with other apps.
+        return connection
+
+    class ConnectionMixin:
+        def Connection(self, url: Any = None, *args: Any, **kwargs: Any) -> Any:  # noqa: N802
+            connection = super().Connection(url, *args, **kwargs)  # type: ignore[misc]
+            is_own = url in (app.conf.broker_read_url, app.conf.broker_write_url)
+            return extend_connection(connection) if is_own else connection
+
+    extend_component(app, "amqp", ConnectionMixin)
+    app._pool = None
+
+
+def observe_sends(observe: Callable[[Celery, str], None]) -> None:
+    """Call ``observe`` when any app sends a task. Celery's signals do not identify the app."""
+    send_task = Celery.send_task
+
+    @wraps(send_task)
+    def observe_and_send(self: Celery, name: str, *args: Any, **kwargs: Any) -> Any:
+        observe(self, name)
+        return send_task(self, name, *args, **kwargs)
+
+    Celery.send_task = observe_and_send
+
+
+def get_project_apps() -> list[Celery]:
+    """Return the existing apps, except the one that Celery creates for code that runs before there is any."""
+    return [app for app in _state._get_active_apps() if app.main != "default" or app.fixups]
 
 
 def set_backend_alias(app: Celery, alias: str, path: str) -> None:

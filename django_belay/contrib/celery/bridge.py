@@ -24,7 +24,7 @@ from django_belay import conf
 from django_belay._api.cron_job import HostedSchedule
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.job import JSON, Job
-from django_belay.contrib.celery import _compat, beat, embedded, unique_key
+from django_belay.contrib.celery import _compat, beat, broker, embedded, unique_key
 from django_belay.contrib.celery.beat_host import BeatHost
 from django_belay.contrib.celery.checks import check_bridge
 from django_belay.contrib.celery.control import ControlMixin, report_cancellation
@@ -74,6 +74,7 @@ class Bridge(Extension):
     def install(self) -> None:
         """Replace the app's sender, remote control and missing result backend. This imports no tasks."""
         embedded.install(self.app)
+        broker.install(self.app)
         _compat.extend_component(self.app, "control", ControlMixin)
         if not self.settings.is_partial:
             for alias in ("disabled", "rpc"):

@@ -15,7 +15,7 @@ from kombu.serialization import prepare_accept_content
 
 from django_belay import conf
 from django_belay._compat.django import is_test_run
-from django_belay.contrib.celery import _compat, beat
+from django_belay.contrib.celery import _compat, beat, broker
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import find_default_queue, get_settings, is_bridged
 from django_belay.db import storage_for_client
@@ -78,6 +78,12 @@ def check_bridge(
         return
     for subject, hint in [*_find_options(app), *_find_task_options(app), *_find_extensions(app)]:
         yield checks.Warning(f"The Celery bridge does not honor {subject}.", hint=hint, id="belay.W019")
+    for name in sorted(set(broker.find_other_apps(app))):
+        yield checks.Warning(
+            f"The Celery app {name!r} sends its tasks to a broker, so they do not become jobs.",
+            hint=broker.OTHER_APP_HINT,
+            id="belay.W037",
+        )
     if app.conf.task_always_eager and not is_test_run():
         yield checks.Warning(
             "Celery's task_always_eager is on, so tasks run in the calling process and workers get none.",

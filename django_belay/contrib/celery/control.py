@@ -14,7 +14,9 @@ from celery.platforms import signals as process_signals
 from kombu.matcher import match
 
 from django_belay import conf
-from django_belay.contract.actions import Reschedule
+from django_belay._api import control
+from django_belay.bulk import BATCH
+from django_belay.contract.actions import Cancel, Reschedule
 from django_belay.contract.job import Job
 from django_belay.contrib.celery import inspection, unique_key
 from django_belay.contrib.celery.current import call_with_usable_connection, find_job, with_storage
@@ -73,6 +75,14 @@ class ControlMixin:
             replies += others or ()
         return replies if reply else None
 
+    def purge(self, connection: Any = None) -> int:
+        """Cancel the due tasks. Purge the broker too during a partial move, or if given a connection."""
+        if get_settings().is_partial or connection is not None:
+            return int(super().purge(connection))  # type: ignore[misc]
+        return sum(purge_tasks(self.app, queue) for queue in list(self.app.amqp.queues.consume_from))
+
+    discard_all = purge
+
     def _revoke(self, command: str, values: dict[str, Any]) -> dict[str, str]:
         """Record the revocation for the worker that runs the task, which may not have been sent yet."""
         task_id, terminates = values["task_id"], values.get("terminate") or command == "terminate"
@@ -98,6 +108,19 @@ def _revoke(storage: Storage, *, task_id: str, signal_number: int | None) -> boo
         return not get_settings().is_partial
     # Make the job due, because the worker sends task_revoked and updates the task's chord.
     return storage.control(Reschedule(ready_at=now), [job.id], now=now)[0].done
+
+
+def purge_tasks(app: Celery, queue: str) -> int:
+    """Cancel the due tasks of a queue, and return their number."""
+
+    def cancel() -> int:
+        ids, count = list(inspection.find_due_tasks(app, queue).values_list("pk", flat=True)), 0
+        for start in range(0, len(ids), BATCH):
+            results = control.run(Cancel(reason="purged"), ids[start : start + BATCH])
+            count += sum(result.done and result.state == "cancelled" for result in results)
+        return count
+
+    return call_with_usable_connection(cancel)
 
 
 def report_cancellation(task: Task, job: Job) -> None:

@@ -5,24 +5,27 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 from celery import Celery
 from celery.worker import control
+from django.db.models import Q
 
 from django_belay import conf, failures
 from django_belay._api.results import poll_delays
 from django_belay.contract.job import Job
-from django_belay.contrib.celery.current import derive_task_id, with_storage
+from django_belay.contrib.celery.current import derive_task_id, find_job, with_storage
 from django_belay.contrib.celery.message import Message, read_arguments
 from django_belay.contrib.celery.routing import get_settings
 from django_belay.engine.liveness import get_worker_status
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.records.reserved import CELERY_TASK
 from django_belay.registry import registry
 from django_belay.storage.base import JobFilter, NodeRow
 
-COMMANDS = ("ping", "active", "scheduled", "reserved", "registered", "active_queues", "stats")
+COMMANDS = ("ping", "active", "scheduled", "reserved", "registered", "active_queues", "stats", "query_task")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +79,8 @@ def answer(app: Celery, node: Node, command: str, arguments: dict[str, Any]) -> 
             ]
         case "stats":
             return _build_stats(app, node)
+        case "query_task":
+            return _query_tasks(app, node, arguments["ids"])
     jobs = _find_jobs(app, node, command)
     tasks = [_describe(app, node, job, is_safe=bool(arguments.get("safe"))) for job in jobs]
     if command != "scheduled":
@@ -84,6 +89,16 @@ def answer(app: Celery, node: Node, command: str, arguments: dict[str, Any]) -> 
         {"eta": job.ready_at and job.ready_at.isoformat(), "priority": 6, "request": task}
         for job, task in zip(jobs, tasks, strict=True)
     ]
+
+
+def _query_tasks(app: Celery, node: Node, task_ids: Sequence[object]) -> dict[str, list[Any]]:
+    jobs = [with_storage(partial(find_job, task_id=str(task_id))) for task_id in task_ids]
+    tasks = [
+        (state, _describe(app, node, job, is_safe=False))
+        for state in ("scheduled", "reserved", "active")  # In this order, a task that advances is not missed.
+        for job in _find_jobs(app, node, state, pk__in=[job.id for job in jobs if job])
+    ]
+    return {task["id"]: [state, task] for state, task in tasks}
 
 
 def _count_slots(node: Node) -> int:
@@ -107,10 +122,20 @@ def _build_stats(app: Celery, node: Node) -> dict[str, Any]:
     }
 
 
-def _find_jobs(app: Celery, node: Node, command: str) -> list[Job]:
+def _read_jobs() -> Any:
     registry.load()
     wait_for_index()
-    rows, now = failures.stored_jobs().filter(kind__in=list(app.tasks)), conf.clock().now()
+    return failures.stored_jobs()
+
+
+def find_due_tasks(app: Celery, queue: str) -> Any:
+    """Return a queryset of the tasks that a broker's queue would hold, even if this project lacks their code."""
+    rows = _read_jobs().filter(state="ready", queue=queue, ready_at__lte=conf.clock().now())
+    return rows.filter(Q(kind__in=list(app.tasks)) | Q(unique_key__startswith=CELERY_TASK))
+
+
+def _find_jobs(app: Celery, node: Node, command: str, **filters: Any) -> list[Job]:
+    rows, now = _read_jobs().filter(kind__in=list(app.tasks), **filters), conf.clock().now()
     waiting = rows.filter(state="ready", queue__in=node.listed_queues).values_list("pk", flat=True)
     if command == "active":
         holders = tuple(f"{row.incarnation}:" for row in node.processes)

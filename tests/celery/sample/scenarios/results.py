@@ -216,12 +216,14 @@ def inspect_workers():
     later = tasks.add.apply_async((1, 2), countdown=3600)
     with busy_worker():
         active, reserved = inspect.active()[name], inspect.reserved()[name]
+        queried = inspect.query_task(active[0]["id"], "unknown")[name]
     [entry] = [entry for entry in inspect.scheduled()[name] if entry["request"]["id"] == later.id]
     [revoked] = app.control.revoke(later.id, reply=True, timeout=60, limit=1)
     return {
         "ping": [pong, app.control.ping([name], timeout=60) == [{name: pong}]],
         "active": [len(active), active[0]["name"], sorted(active[0])],
         "reserved": reserved,
+        "query_task": queried == {active[0]["id"]: ["active", active[0]]},
         "scheduled": [sorted(entry), entry["request"]["args"]],
         "registered": "shop.tasks.add" in inspect.registered()[name],
         "queues": sorted(queue["name"] for queue in inspect.active_queues()[name]),
