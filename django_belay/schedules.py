@@ -27,7 +27,8 @@ from django_belay._api.cron_job import (
     external_schedule_error,
     get_settings_schedules,
     is_external,
-    is_pause,
+    to_marker,
+    to_stored,
 )
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
@@ -36,7 +37,7 @@ from django_belay.contract.json_value import json_text, loads
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
-from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries, record_edit
+from django_belay.engine.supervisor.scheduler import Scheduler, is_marker, merge_entries, record_edit
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
@@ -69,7 +70,7 @@ __all__ = [
 ]
 
 MAX_NEXT_RUNS = 1_000
-#: Marks a hosted schedule whose pause has been deleted. Programs may still call ``delete()`` after ``resume()``.
+#: Notes that a schedule's marker has been deleted. Programs may still call ``delete()`` after ``resume()``.
 _RESUMED = "resumed:"
 
 Origin = Literal["settings", "row", "row over settings"]
@@ -82,7 +83,8 @@ class Schedule:
     Attributes:
         input: The job's input. In a stored schedule, it is encrypted if the job's inputs are.
         options: Overrides of the job's options, such as ``queue``.
-        origin: Whether the schedule is defined in the settings, in a stored row, or in both.
+        origin: Whether the schedule is defined in the settings, in a stored row, or in both. A pause
+            does not change it.
         updated_at: When the stored row last changed, or ``None`` if there is no row.
         last_slot: The latest slot for which a job was enqueued.
         next_run: The next slot, or ``None`` if the schedule is paused or invalid.
@@ -199,7 +201,7 @@ def check(
 def pause(name: str) -> Schedule:
     """Pause a schedule and return it. Slots that pass while it is paused are never enqueued.
 
-    Pausing a schedule from ``CRONS`` stores a copy, which overrides the settings until you delete it.
+    A schedule from the settings keeps following them.
     """
     return _set_paused(name, paused=True)
 
@@ -279,11 +281,7 @@ class _Schedules:
 
     @property
     def merged(self) -> dict[str, CronRow]:
-        merged = merge_entries(self.settings, self.rows.values())
-        for name, row in self.rows.items():
-            if is_pause(row) and name in self.settings:
-                merged[name] = replace(self.settings[name], paused=True, updated_at=row.updated_at)
-        return merged
+        return merge_entries(self.settings, self.rows.values())
 
     def find(self, name: str) -> CronRow:
         merged = self.merged
@@ -299,17 +297,18 @@ class _Schedules:
 
     def describe(self, entry: CronRow, last_slots: Mapping[str, datetime]) -> Schedule:
         problem, next_run = _evaluate(entry)
+        origin = self._origin(entry.name)
         hosted = entry if isinstance(entry, HostedSchedule) else None
         return Schedule(
             name=entry.name,
             expression=entry.expression,
             kind=entry.kind,
             input=entry.input,
-            options=entry.opts if problem or entry.name in self.rows else encode_options(entry),
+            options=entry.opts if problem or origin != "settings" else encode_options(entry),
             timezone=entry.timezone or "UTC",
             catch_up=entry.catch_up or "latest",
             paused=entry.paused,
-            origin=self._origin(entry.name),
+            origin=origin,
             updated_at=entry.updated_at,
             last_slot=last_slots.get(entry.name),
             next_run=next_run,
@@ -321,9 +320,9 @@ class _Schedules:
         )
 
     def _origin(self, name: str) -> Origin:
-        if name not in self.rows:
-            return "settings"
-        return "row over settings" if name in self.settings else "row"
+        if name not in self.settings:
+            return "row"
+        return "settings" if name not in self.rows or is_marker(self.rows[name]) else "row over settings"
 
 
 def _reject_external(entry: CronRow | None) -> None:
@@ -378,7 +377,7 @@ def _build_row(
         timezone=None if timezone is None else str(find_zone(timezone)),
         catch_up=catch_up,
     )
-    return _as_stored(row)
+    return to_stored(row)
 
 
 def _resolve_kind(kind: str | JobFunction[..., Any]) -> str:
@@ -396,11 +395,6 @@ def _json_input(kind: str | JobFunction[..., Any], input: Mapping[str, Any] | No
     if isinstance(kind, str):
         return dict(arguments)
     return kind.definition.codec.encode((), arguments, max_depth=conf.get().max_depth)
-
-
-def _as_stored(row: CronRow) -> CronRow:
-    """Validate a row, convert its options to JSON and, if the job requires it, encrypt its input."""
-    return replace(row, input=build_job(row, _now()).input, opts=encode_options(row))
 
 
 def _comparable(row: CronRow) -> CronRow:
@@ -427,28 +421,19 @@ def _set_paused(name: str, *, paused: bool) -> Schedule:
     if entry.paused == paused:
         return get(name)
     storage, now = _storage(), _now()
-    if name in entries.rows and is_pause(entries.rows[name]):
-        if name not in entries.settings:
-            raise InvalidCron(f"The entry that {name!r:.80} pauses no longer exists. Delete the schedule.")
-        storage.delete_cron(name)
-        storage.put_signal(CRON_SCOPE, _RESUMED + name, None, now=now)
-    elif isinstance(entry, HostedSchedule):
-        storage.put_cron(entry.to_pause() if paused else _enable_hosted(entry), now=now)
-    elif name in entries.rows:
+    if name in entries.rows and not is_marker(entries.rows[name]):
         change = storage.pause_cron if paused else storage.resume_cron
         if not change(entry.name, now=now):
             raise InvalidCron(f"Schedule {entry.name!r:.80} was deleted while it was being updated.")
+    elif (configured := entries.settings.get(name)) is None:
+        raise InvalidCron(f"Schedule {name!r:.80} is no longer in the settings. Delete it.")
+    elif configured.paused != paused:
+        storage.put_cron(to_marker(configured, paused=paused), now=now)
     else:
-        # None keeps the time zone and catch-up policy from the settings.
-        storage.put_cron(replace(_as_stored(entry), paused=paused, timezone=None, catch_up=None), now=now)
+        record_edit(storage, configured, now)  # First, so that no worker catches up on the pause.
+        storage.delete_cron(name)
+        storage.put_signal(CRON_SCOPE, _RESUMED + name, None, now=now)
     return get(name)
-
-
-def _enable_hosted(entry: HostedSchedule) -> CronRow:
-    """Return a row that runs a hosted schedule which its own settings disable."""
-    if not entry.is_storable:
-        raise InvalidCron(f"Schedule {entry.name!r:.80} is disabled in {entry.scheduler}. Enable it there.")
-    return _as_stored(replace(entry.to_pause(), input=entry.input, opts=entry.opts, paused=False))
 
 
 def _storage() -> Storage:

@@ -14,16 +14,13 @@ from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.validation import check_name
+from django_belay.engine.supervisor.scheduler import MARKER, is_marker
 from django_belay.exceptions import ConfigurationError, InvalidCron
 from django_belay.registry import JobDefinition, JobOptions, Unique, registry
 from django_belay.storage.base import CronRow, ForeignCronRow
 
 #: The options that every SDK accepts in ``belay_crons.opts``. All others come from the job's definition.
 OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "meta", "unique")
-
-
-#: The options of a stored row that only pauses a hosted schedule.
-_PAUSE = {"meta": {"pauses_hosted_schedule": True}}
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -49,18 +46,6 @@ class HostedSchedule(CronRow):
         """Whether a stored copy would enqueue the same jobs."""
         return self.has_expression and self.input is not None
 
-    def to_pause(self) -> CronRow:
-        """Return the row that pauses this schedule."""
-        expression = self.expression if self.has_expression else "@yearly"  # Other SDKs need a valid one.
-        return CronRow(
-            name=self.name,
-            expression=expression,
-            kind=self.kind,
-            input=self.input or {},
-            opts=_PAUSE,
-            paused=True,
-        )
-
 
 def get_settings_schedules(*, reads_database: bool = False) -> dict[str, CronRow]:
     """Return the schedules of extensions and ``BELAY["CRONS"]``, keyed by name. ``CRONS`` takes precedence."""
@@ -72,9 +57,29 @@ def get_settings_schedules(*, reads_database: bool = False) -> dict[str, CronRow
     return entries
 
 
+def to_marker(entry: CronRow, *, paused: bool) -> CronRow:
+    """Return the row that pauses or resumes a schedule of the settings without replacing it.
+
+    It is also a working copy, because other SDKs and earlier releases read it as an ordinary schedule.
+    """
+    row = CronRow(name=entry.name, expression=entry.expression, kind=entry.kind, input={}, opts={})
+    if not isinstance(entry, HostedSchedule) or entry.is_storable:
+        row = to_stored(replace(row, input=entry.input, opts=entry.opts))
+    elif paused:
+        row = replace(row, expression="@yearly")  # Other SDKs need a valid one.
+    else:
+        raise InvalidCron(f"Schedule {entry.name!r:.80} is disabled in {entry.scheduler}. Enable it there.")
+    return replace(row, paused=paused, opts={**row.opts, "meta": {**row.opts.get("meta", {}), MARKER: True}})
+
+
+def to_stored(row: CronRow) -> CronRow:
+    """Validate a row, convert its options to JSON and, if the job requires it, encrypt its input."""
+    return replace(row, input=build_job(row, conf.clock().now()).input, opts=encode_options(row))
+
+
 def is_pause(row: CronRow) -> bool:
-    """Return whether a stored row only pauses a hosted schedule."""
-    return row.paused and row.opts == _PAUSE
+    """Return whether a stored row only pauses a schedule of the settings."""
+    return row.paused and is_marker(row)
 
 
 def is_external(entry: CronRow) -> bool:

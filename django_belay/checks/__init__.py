@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -15,15 +15,18 @@ from typing import Any
 
 from django.conf import settings
 from django.core import checks
-from django.db import connections, router
+from django.db import DatabaseError, connections, router
 from django.db.models import ForeignObjectRel
 
 from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
+from django_belay._compat.django import is_test_run
 from django_belay.conf import _default_journal
 from django_belay.databases import ENGINE, INDEX, ROUTER
+from django_belay.db import storage_for_client
 from django_belay.engine.execution.middleware import is_guessed_async
+from django_belay.engine.supervisor.scheduler import is_marker
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
 from django_belay.inputs import return_codec
 from django_belay.inspection.connection import index_connection
@@ -38,8 +41,8 @@ _UNFINISHED_SQL = "SELECT 1 FROM belay_jobs WHERE state NOT IN ('succeeded', 'fa
 
 
 @checks.register("belay")
-def check_belay(**_: Any) -> list[checks.CheckMessage]:
-    """Run the checks that do not need a database connection."""
+def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]:
+    """Check the settings and the jobs. Read the storage backend only if ``databases`` are given."""
     config, problems = conf.read(getattr(settings, "BELAY", {}))
     messages: list[checks.CheckMessage] = [
         checks.Error(f"{problem.path} {problem.message}.", hint=problem.hint, id=f"belay.{problem.code}")
@@ -65,6 +68,7 @@ def check_belay(**_: Any) -> list[checks.CheckMessage]:
     messages += _check_schedules(config)
     if not problems:
         messages += _check_schedule_jobs()
+        messages += _check_overridden_schedules(config) if databases and not is_test_run() else []
     return messages
 
 
@@ -417,6 +421,21 @@ def _check_schedule_jobs() -> Iterator[checks.CheckMessage]:
         if entry.name in conf.get().crons:
             build = partial(build_job, entry, conf.clock().now())
             yield from _check_schedule_value(entry.name, "options", build)
+
+
+def _check_overridden_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    if not config.crons or (config.journal and not Path(config.journal.directory, "store").is_dir()):
+        return
+    with suppress(BelayError, DatabaseError):  # "migrate" runs the checks before it creates the tables.
+        for row in storage_for_client().storage.list_crons():
+            if row.name in config.crons and not is_marker(row):
+                yield checks.Warning(
+                    f'A stored schedule overrides BELAY["CRONS"]["{row.name}"], so changes to that entry have '
+                    "no effect. Earlier releases stored one whenever an entry was paused.",
+                    hint=f"Run 'manage.py belay_cron delete {row.name}'{' and pause it again' if row.paused else ''}, "
+                    "or remove the entry.",
+                    id="belay.W042",
+                )
 
 
 def _check_schedule_value(

@@ -187,9 +187,9 @@ def test_schedule_from_settings_can_be_paused(admin_client: Client) -> None:
     with override_belay(CRONS={"nightly": entry}):
         assert "nightly active @daily" in page_text(admin_client.get(reverse("admin:belay_cron_changelist")))
         assert run_action(admin_client, "pause", "nightly") == "Schedule paused."
-        assert "runtime (overrides settings)" in page_text(admin_client.get(change_url("nightly")))
-        run_action(admin_client, "delete", "nightly")
-        assert not schedules.get("nightly").paused
+        assert "overrides settings" not in page_text(admin_client.get(change_url("nightly")))
+        assert run_action(admin_client, "resume", "nightly") == "Schedule resumed."
+    assert schedules.list() == ()
 
 
 def test_schedule_changes_require_permissions() -> None:

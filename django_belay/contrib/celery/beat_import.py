@@ -12,6 +12,7 @@ from django.conf import settings
 from django_celery_beat.models import PeriodicTask
 
 from django_belay import Unique, client, conf, schedules
+from django_belay._api.cron_job import to_marker
 from django_belay.contrib.celery.beat import CLEANUP, describe_error, encode_call, get_schedules
 from django_belay.contrib.celery.beat_rows import (
     get_clocked_time,
@@ -53,10 +54,10 @@ def _import_task(app: Celery, task: PeriodicTask, existing: Schedule | None, *, 
     if task.name == CLEANUP or task.name in (app.conf.beat_schedule or {}):
         # Beat overwrites this row at each start, except for its enabled field.
         entry = get_schedules(app).get(task.name)
-        if task.enabled or entry is None or entry.paused or existing is None or existing.origin != "settings":
+        if task.enabled or entry is None or entry.paused or existing is None or existing.updated_at:
             return ["skip", "Beat copied it from the Celery settings, which workers read directly."]
         if apply:
-            storage_for_client().storage.put_cron(entry.to_pause(), now=conf.clock().now())
+            storage_for_client().storage.put_cron(to_marker(entry, paused=True), now=conf.clock().now())
         return ["pause", "It is defined in the Celery settings, but disabled in the database."]
     if task.expires is not None and not _is_future(task.expires):
         return ["skip", f"It expired at {task.expires}."]
@@ -76,7 +77,7 @@ def _store(app: Celery, task: PeriodicTask, existing: Schedule | None, *, apply:
     expression, zone = convert_timing(maybe_schedule(_read_timing(task), app=app))
     input, options = encode_call(app, read_call(task))
     paused = starts_later or not task.enabled
-    if existing is not None and (existing.origin != "settings" or existing.scheduler is None):
+    if existing is not None and (existing.updated_at or existing.scheduler is None):
         # Never overwrite a schedule: it may have been edited or paused since it was imported.
         ours = (expression, zone or "UTC", task.task, input, paused)
         if ours == (existing.expression, existing.timezone, existing.kind, existing.input, existing.paused):

@@ -33,6 +33,9 @@ MAX_LEAD = timedelta(seconds=10)
 # The shortest wait between two ticks.
 MIN_DELAY = timedelta(milliseconds=10)
 
+#: The key in ``opts["meta"]`` that marks a row which only pauses or resumes a schedule of the settings.
+MARKER = "pauses_hosted_schedule"
+
 TIMINGS_SIGNAL = "timings"
 # An unchanged record of timings is rewritten this often, so that it does not reach SIGNAL_TTL.
 TIMINGS_REFRESH = timedelta(hours=1)
@@ -47,14 +50,26 @@ class FiredSlot:
     inserted: Inserted
 
 
+def is_marker(row: CronRow) -> bool:
+    """Return whether a stored row only sets whether the settings' schedule of that name is paused."""
+    meta = row.opts.get("meta") if isinstance(row.opts, dict) else None
+    return isinstance(meta, dict) and MARKER in meta
+
+
 def merge_entries(settings: Mapping[str, CronRow], rows: Iterable[CronRow]) -> dict[str, CronRow]:
     """Return all schedules by name, including paused ones, with stored rows overriding the settings.
 
     A row without a time zone or catch-up policy, as other SDKs write it, inherits those from the settings.
+    A marker whose schedule has left the settings counts as paused.
     """
     merged = dict(settings)
     for row in rows:
-        if base := settings.get(row.name):
+        base = settings.get(row.name)
+        if is_marker(row) and base:
+            row = replace(base, paused=row.paused, updated_at=row.updated_at)
+        elif is_marker(row):
+            row = replace(row, paused=True, opts={})
+        elif base:
             row = replace(row, timezone=row.timezone or base.timezone, catch_up=row.catch_up or base.catch_up)
         merged[row.name] = row
     return merged
@@ -341,7 +356,7 @@ class ScheduleEdits:
 
 
 def record_edit(storage: Storage, entry: CronRow, now: datetime) -> None:
-    """Record that a schedule in ``CRONS`` applies again from now, because its override was deleted."""
+    """Record that a schedule in the settings applies from now, because its stored row was deleted."""
     if (record := _read_timings(storage)) is not None:
         _write_timings(storage, {**record.entries, entry.name: (_timing(entry), now)}, record.written_at)
 

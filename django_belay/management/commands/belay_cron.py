@@ -151,7 +151,7 @@ def _fail_if_external(schedule: Schedule) -> None:
 
 
 def _skip_if_settings_only(schedule: Schedule) -> str | None:
-    return _SETTINGS_ONLY if schedule.origin == "settings" else None
+    return _SETTINGS_ONLY if schedule.origin == "settings" and schedule.updated_at is None else None
 
 
 def _add_put_arguments(parser: CommandParser) -> None:

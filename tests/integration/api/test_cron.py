@@ -17,12 +17,14 @@ from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_belay import Unique, client, schedules
+from django_belay.checks import check_belay
 from django_belay.contract.encryption import decrypt, is_encrypted
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Succeeded
 from django_belay.db import storage_for_client
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.exceptions import InvalidCron, InvalidInput, PayloadTooLarge, UnknownKind
+from django_belay.problems import find_problems
 from django_belay.registry import registry
 from django_belay.storage.base import Ack, CronRow
 from django_belay.testing import override_belay
@@ -170,11 +172,11 @@ def test_foreign_kind_in_settings_fires_before_and_after_a_pause(clock: SimClock
         scheduler = start_scheduler()
         fired = fire_next(scheduler, clock)
         schedules.pause("ours")
+        assert rows()[0].opts.keys() == {"queue", "meta"}
         schedules.resume("ours")
         fired += fire_next(scheduler, clock)
         fired.append(client.get_row(schedules.run_now("ours").id))
     assert [(job.kind, job.queue) for job in fired] == [("MyApp.Mailer", "mailers")] * 3
-    assert rows()[0].opts == {"queue": "mailers"}
 
 
 @pytest.mark.parametrize(
@@ -396,25 +398,90 @@ def test_pausing_twice_changes_nothing(clock: SimClock) -> None:
     assert rows()[0].updated_at == START
 
 
-def test_pausing_settings_schedule_creates_override(clock: SimClock) -> None:
-    entry = {"expression": "* * * * *", "kind": ECHO, "input": {"value": 1}, "timezone": "Asia/Tokyo"}
-    with settings_with(CRONS={"echo": entry}):
+ENTRY = {"expression": "* * * * *", "kind": ECHO, "input": {"value": 1}, "catch_up": "all"}
+
+
+def test_paused_and_resumed_entry_follows_the_settings(clock: SimClock) -> None:
+    with settings_with(CRONS={"echo": ENTRY}):
         scheduler = start_scheduler()
-        assert schedules.get("echo").origin == "settings"
-        schedule = schedules.pause("echo")
-        assert (schedule.origin, schedule.timezone, schedule.paused) == (
-            "row over settings",
-            "Asia/Tokyo",
-            True,
-        )
-        assert rows()[0].timezone is None
+        before = schedules.get("echo")
+        assert schedules.pause("echo") == replace(before, paused=True, next_run=None, updated_at=START)
         assert fire_next(scheduler, clock) == []
+    with settings_with(CRONS={"echo": {**ENTRY, "input": {"value": 2}}}):
+        scheduler = start_scheduler()
+        assert fire_next(scheduler, clock) == []
+        assert client.get_row(schedules.run_now("echo").id).input == {"value": 2}
         schedules.resume("echo")
-        assert len(fire_next(scheduler, clock)) == 1
+        assert [(job.input, job.meta) for job in fire_next(scheduler, clock)] == [({"value": 2}, {})]
+    assert fire_next(start_scheduler(), clock) == rows() == []
+
+
+def test_entry_paused_while_no_worker_ran_does_not_catch_up(clock: SimClock) -> None:
+    with settings_with(CRONS={"echo": ENTRY}):
+        fire_next(start_scheduler(), clock)
+        schedules.pause("echo")
+        clock.advance(600)
+        schedules.resume("echo")
+        start_scheduler()
+        assert schedules.get("echo").last_slot == minute(12, 1)
+
+
+def test_entry_can_be_deleted_once_after_a_pause() -> None:
+    """Programs for earlier releases delete the copy that a pause stored."""
+    with settings_with(CRONS={"echo": ENTRY}):
+        schedules.pause("echo")
+        belay_cron("delete", "echo")
+        assert not schedules.get("echo").paused
+        schedules.pause("echo")
+        schedules.resume("echo")
         schedules.delete("echo")
-        assert schedules.get("echo").origin == "settings"
         with pytest.raises(InvalidCron, match=r'is defined in BELAY\["CRONS"\]'):
             schedules.delete("echo")
+
+
+@pytest.mark.parametrize("by", ["this release", "another SDK"])
+def test_resumed_marker_follows_the_settings(clock: SimClock, by: str) -> None:
+    with settings_with(CRONS={"echo": {**ENTRY, "paused": by == "this release"}}):
+        if by == "another SDK":
+            schedules.pause("echo")
+            storage_for_client().storage.resume_cron("echo", now=START)
+        schedules.resume("echo")
+    with settings_with(CRONS={"echo": {**ENTRY, "paused": True, "input": {"value": 2}}}):
+        assert [job.input for job in fire_next(start_scheduler(), clock)] == [{"value": 2}]
+    assert fire_next(start_scheduler(), clock) == []
+    with pytest.raises(InvalidCron, match="no longer in the settings"):
+        schedules.resume("echo")
+    schedules.delete("echo")
+
+
+def test_marker_is_a_working_copy_for_other_readers() -> None:
+    entry = {**ENTRY, "kind": jobs.secret.kind, "input": {"token": "t0ken"}, "options": {"queue": "night"}}
+    with settings_with(CRONS={"secret": entry}):
+        schedules.pause("secret")
+    [row] = rows()
+    assert (row.paused, row.expression, row.opts["queue"]) == (True, "* * * * *", "night")
+    assert json.loads(decrypt(row.input, [KEY])) == {"token": "t0ken"}
+
+
+@pytest.mark.postgres  # The check reads only a journal in the configured directory.
+def test_stored_copy_of_an_entry_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    def find_reports() -> list[str]:
+        messages = [one.hint for one in check_belay(databases=["default"]) if one.id == "belay.W042"]
+        return [*messages, *(one.key for one in find_problems() if one.key.startswith("overridden"))]
+
+    monkeypatch.setattr("django_belay.checks.is_test_run", lambda: False)
+    with settings_with(CRONS={"echo": ENTRY}):
+        schedules.pause("echo")
+        schedules.put("other", "@daily", ECHO, {"value": 1})
+        assert find_reports() == []
+        schedules.put("echo", "* * * * *", ECHO, {"value": 1})
+        assert find_reports() == [
+            "Run 'manage.py belay_cron delete echo' and pause it again, or remove the entry.",
+            "overridden:echo",
+        ]
+        assert "belay.W042" not in [one.id for one in check_belay()]
+        belay_cron("delete", "echo")
+        assert find_reports() == []
 
 
 def test_recreated_schedule_does_not_catch_up(clock: SimClock) -> None:
