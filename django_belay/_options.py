@@ -10,6 +10,7 @@ from typing import Any
 
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay.contract.json_value import check_json
+from django_belay.contract.lazy import is_lazy
 from django_belay.contract.money import Budget
 from django_belay.contract.validation import MAX_INT4, check_name
 from django_belay.exceptions import ConfigurationError, InvalidInput
@@ -99,7 +100,7 @@ def _check_errors(label: str, value: Any) -> Any:
 
 
 def _check_key(label: str, key: object) -> None:
-    if key is not True and not callable(key) and not (isinstance(key, str) and key):
+    if key is not True and not callable(key) and not is_lazy(key) and not (isinstance(key, str) and key):
         raise _invalid(f"{label} key", "a non-empty string, a callable or True", key)
 
 
@@ -159,7 +160,7 @@ def _check_meta(label: str, value: Any) -> dict[str, Any]:
 
 
 def _check_partition_key(label: str, value: Any) -> Any:
-    return value if value is None or callable(value) else check_name(label, value)
+    return value if value is None or callable(value) or is_lazy(value) else check_name(label, value)
 
 
 def _check_run_after(label: str, value: Any) -> datetime | timedelta | None:

@@ -387,9 +387,9 @@ def _answer(
     job_id: int, request_id: str | None, approved: bool, by: Any, data: Mapping[str, Any] | None, comment: str
 ) -> None:
     by = str(by.get_username()) if hasattr(by, "get_username") else by
-    if not check_text("by", by):
+    if not (by := check_text("by", by)):
         raise InvalidInput("must be a name or an authenticated user.", path="by")
-    check_text("comment", comment)
+    comment = check_text("comment", comment)
     # Each continuation numbers its requests from the start, so a request's ID belongs to one row.
     job = control.get_latest(job_id) if request_id is None else control.get_row(job_id)
     job_id, steps = job.id, control.get_steps(job.id)

@@ -257,7 +257,7 @@ def find(address: int | str) -> JobHandle | None:
 
     An ID leads to the job's latest continuation. If all jobs with a key have finished, return the newest.
     """
-    messages.check_address(address)
+    address = messages.check_address(address)
     job = continuations.find_job(storage_for_client().storage, enqueue.qualify_address(address))
     return None if job is None else JobHandle.of_job(job)
 
@@ -305,9 +305,9 @@ def check_filter(jobs: JobFilter) -> JobFilter:
         raise InvalidInput(
             f"unknown state {', '.join(map(repr, unknown))}. Choose from {', '.join(STATES)}.", path="states"
         )
-    for label, text in (("queue", jobs.queue), ("kind", jobs.kind), ("workflow_id", jobs.workflow_id)):
-        if text is not None:
-            check_text(label, text)
+    for name in ("queue", "kind", "workflow_id"):
+        if (text := getattr(jobs, name)) is not None:
+            jobs = replace(jobs, **{name: check_text(name, text)})  # type: ignore[arg-type]
     for job_id in (*(ids or ()), *(() if jobs.parent_id is None else (jobs.parent_id,))):
         check_id(job_id)
     if jobs.before_id is not None:

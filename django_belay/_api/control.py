@@ -165,7 +165,7 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
     if scope in (INBOX_SCOPE, RECEIPT_SCOPE):
         raise InvalidInput(f"{scope!r} is reserved for messages.", path="scope")
     _check_key("name", name)
-    check_payload(payload)
+    payload = check_payload(payload)
     write = writes.PutSignal(target, name, payload)
     attempt = current_attempt.get() or join_submitter()
     if attempt is None or not attempt.accepts_calls or is_handling_interrupt():
@@ -199,8 +199,8 @@ def can_join() -> bool:
     return client.storage.capabilities.transactional_enqueue and client.session.is_in_callers_transaction()
 
 
-def check_payload(payload: JSON) -> None:
-    payloads.check_payload(payload, conf.get())
+def check_payload(payload: JSON) -> JSON:
+    return payloads.check_payload(payload, conf.get())
 
 
 def submit(write: writes.BaseWrite[R], then: Callable[[R], T], *, join: bool = False) -> T | Deferred[T]:

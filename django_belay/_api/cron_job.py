@@ -12,7 +12,7 @@ from django_belay._api.enqueue import build_foreign_job, make_row_builder
 from django_belay._options import merge_options
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import NewJob
-from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.json_value import MAX_DEPTH, check_json, to_jsonb
 from django_belay.contract.validation import check_name
 from django_belay.engine.supervisor.scheduler import MARKER, is_marker
 from django_belay.exceptions import ConfigurationError, InvalidCron
@@ -100,7 +100,7 @@ def encode_options(entry: CronRow) -> dict[str, Any]:
             stored["unique"] = {"key": unique.key, "scope": unique.scope}
         else:
             stored["unique"] = unique.key
-    return stored
+    return dict(check_json(stored, path="options", max_depth=MAX_DEPTH))
 
 
 def build_job(entry: CronRow, now: datetime) -> NewJob:
@@ -128,7 +128,7 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
         return make_row_builder(definition.kind, replace(options, encrypted=False), now=now).make(value, b"")
     definition.codec.decode(value)
     rows = make_row_builder(definition.kind, options, now=now)
-    return rows.make(value, dump_jsonb(value, path="input", max_depth=conf.get().max_depth))
+    return rows.make(*to_jsonb(value, path="input", max_depth=conf.get().max_depth))
 
 
 def _options(entry: CronRow, definition: JobDefinition | None) -> JobOptions:

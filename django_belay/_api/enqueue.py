@@ -17,7 +17,7 @@ from django_belay import conf
 from django_belay._api import saved_models
 from django_belay._compat.django import has_receivers
 from django_belay.contract.job import NewJob
-from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.json_value import to_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
 from django_belay.engine.durable.attempt import Attempt, current_attempt
@@ -82,8 +82,7 @@ def build_foreign_job(
     decode: Decode = dict,
 ) -> NewJob:
     """Build a row from a JSON input without validating it against a function's signature."""
-    value = dict(input)
-    data = dump_jsonb(value, path=path, max_depth=conf.get().max_depth)
+    value, data = to_jsonb(dict(input), path=path, max_depth=conf.get().max_depth)
     return make_row_builder(kind, options, now=now, decode=decode).make(value, data, path=path)
 
 

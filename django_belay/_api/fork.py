@@ -33,7 +33,7 @@ def insert_fork(job_id: int, from_step: str | None, budget: Budget | None) -> In
 def prepare_fork(job_id: int, from_step: str | None, budget: Budget | None) -> tuple[NewJob, list[NewStep]]:
     """Return the row and the steps of a fork without storing them, or raise the reason to reject it."""
     if from_step is not None:
-        check_text("from_step", from_step)
+        from_step = check_text("from_step", from_step)
     if budget is not None:
         check_budget(budget)
     # Read the row last, so that it shows whether the steps had been erased or pruned.

@@ -14,6 +14,7 @@ from django_belay._api.enqueue import find_held_keys, qualify_address, send_job_
 from django_belay.contract.error_entry import job_error
 from django_belay.contract.job import JSON, Job, NewJob, Signal
 from django_belay.contract.json_value import check_json
+from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.state import is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import after_insert_hooks, storage_for_client
@@ -110,11 +111,12 @@ def _find_recipient(inbox: Inbox) -> Job | None:
     return storage.find_last_job(inbox) if inbox.job_id is None else find_job(storage, inbox.job_id)
 
 
-def check_address(address: int | str) -> None:
-    if isinstance(address, str):
+def check_address(address: int | str) -> int | str:
+    if isinstance(address := resolve_lazy(address), str):
         check_json(address, path="unique key")
     else:
         control.check_id(address)
+    return address
 
 
 def send(to: int | str, payload: JSON = None, *, key: str | None = None) -> Receipt:
@@ -131,16 +133,15 @@ def send(to: int | str, payload: JSON = None, *, key: str | None = None) -> Rece
         NoRecipient: The job has finished, or there is no such job.
         PayloadTooLarge: The payload exceeds ``MAX_SIGNAL_BYTES``.
     """
-    check_address(to)
-    address = qualify_address(to)
+    address = qualify_address(check_address(to))
     return send_message(lambda: address, payload, key)
 
 
 def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     """Send a message. In a job, derive an idempotency key from the call unless there is one."""
-    control.check_payload(payload)
+    payload = control.check_payload(payload)
     if key is not None:
-        check_text("key", key)
+        key = check_text("key", key)
     attempt = current_attempt.get() or join_submitter()
     if attempt is None or not attempt.accepts_calls:
         return _send(to, payload, key)

@@ -13,9 +13,11 @@ from zoneinfo import ZoneInfo
 from django.conf import settings
 from django.utils import timezone, translation
 
+from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.engine.options import CallNext
 from django_belay.engine.telemetry import worker_log
+from django_belay.records.messages import Continuation
 from django_belay.records.reserved import LOCALE_KEY
 
 
@@ -41,7 +43,7 @@ def restore_locale(context: Any, call_next: CallNext) -> Any:
         return call_next(context)
     with _override(*first):
         value = call_next(context)
-    return _await_in_locale(value, *first) if isawaitable(value) else value
+        return _await_in_locale(value, *first) if isawaitable(value) else _translate(value)
 
 
 restore_locale.async_capable = True  # type: ignore[attr-defined]
@@ -49,7 +51,14 @@ restore_locale.async_capable = True  # type: ignore[attr-defined]
 
 async def _await_in_locale(value: Awaitable[Any], language: JSON, zone: JSON) -> Any:
     with _override(language, zone):
-        return await value
+        return _translate(await value)
+
+
+def _translate(result: Any) -> Any:
+    """Resolve the lazy strings in a result, which the worker would encode after leaving the job's locale."""
+    with suppress(envelope.EnvelopeError):  # The worker reports it.
+        return result if type(result) is Continuation else envelope.decode(envelope.encode(result))
+    return result
 
 
 @contextmanager

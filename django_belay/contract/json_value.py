@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 
 import orjson
 
+from django_belay.contract.lazy import is_lazy, resolve_lazy
 from django_belay.exceptions import BelayError, InvalidInput
 
 #: The maximum nesting depth for ``dumps()`` and ``loads()``, where the root has depth 1. It is within
@@ -98,27 +99,33 @@ def path_part(part: str | int) -> str:
     return f"[{json.dumps(key)}]"
 
 
-def check_json(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DEPTH) -> None:
-    """Raise ``InvalidInput`` if a ``jsonb`` column cannot store the value exactly.
+def check_json(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DEPTH) -> Any:
+    """Return the value to store, or raise ``InvalidInput`` if a ``jsonb`` column cannot store it exactly.
 
     Valid values are ``None``, booleans, integers from -2**63 to 2**64-1, finite floats, strings without NUL
-    or lone surrogates, and lists, tuples and string-keyed dicts of valid values.
+    or lone surrogates, and lists, tuples and string-keyed dicts of valid values. Lazy strings are resolved.
 
     Args:
         path: The name of the value in error messages.
         max_depth: The maximum nesting depth. A number has depth 1, and ``{"a": 1}`` has depth 2.
     """
-    dump_jsonb(value, path=path, max_depth=max_depth)
+    return to_jsonb(value, path=path, max_depth=max_depth)[0]
 
 
 def dump_jsonb(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DEPTH) -> bytes:
     """Validate a value as ``check_json()`` does and return it as compact UTF-8 JSON."""
+    return to_jsonb(value, path=path, max_depth=max_depth)[1]
+
+
+def to_jsonb(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DEPTH) -> tuple[Any, bytes]:
+    """Return the results of both ``check_json()`` and ``dump_jsonb()``."""
     data = _dump_fast(value, max_depth)
     # A string containing a literal \u0000 also matches, but the slow path then accepts it.
     if data is not None and b"\\u0000" not in data:
-        return data
+        return value, data
     try:
-        return orjson.dumps(normalize_json(value, JsonRules(max_depth=max_depth)), option=_OPTIONS)
+        value = normalize_json(value, JsonRules(max_depth=max_depth))
+        return value, orjson.dumps(value, option=_OPTIONS)
     except JsonError as error:
         raise error.as_invalid_input(path) from None
 
@@ -223,7 +230,7 @@ def normalize_json(value: Any, rules: JsonRules, depth: int = 1) -> Any:
         return _normalize_object(value, rules, depth + 1)
     if isinstance(value, list) or type(value) is tuple:
         return _normalize_array(value, rules, depth + 1)
-    return normalize_json(rules.convert(value), rules, depth)
+    return normalize_json(str(value) if is_lazy(value) else rules.convert(value), rules, depth)
 
 
 def _normalize_array(value: list[Any] | tuple[Any, ...], rules: JsonRules, depth: int) -> list[Any]:
@@ -240,7 +247,7 @@ def _normalize_array(value: list[Any] | tuple[Any, ...], rules: JsonRules, depth
 def _normalize_object(value: dict[Any, Any], rules: JsonRules, depth: int) -> dict[str, Any]:
     members = {}
     for key, item in value.items():
-        if not isinstance(key, str):
+        if not isinstance(key, str) and not isinstance(key := resolve_lazy(key), str):
             raise JsonError(f"dict keys must be strings, got {type(key).__name__}")
         try:
             members[_normalize_string(key, rules, label="key")] = normalize_json(item, rules, depth)

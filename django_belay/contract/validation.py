@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, InvalidInput
 
@@ -35,7 +36,7 @@ def check_name(label: str, value: object, error: Callable[[str], Exception] = Co
 
 def check_text(label: str, value: str) -> str:
     """Return ``value`` if it is a short string that PostgreSQL can store."""
-    if not isinstance(value, str):
+    if not isinstance(value := resolve_lazy(value), str):
         raise InvalidInput(f"must be a string, got {type(value).__name__}.", path=label)
     if len(value) > MAX_TEXT:
         raise InvalidInput(f"must be at most {MAX_TEXT:,} characters, got {len(value):,}.", path=label)

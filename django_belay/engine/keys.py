@@ -17,6 +17,7 @@ from django_belay.contract.admission import Partition
 from django_belay.contract.encryption import DIGEST_PREFIX, Key, decrypt_if_needed, is_encrypted, keyed_digest
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, json_text
+from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
@@ -167,16 +168,15 @@ class CallKeys:
         """Return a string or the result of a callable, which may be ``None`` for no key."""
         if callable(key):
             arguments, definition = self._decode(input), self._definition
-            key = call_with_accepted(
-                key, definition.codec.list_arguments(arguments) if definition else arguments
-            )
+            arguments = definition.codec.list_arguments(arguments) if definition else arguments
+            key = resolve_lazy(call_with_accepted(key, arguments))
             if key is not None and not (isinstance(key, str) and key):
                 actual = "an empty string" if isinstance(key, str) else type(key).__name__
                 raise InvalidInput(
                     f"the callable must return a non-empty string or None, got {actual}", path=name
                 )
         if key is not None:
-            check_json(key, path=name)
+            check_json(key := resolve_lazy(key), path=name)
         return key
 
     def _decode_input(self, input: dict[str, Any]) -> Mapping[str, Any]:

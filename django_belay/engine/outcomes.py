@@ -13,6 +13,7 @@ from django_belay.contract.backoff import retry_delay
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.error_entry import error_entry, named_entry, step_field
 from django_belay.contract.job import JSON, Job
+from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed
 from django_belay.engine.options import Backoff
 from django_belay.engine.telemetry import job_log_fields, worker_log
@@ -105,7 +106,7 @@ def classify_exception(
         case Snooze(until=until):
             return Snoozed(until=until)
         case Cancel(reason=reason):
-            return Cancelled(reason=reason)
+            return Cancelled(reason=resolve_lazy(reason))
         case Fail(reason=reason):
             return Failed(error=named_entry(str(reason), attempt=job.attempt, at=now) | step_field(error))
         case BudgetStop(detail=detail):

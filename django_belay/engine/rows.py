@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from django_belay.contract.encryption import encrypt
 from django_belay.contract.job import JSON, NewJob
-from django_belay.contract.json_value import check_json, dump_jsonb
+from django_belay.contract.json_value import JsonRules, check_json, normalize_json, to_jsonb
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.keys import CallKeys, Decode, with_former
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
@@ -38,9 +38,7 @@ def collect_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
                 f"{source!r} must return a dictionary, got {type(values).__name__}", path="META"
             )
         meta.update(values)
-    if meta:
-        check_json(meta, path="META")
-    return meta
+    return meta and check_json(meta, path="META")
 
 
 @dataclass(slots=True)
@@ -86,10 +84,11 @@ class RowBuilder:
         self._options = options
         self._now = now
         budget = options.budget
+        meta = options.meta and normalize_json(dict(options.meta), JsonRules.envelope())  # For lazy strings.
         self._shared: dict[str, Any] = {
             "kind": kind,
             "queue": options.queue,
-            "meta": copy_meta({**collect_meta(meta_sources), **options.meta}),
+            "meta": copy_meta({**collect_meta(meta_sources), **meta}),
             "priority": options.priority,
             "max_attempts": options.max_attempts or self._limits.max_attempts,
             "ready_at": _ready_at(options.run_after, now),
@@ -229,8 +228,7 @@ class ChildRowBuilder:
             )
         if self._definition is not None:
             return self._definition.codec.encode_json((), arguments, path=path, max_depth=self._max_depth)
-        value = {**self._defaults, **arguments}
-        return value, dump_jsonb(value, path=path, max_depth=self._max_depth)
+        return to_jsonb({**self._defaults, **arguments}, path=path, max_depth=self._max_depth)
 
 
 def resolve_child(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:

@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from typing import Any, Never, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb, loads
+from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb, loads, to_jsonb
+from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.pydantic_models import create_model, dump_model, load_model, members, model_fields
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs.compiler import Compiler, allow_default
@@ -128,7 +129,7 @@ class InputCodec:
             raise InvalidInput(
                 "an object whose only key is '$enc' is reserved for encrypted inputs", path=path
             )
-        return members, dump_jsonb(members, path=path, max_depth=max_depth)
+        return to_jsonb(members, path=path, max_depth=max_depth)
 
     def decode(self, input: Mapping[str, Any], *, path: str = "input") -> dict[str, Any]:
         """Convert a stored, decrypted input to keyword arguments of the annotated types.
@@ -296,7 +297,8 @@ class ModelInputCodec(InputCodec):
             if isinstance(arguments, ModelArguments):
                 item = arguments.item
             else:
-                item = create_model(self._function, super()._encode(arguments, path))
+                fields = super()._encode(arguments, path).items()
+                item = create_model(self._function, {name: resolve_lazy(field) for name, field in fields})
             return dict(dump_model(self._function, item, exact=True))
         except JsonError as error:
             raise error.as_invalid_input(path) from None

@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 
 from django_belay.contract.json_value import JsonError
+from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.pydantic_models import dump_model, is_model, load_model, model_class, model_fields
 from django_belay.inputs.scalars import ALL_KINDS, KINDS, TypeCodec, wrong_type_error
 
@@ -291,4 +292,4 @@ def _round_trips(value: Any, encoded: Any, decode: Callable[[Any], Any]) -> bool
         decoded = decode(encoded)
     except JsonError:
         return False
-    return bool(isinstance(value, type(decoded)) and value == decoded)
+    return bool(isinstance(resolve_lazy(value), type(decoded)) and value == decoded)

@@ -14,6 +14,7 @@ from uuid import UUID
 
 from django_belay.contract.json_encoding import encode_enum, format_duration, is_enum_by_value, parse_duration
 from django_belay.contract.json_value import JsonError, require_finite_float
+from django_belay.contract.lazy import resolve_lazy
 
 JsonKind = Literal["null", "bool", "int", "float", "str", "array", "object"]
 
@@ -82,7 +83,7 @@ def _int(value: Any, expected: str = "int") -> int:
 def _str(value: Any) -> str:
     if type(value) is str:
         return value
-    if isinstance(value, str):
+    if isinstance(value := resolve_lazy(value), str):
         return str.__str__(value)
     raise wrong_type_error(value, "str")
 
@@ -237,6 +238,7 @@ def literal_codec(values: Iterable[Any]) -> TypeCodec:
     }
 
     def encode(value: Any) -> Any:
+        value = resolve_lazy(value)
         for (_, encoded), choice in by_encoding.items():
             is_bool_mismatch = isinstance(value, bool) != isinstance(choice, bool)
             if choice == value and isinstance(value, type(choice)) and not is_bool_mismatch:
