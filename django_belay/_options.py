@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict
 
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay.contract.json_value import check_json
@@ -18,16 +18,55 @@ from django_belay.parsing import hint_for
 from django_belay.parsing.settings import as_delays, as_seconds
 from django_belay.registry import Chunk, Debounce, Isolation, JobOptions, Unique
 
-#: Options that are stored with each job, so ``.using()`` can override them.
-OF_THE_ROW = (
-    "queue", "priority", "max_attempts", "unique", "debounce", "serial", "budget", "meta",
-    "partition_key", "run_after", "encrypted",
-)  # fmt: skip
+if TYPE_CHECKING:
+    from django_belay.jobs import JobFunction
 
-#: Options that have no column. Workers read them from the job's definition.
-OF_THE_CODE = (
-    "backoff", "retry_on", "give_up_on", "timeout", "expires", "chunk", "isolation", "on_failure",
-)  # fmt: skip
+Duration: TypeAlias = float | timedelta
+Key: TypeAlias = str | Callable[..., str | None]
+Errors: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
+
+
+class RowOptions(TypedDict, total=False):
+    """Options that are stored with each job, so ``.using()`` can override them."""
+
+    queue: str
+    priority: int
+    max_attempts: int | None
+    unique: bool | Key | Unique | None
+    debounce: Duration | Debounce | None
+    serial: bool | Key | None
+    budget: Budget | None
+    meta: Mapping[str, Any]
+    partition_key: Key | None
+    run_after: datetime | timedelta | None
+    encrypted: bool
+
+
+class CodeOptions(TypedDict, total=False):
+    """Options that have no column. Workers read them from the job's definition."""
+
+    backoff: Callable[[int], Duration] | Sequence[Duration] | None
+    retry_on: Errors | None
+    give_up_on: Errors
+    timeout: Duration | None
+    expires: Duration | None
+    isolation: Literal["thread", "process"] | Isolation
+    on_failure: str | JobFunction[..., Any] | None
+
+
+class DecoratorOptions(RowOptions, CodeOptions, total=False):
+    """The options of ``@job``, except ``chunk``, which selects an overload."""
+
+    kind: str | None
+    aliases: Sequence[str]
+
+
+OF_THE_ROW = tuple(RowOptions.__annotations__)
+OF_THE_CODE = (*CodeOptions.__annotations__, "chunk")
+
+#: The advice for a caller who passes an option as an argument of the job.
+HINTS = {name: f"To set the option, call using({name}=…) on the job function first." for name in OF_THE_ROW}
+HINTS |= {name: f"Set {name} in @job." for name in OF_THE_CODE}
 
 # A smaller limit was almost certainly not meant in bytes.
 MIN_MEMORY = 1024 * 1024

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Unpack
 
 from django_belay import conf
 from django_belay._api import control, enqueue, messages
@@ -40,7 +40,7 @@ from django_belay._api.messages import Receipt, send
 from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
-from django_belay._options import OF_THE_ROW, merge_options
+from django_belay._options import OF_THE_ROW, RowOptions, merge_options
 from django_belay.contract.actions import Cancel, Dismiss, Erase, Freeze, Move, Reschedule, Retry, Unfreeze
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
@@ -119,7 +119,7 @@ MAX_LISTED = 10_000
 
 
 def enqueue_job(
-    kind: str, input: Mapping[str, JSON] | None = None, *, foreign: bool = True, **options: Any
+    kind: str, input: Mapping[str, JSON] | None = None, *, foreign: bool = True, **options: Unpack[RowOptions]
 ) -> JobHandle:
     """Enqueue a job by kind, in the current transaction, and return its handle.
 

@@ -8,7 +8,7 @@ import inspect
 import typing
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -19,7 +19,7 @@ from django_belay import conf
 from django_belay._api.async_wrappers import make_async_method
 from django_belay._api.enqueue import JobBuilder, check_mapping, insert_many
 from django_belay._api.messages import Receipt, send_message
-from django_belay._options import OF_THE_CODE, OF_THE_ROW, merge_options
+from django_belay._options import HINTS, OF_THE_CODE, OF_THE_ROW, DecoratorOptions, RowOptions, merge_options
 from django_belay.contract.job import JSON
 from django_belay.contract.pydantic_models import is_model
 from django_belay.contract.validation import check_name
@@ -30,10 +30,6 @@ from django_belay.handles import EnqueueReport, JobHandle
 from django_belay.inputs import InputCodec, ModelInputCodec
 from django_belay.inputs.signatures import read_signature, resolve_annotation
 from django_belay.registry import Chunk, JobDefinition, JobOptions, registry
-
-if TYPE_CHECKING:
-    from django_belay.engine.durable.context.async_context import AsyncJobContext
-    from django_belay.engine.durable.context.sync_context import JobContext
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -103,7 +99,7 @@ class JobFunction(Generic[P, R_co]):
         changed = self.options is not self.definition.options
         return _restore, (self.kind, self.options if changed else None)
 
-    def using(self, **options: Any) -> JobFunction[P, R_co]:
+    def using(self, **options: Unpack[RowOptions]) -> JobFunction[P, R_co]:
         """Return a copy of this job function that enqueues with different options.
 
         Args:
@@ -214,18 +210,24 @@ class JobFunction(Generic[P, R_co]):
         return JobBuilder(self.definition, self.options, now)
 
 
-# The overloads with a context come first, so that it is removed from the signature of enqueue().
+class _TakesContext(Protocol[P, R_co]):
+    """A function whose first parameter is named ``ctx``, whatever its annotation. Used only for type checking."""
+
+    def __call__(self, ctx: Any, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+
+
+# The overload with a context comes first, so that it is removed from the signature of enqueue().
 @overload
-def job(function: Callable[Concatenate[JobContext, P], R], /) -> JobFunction[P, R]: ...
-@overload
-def job(function: Callable[Concatenate[AsyncJobContext, P], R], /) -> JobFunction[P, R]: ...
+def job(function: _TakesContext[P, R], /) -> JobFunction[P, R]: ...
 @overload
 def job(function: Callable[P, R], /) -> JobFunction[P, R]: ...
 # A chunk function's signature does not describe the arguments of a single job.
 @overload
-def job(*, chunk: Chunk, **options: Any) -> Callable[[Callable[..., R]], JobFunction[..., R]]: ...
+def job(
+    *, chunk: Chunk, **options: Unpack[DecoratorOptions]
+) -> Callable[[Callable[..., R]], JobFunction[..., R]]: ...
 @overload
-def job(**options: Any) -> _Decorator: ...
+def job(*, chunk: None = None, **options: Unpack[DecoratorOptions]) -> _Decorator: ...
 def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     """Register a module-level function, sync or async, as a job and return a ``JobFunction``.
 
@@ -273,9 +275,7 @@ class _Decorator(Protocol):
     """The return type of ``job(**options)``. Used only for type checking."""
 
     @overload
-    def __call__(self, function: Callable[Concatenate[JobContext, P], R], /) -> JobFunction[P, R]: ...
-    @overload
-    def __call__(self, function: Callable[Concatenate[AsyncJobContext, P], R], /) -> JobFunction[P, R]: ...
+    def __call__(self, function: _TakesContext[P, R], /) -> JobFunction[P, R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> JobFunction[P, R]: ...
 
@@ -291,6 +291,7 @@ def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunc
     if merged.chunk is not None and merged.is_isolated:
         raise ConfigurationError(f"{where}: chunk cannot be combined with process isolation.")
     codec, item_type, takes_context = _inspect_inputs(function, merged, where)
+    codec.hints = HINTS
     definition = JobDefinition(
         kind=_default_kind(function) if kind is None else check_name(f"{where}: kind", kind),
         function=function,

@@ -22,6 +22,7 @@ from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay._compat.django import is_test_run
+from django_belay.checks._callbacks import check_call, check_failure_handler, check_options
 from django_belay.conf import _default_journal
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
@@ -37,6 +38,8 @@ from django_belay.utils.masking import mask_secrets
 
 DATABASE_PATH = 'BELAY["STORAGE"]["OPTIONS"]["database"]'
 MAX_KINDS_SHOWN = 3
+#: The arguments of the functions that settings name.
+_ARGUMENTS = {"MIDDLEWARE": ("context", "call_next"), "META": (), "CLOCK": (), "ALERTS": ("alert",)}
 _UNFINISHED_SQL = "SELECT 1 FROM belay_jobs WHERE state NOT IN ('succeeded', 'failed', 'cancelled') LIMIT 1"
 
 
@@ -56,6 +59,7 @@ def check_belay(databases: object = None, **_: Any) -> list[checks.CheckMessage]
         messages += _check_journal(config.journal, is_default=config.is_default_journal)
     messages += _check_sqlite_transactions(config)
     messages += _check_dotted_paths(config)
+    messages += check_call('BELAY["BACKOFF"]', config.backoff, "attempt")
     messages += _check_alerts(config.alerts)
     for definition in registry:
         messages += _check_job(definition, config)
@@ -244,6 +248,7 @@ def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
         except ConfigurationError as error:
             yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
             continue
+        yield from check_call(f'{path!r} in BELAY["{key}"]', value, *_ARGUMENTS[key])
         if key == "MIDDLEWARE" and is_guessed_async(value):
             yield checks.Warning(
                 f"Middleware {path!r} appears to handle awaitables, so call_next() returns to it before an "
@@ -271,6 +276,10 @@ def _check_alerts(alerts: conf.AlertSettings | None) -> Iterator[checks.CheckMes
 
 def _check_steps() -> Iterator[checks.CheckMessage]:
     for definition in steps.definitions:
+        yield from check_call(f"The cost of step {definition.name!r}", definition.cost, "result")
+        yield from check_call(
+            f"The backoff of step {definition.name!r}", definition.retries.backoff, "attempt"
+        )
         try:
             return_codec(definition.function)
         except ConfigurationError as error:
@@ -289,7 +298,11 @@ def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[che
             hint="Set it to a list of keys, newest first. Generate a key with secrets.token_bytes(32).",
             id="belay.E015",
         )
-    if options.on_failure is not None and options.on_failure not in registry:
+    if definition.extension is None:  # Another framework's task has no callable options.
+        yield from check_options(definition)
+    if options.on_failure is not None and (handler := registry.find(options.on_failure)):
+        yield from check_failure_handler(definition, handler)
+    elif options.on_failure is not None:
         yield checks.Error(
             f"Job {kind!r} has on_failure={options.on_failure!r}, which is not a registered job.",
             hint="Set on_failure to a registered job or its kind.",

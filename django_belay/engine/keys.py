@@ -175,9 +175,8 @@ class CallKeys:
                 raise InvalidInput(
                     f"the callable must return a non-empty string or None, got {actual}", path=name
                 )
-        if key is not None:
-            check_json(key := resolve_lazy(key), path=name)
-        return key
+        text: str | None = None if key is None else check_json(key, path=name)
+        return text
 
     def _decode_input(self, input: dict[str, Any]) -> Mapping[str, Any]:
         if self._definition is None:

@@ -42,7 +42,10 @@ class InputCodec:
         parameters: The names of the parameters that are stored in the input.
         required: The names of the parameters without a default.
         takes_context: Whether the function's first parameter is the job context, which is not stored.
+        hints: Advice to add to the error about an unexpected argument, by its name.
     """
+
+    hints: Mapping[str, str] = {}
 
     def __init__(
         self, function: Callable[..., Any], signature: inspect.Signature, *, takes_context: bool
@@ -144,6 +147,10 @@ class InputCodec:
             raise InvalidInput(wrong_type_error(input, "a JSON object of job arguments").message, path=path)
         return self._convert(input, path, decode=True)
 
+    def wrap_arguments(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Convert keyword arguments for ``call_signature`` to those of the job function."""
+        return arguments
+
     def normalize(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Re-encode a stored input without default values, so that equivalent calls have equal inputs."""
         return self.encode((), omit_defaults(self._signature, self.decode(input)))
@@ -199,7 +206,7 @@ class InputCodec:
             for name, value in arguments.items():
                 codec = compiled.by_name.get(name, compiled.extra)
                 if codec is None:
-                    self._reject_names(arguments, path)
+                    self._reject_names(arguments, path, hint=None if decode else self.hints.get(name))
                 converted[name] = codec.decode(value) if decode else codec.encode(value)
         except JsonError as error:
             raise error.prepend_path(name).as_invalid_input(path) from error.__cause__
@@ -226,12 +233,14 @@ class InputCodec:
             )
         return bound | dict(kwargs)
 
-    def _reject_names(self, arguments: Mapping[str, Any], path: str) -> NoReturn:
+    def _reject_names(self, arguments: Mapping[str, Any], path: str, hint: str | None = None) -> NoReturn:
         has_var_keyword = self.compile().extra is not None
         allowed = arguments.keys() if has_var_keyword else self.parameters
         problems = f"{describe_name_mismatch(arguments, allowed, self.required)}; {self._describe()}"
         if (self.required - arguments.keys()) & {"ctx", "context"}:
             problems += ". To receive the job context, name the first parameter 'ctx'."
+        elif hint:
+            problems += f". {hint}"
         raise InvalidInput(problems, path=path, has_unknown_name=not arguments.keys() <= set(allowed))
 
     def _describe(self) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from django_belay.contract.json_value import check_json
+from django_belay.exceptions import InvalidInput
 from django_belay.inputs import InputCodec
 from django_belay.inputs.signatures import omit_defaults, read_signature
 
@@ -31,6 +32,18 @@ class TaskCodec(InputCodec):
         if isinstance(input, Mapping) and "args" in input and "kwargs" in input:  # See with_argument().
             input = {name: value for name, value in input.items() if name in self.parameters}
         return super().decode(input, path=path)
+
+    def wrap_arguments(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Leave ``args`` and ``kwargs`` as they are, because released versions accept only those."""
+        if not arguments or (
+            arguments.keys() & {"args", "kwargs"} and arguments.keys() <= set(self.parameters)
+        ):
+            return arguments
+        try:
+            self.call_signature.bind_partial(**arguments)
+        except TypeError as error:
+            raise InvalidInput(str(error), path="input") from None
+        return {"args": [], "kwargs": dict(arguments)}
 
     def normalize(self, input: Mapping[str, Any]) -> dict[str, Any]:
         bound = self.call_signature.bind(*input.get("args", ()), **input.get("kwargs", {}))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, Unpack
 
 from django_belay._api import enqueue
-from django_belay._options import OF_THE_ROW, merge_options
+from django_belay._options import OF_THE_ROW, RowOptions, merge_options
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.validation import check_name
@@ -74,7 +74,9 @@ def call(job: JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Call:
     return Call(job, args, kwargs)
 
 
-def call_kind(kind: str, input: Mapping[str, JSON] | None = None, **options: Any) -> ForeignCall:
+def call_kind(
+    kind: str, input: Mapping[str, JSON] | None = None, **options: Unpack[RowOptions]
+) -> ForeignCall:
     """Describe a job that another SDK runs, for use as a child job or in a workflow or batch.
 
     The options are the same as for ``JobFunction.using()``. Methods that also take inputs, such as

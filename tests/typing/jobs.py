@@ -42,6 +42,11 @@ def unannotated(ctx, order_id: int):  # type: ignore[no-untyped-def]
     return order_id
 
 
+@job
+def untyped(user_id, copies: int = 1):  # type: ignore[no-untyped-def]
+    return user_id
+
+
 @job(queue="chunks", chunk=Chunk(size=10))
 def chunked(ctx: ChunkContext, items: list[dict[str, int]]) -> list[int]:
     return [item["number"] for item in items]
@@ -64,6 +69,8 @@ def use() -> None:
     assert_type(bare.enqueue_on_commit(1), Deferred[JobHandle[str]])
     assert_type(without_context.enqueue(5), JobHandle[int])
     unannotated.enqueue(1)
+    untyped.enqueue(1)
+    untyped.enqueue(user_id=1, copies=2)
     assert_type(chunked.enqueue(number=1), JobHandle[list[int]])
     assert_type(awaited.enqueue(order_id=1), JobHandle[int])
     assert_type(isolated.enqueue(1), JobHandle[None])

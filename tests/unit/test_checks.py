@@ -18,7 +18,7 @@ from django_belay import checks, job, registry, steps
 from django_belay._api import cron_job
 from django_belay.checks import check_belay
 from django_belay.databases import with_belay_index
-from django_belay.registry import Chunk, Registry
+from django_belay.registry import Chunk, Debounce, Registry
 
 
 @pytest.fixture
@@ -359,3 +359,53 @@ def test_every_check_id_is_documented() -> None:
 def test_schedule_without_a_kind_is_reported_once() -> None:
     added = check_settings(CRONS={"a": {"expression": "@daily"}}).keys() - check_settings().keys()
     assert added == {"belay.E010"}
+
+
+def takes_upload(upload_id: int, error: str) -> None: ...
+def takes_wrong_type(job_id: str) -> None: ...
+def takes_some(ctx: Any, kind: str, error: str, copies: int = 1) -> None: ...
+
+
+@pytest.mark.usefixtures("empty_registry")
+@pytest.mark.parametrize(
+    ("handler", "problem"),
+    [(takes_upload, "missing upload_id"), (takes_wrong_type, "expected str, got int"), (takes_some, None)],
+)
+def test_failure_handler_that_cannot_be_called(handler: Any, problem: str | None) -> None:
+    job(kind="a.main", on_failure=job(kind="a.handler")(handler))(lambda upload_id: None)
+    message = check_settings().get("belay.W040")
+    assert message is None if problem is None else message and problem in message.msg
+
+
+@pytest.mark.usefixtures("empty_registry")
+@pytest.mark.parametrize(
+    ("options", "is_reported"),
+    [
+        ({"backoff": lambda: 1}, True),
+        ({"backoff": lambda attempt, cap=1: 1}, False),
+        ({"unique": lambda order: ""}, True),
+        ({"serial": lambda order_id, /: ""}, True),
+        ({"debounce": Debounce(1, key=lambda order: "")}, True),
+        ({"partition_key": lambda ctx: ""}, True),
+        ({"unique": lambda order_id, other=1, **rest: "", "partition_key": "{order_id}".format}, False),
+    ],
+)
+def test_option_that_cannot_be_called(options: dict[str, Any], is_reported: bool) -> None:
+    job(kind="a.main", **options)(lambda ctx, order_id, copies=1: None)
+    assert ("belay.W041" in check_settings()) is is_reported
+
+
+@pytest.mark.usefixtures("empty_registry")
+def test_setting_or_step_option_that_cannot_be_called(monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two = f"{__name__}.takes_wrong_type", f"{__name__}.takes_upload"
+    monkeypatch.setattr(steps, "definitions", [])
+    assert "belay.W041" not in check_settings(MIDDLEWARE=[two], ALERTS={"HANDLER": one})
+    for belay in (
+        {"MIDDLEWARE": [one]},
+        {"META": [one]},
+        {"ALERTS": {"HANDLER": two}},
+        {"BACKOFF": takes_upload},
+    ):
+        assert "belay.W041" in check_settings(**belay)
+    steps.step(cost=takes_upload)(takes_some)
+    assert "The cost of step 'takes_some'" in check_settings()["belay.W041"].msg

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from django_belay import Budget, Chunk, Unique, job
-from django_belay.exceptions import ConfigurationError
+from django_belay import Budget, Chunk, Unique, _options, job
+from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.registry import registry
 from tests.app import jobs
 
@@ -188,3 +188,16 @@ def test_retries_option_suggests_max_attempts() -> None:
 
     with pytest.raises(ConfigurationError, match="Use max_attempts"):
         job(kind="tests.retries", retries=3)(send)
+
+
+def test_every_typed_option_is_validated() -> None:
+    assert {*_options.OF_THE_ROW, *_options.OF_THE_CODE} == _options._CHECKS.keys()
+
+
+@pytest.mark.parametrize(
+    ("name", "hint"),
+    [("queue", r"call using\(queue=…\)"), ("timeout", "Set timeout in @job"), ("color", "int$")],
+)
+def test_option_passed_as_an_argument(name: str, hint: str) -> None:
+    with pytest.raises(InvalidInput, match=f"unexpected {name}.*{hint}"):
+        jobs.plain.enqueue(1, **{name: 5})

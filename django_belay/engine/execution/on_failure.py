@@ -21,6 +21,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError, JobNotFound, NotSupportedByProfile, Unavailable
 from django_belay.records.reserved import ON_FAILURE_KEY, ON_FAILURE_SCOPE
+from django_belay.registry import JobDefinition
 from django_belay.storage.base import Ack
 
 # If the reclaiming sweeper knew the kind, the option only applies when it was being deployed at the time.
@@ -58,15 +59,19 @@ def build_reclaim_follow_ups(services: Services, job_id: int, kind: str) -> tupl
     return build_follow_ups(services, job_id, kind, error="lease_expired")
 
 
+def select_arguments(handler: JobDefinition, fields: dict[str, Any]) -> dict[str, Any]:
+    """Return those of the fields that an ``on_failure`` job has parameters for."""
+    return {name: field for name, field in fields.items() if name in handler.codec.call_signature.parameters}
+
+
 def _build_follow_up(services: Services, on_failure: str, fields: dict[str, Any], meta: JSON) -> NewJob:
     """Build the ``on_failure`` job with a unique key, so that it is inserted only once.
 
-    Its input contains whichever of the ``fields`` its signature accepts. ``meta`` is the failed job's.
+    ``meta`` is the failed job's.
     """
     definition = services.registry.get(on_failure)
     meta = {**(meta if isinstance(meta, dict) else {}), **definition.options.meta}
-    parameters = definition.codec.parameters
-    value: dict[str, Any] = {name: field for name, field in fields.items() if name in parameters}
+    value = dict(definition.codec.wrap_arguments(select_arguments(definition, fields)))
     builder = RowBuilder(
         definition.kind,
         replace(definition.options, unique=None, debounce=None, meta=meta),

@@ -844,3 +844,33 @@ def test_task_runs_in_the_callers_language(function: Any) -> None:
         drain()
     result.refresh()
     assert result.return_value == "de"
+
+
+def count_down(context: Any, n: int, spelling: str) -> str:
+    arguments = {"n": n - 1, "spelling": spelling}
+    if n:
+        spellings = {"plain": arguments, "stored": {"kwargs": arguments}, "wrong": {"m": 1}}
+        context.job.continue_as_new(**spellings[spelling])
+    return "done"
+
+
+def note_failure(job_id: int, error: str) -> list[Any]:
+    return [job_id, error]
+
+
+@pytest.mark.usefixtures("restore_registry", "no_retries")
+def test_task_continues_as_new_with_its_own_arguments() -> None:
+    counter = task(takes_context=True)(count_down)
+    plain, stored, wrong = (int(counter.enqueue(2, name).id) for name in ("plain", "stored", "wrong"))
+    drain()
+    assert client.get(plain).result() == client.get(stored).result() == "done"
+    with pytest.raises(JobFailed, match="unexpected keyword argument 'm'"):
+        client.get(wrong).result()
+
+
+@pytest.mark.usefixtures("restore_registry")
+def test_task_as_failure_handler_gets_its_arguments() -> None:
+    path = task(note_failure).module_path
+    failing = job(kind="tasks.failing", on_failure=path)(lambda ctx: ctx.fail("No.")).enqueue()
+    drain()
+    assert [one.result() for one in client.list_jobs(kind=path)] == [[failing.id, "No."]]

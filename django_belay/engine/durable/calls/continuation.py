@@ -93,7 +93,7 @@ def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
         definition.kind, options, limits=services.options, meta_sources=(), now=services.clock.now()
     )
     value, data = definition.codec.encode_json(
-        (), arguments, path="input", max_depth=services.options.max_depth
+        (), definition.codec.wrap_arguments(arguments), path="input", max_depth=services.options.max_depth
     )
     if callable(serial := definition.options.serial) and SERIAL_KEY in meta:
         keys = CallKeys(definition.kind, services.registry, meta, services.options, encrypted=False)

@@ -1,0 +1,60 @@
+"""Checks that the project's handlers and callable options accept the arguments that they will get.
+
+These are warnings, because a project works until such a function is first needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from django.core import checks
+
+from django_belay.engine.execution.on_failure import select_arguments
+from django_belay.exceptions import ConfigurationError, InvalidInput
+from django_belay.inputs.signatures import read_signature
+from django_belay.registry import JobDefinition
+
+
+def check_call(label: str, function: Any, /, *args: str, **kwargs: None) -> Iterator[checks.CheckMessage]:
+    """Report a function that cannot be called with these arguments. It gets only the keywords that it has."""
+    if not callable(function) or hasattr(function, "__wrapped__"):  # A decorator may supply arguments.
+        return
+    try:
+        with suppress(ValueError):  # A built-in, such as str.format(), has no signature.
+            signature = read_signature(function)
+            signature.bind(*args, **dict.fromkeys(kwargs.keys() & signature.parameters.keys()))
+    except TypeError as error:
+        yield checks.Warning(
+            f"{label} cannot be called: {error}.",
+            hint=f"It receives {'by name any of ' if kwargs else ''}({', '.join([*args, *kwargs])}).",
+            id="belay.W041",
+        )
+
+
+def check_options(job: JobDefinition) -> Iterator[checks.CheckMessage]:
+    """Report a job's ``backoff`` and key functions."""
+    options, parameters = job.options, job.codec.call_signature.parameters
+    yield from check_call(f"The backoff of job {job.kind!r}", options.backoff, "attempt")
+    for name in ("unique", "debounce", "serial", "partition_key"):
+        key = getattr(option := getattr(options, name), "key", option)
+        if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters.values()):
+            arguments = dict.fromkeys([*job.codec.parameters, *parameters])
+            yield from check_call(f"The {name} function of job {job.kind!r}", key, **arguments)
+
+
+def check_failure_handler(job: JobDefinition, handler: JobDefinition) -> Iterator[checks.CheckMessage]:
+    """Report an ``on_failure`` job that needs other arguments than it gets."""
+    arguments = select_arguments(handler, {"job_id": 1, "kind": job.kind, "error": "lease_expired"})
+    try:
+        with suppress(ConfigurationError):  # The handler's own check reports its annotations.
+            handler.codec.decode(handler.codec.wrap_arguments(arguments))
+        handler.codec.call_signature.bind(**arguments)
+    except (InvalidInput, TypeError) as error:
+        yield checks.Warning(
+            f"The on_failure handler {handler.kind!r} of job {job.kind!r} cannot be called: {error}",
+            hint="A handler receives only job_id (int), kind (str) and error (str). Remove its other parameters, "
+            "and read the failed job's arguments from get_job(job_id).job.input.",
+            id="belay.W040",
+        )

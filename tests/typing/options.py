@@ -1,0 +1,42 @@
+"""The options of jobs as a user writes them; checked by mypy and pyright, not run."""
+
+# mypy: warn-unused-ignores, allow-untyped-defs, allow-incomplete-defs
+# pyright: reportUnnecessaryTypeIgnoreComment=error
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from django_belay import Chunk, Debounce, Unique, enqueue_job, job
+from django_belay.workflows import call_kind
+
+
+@job(
+    kind="shop.notify", aliases=["shop.tell"], backoff=[1, timedelta(minutes=1)], retry_on=(OSError, KeyError)
+)
+def notify(user_id, copies: int = 1) -> None: ...
+
+
+@job(on_failure=notify, timeout=1.5, isolation="process", give_up_on=ValueError, chunk=None)
+def ship(ctx, order_id: int) -> None: ...
+
+
+def use() -> None:
+    notify.using(serial=lambda user_id: f"user:{user_id}", unique=True, meta={"a": [1]}).enqueue(7)
+    notify.using(debounce=Debounce(5), unique=None, serial=False).enqueue(user_id=7, copies=2)
+    ship.using(debounce=timedelta(seconds=5), run_after=timedelta(hours=1)).enqueue(1)
+    ship.using(unique=Unique("k"), partition_key="a", max_attempts=None).enqueue(order_id=1)
+    notify.enqueue(7, "two")  # type: ignore[arg-type]
+    ship.enqueue("one")  # type: ignore[arg-type]
+    ship.using(qeue="mail")  # type: ignore[call-arg]
+    ship.using(timeout=5)  # type: ignore[call-arg]
+    ship.using(priority="high")  # type: ignore[arg-type]
+    ship.using(serial=5)  # type: ignore[arg-type]
+    ship.using(debounce="5s")  # type: ignore[arg-type]
+    ship.using(unique=5)  # type: ignore[arg-type]
+    ship.using(run_after=60)  # type: ignore[arg-type]
+    job(retries=3)  # type: ignore[call-overload]
+    job(isolation="fork")  # type: ignore[call-overload]
+    job(chunk=Chunk(), queue=1)  # type: ignore[call-overload]
+    enqueue_job("MyApp.Mailer", qeue="mail")  # type: ignore[call-arg]
+    call_kind("MyApp.Mailer", priority="high")  # type: ignore[arg-type]
