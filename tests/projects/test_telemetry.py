@@ -137,3 +137,39 @@ def test_prometheus_multiprocess_mode(project):
     assert samples["belay_jobs", "serial", "failed"] == 6
     assert samples["busy",] == 1  # only the running worker process counts
     assert len(list(directory.glob("counter_*.db"))) == 2  # the isolated jobs reuse one file
+
+
+def test_opentelemetry_sql_commenters(project):
+    project.create(
+        """
+        @job
+        def add(ctx, n):
+            with transaction.atomic():
+                ctx.emit(n)
+            note(ctx.step("add", lambda: n + 1, atomic=True))
+            note("traceparent" in query("SELECT current_query()"))
+        """,
+        """
+        from opentelemetry import trace
+        from opentelemetry.instrumentation.psycopg import PsycopgInstrumentor
+        from opentelemetry.sdk.trace import TracerProvider
+
+        trace.set_tracer_provider(TracerProvider())
+        PsycopgInstrumentor().instrument(enable_commenter=True)
+        """,
+        migrate=False,
+    )
+    project.manage("migrate")
+    project.python("""
+        from django.db import connection
+        from django.test import RequestFactory
+        from opentelemetry.instrumentation.django.middleware.sqlcommenter_middleware import SqlCommenter
+
+        add.enqueue(1)
+        SqlCommenter(lambda request: add.enqueue(2).refresh())(RequestFactory().get("/"))
+    """)
+    project.sql("DROP INDEX belay_x_jobs_retrying_idx")
+    project.manage("belay_migrate")  # It builds the index concurrently, because the table has rows.
+    log = project.work()
+    assert sorted(project.notes()) == ["2", "3", "True", "True"]
+    assert "WARNING" not in log

@@ -75,11 +75,11 @@ class PostgresListener:
         try:
             if not self._allow_pooler and is_pooled(connection):
                 raise psycopg.NotSupportedError(POOLER_MESSAGE)
-            row = connection.execute(b"SELECT current_database()::text").fetchone()
+            row = connection.execute("SELECT current_database()::text").fetchone()
             assert row is not None
-            connection.execute(b"SET idle_session_timeout = 0")  # This connection is idle by design.
+            connection.execute("SET idle_session_timeout = 0")  # This connection is idle by design.
             # The name contains only ASCII letters, digits and underscores. Quoting preserves its case.
-            connection.execute(f'LISTEN "{channel(row[0])}"'.encode())
+            connection.execute(f'LISTEN "{channel(row[0])}"')
         except BaseException:
             connection.close()
             raise

@@ -15,5 +15,5 @@ def is_pooled(connection: psycopg.Connection[Any]) -> bool:
 
     A pooler reports a made-up backend PID at connection time, which differs from ``pg_backend_pid()``.
     """
-    [(pid,)] = connection.execute(b"SELECT pg_catalog.pg_backend_pid()", prepare=False).fetchall()
+    [(pid,)] = connection.execute("SELECT pg_catalog.pg_backend_pid()", prepare=False).fetchall()
     return bool(pid != connection.info.backend_pid)

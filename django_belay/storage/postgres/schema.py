@@ -219,8 +219,8 @@ def _apply(connection: Connection, step: Step, source: ConnectionSource) -> None
         without_timeouts(connection),
     ):
         if step.is_invalid:
-            connection.execute(f"DROP INDEX {step.index}".encode(), prepare=False)
-        connection.execute(step.script.encode(), prepare=False)
+            connection.execute(f"DROP INDEX {step.index}", prepare=False)
+        connection.execute(step.script, prepare=False)
 
 
 def _needs_concurrent_build(connection: Connection, step: Step) -> bool:
@@ -245,7 +245,7 @@ def _build_concurrently(connection: Connection, step: Step, source: ConnectionSo
             execute_through_pooler(source, statement, timeouts)
             return
         with nullcontext() if has_pooler else without_timeouts(connection):
-            connection.execute(statement.encode(), prepare=False)
+            connection.execute(statement, prepare=False)
 
     drop = f"DROP INDEX CONCURRENTLY IF EXISTS {step.index}"
     if step.is_invalid:
@@ -324,7 +324,7 @@ def _exists(connection: Connection, relation: str) -> bool:
 
 
 def _fetch_one(connection: Connection, query: str, **params: object) -> tuple[Any, ...]:
-    row: tuple[Any, ...] | None = connection.execute(query.encode(), params or None, prepare=False).fetchone()
+    row: tuple[Any, ...] | None = connection.execute(query, params or None, prepare=False).fetchone()
     assert row is not None
     return row
 

@@ -41,10 +41,10 @@ def execute_through_pooler(
     """
     with connect(source, application_name="belay-migrate") as connection, connection.pipeline():
         try:
-            connection.execute(b"BEGIN", prepare=False)
+            connection.execute("BEGIN", prepare=False)
             _set(connection, dict.fromkeys(timeouts, "0"), is_local=False)
-            connection.execute(b"COMMIT", prepare=False)
-            connection.execute(statement.encode(), prepare=False)
+            connection.execute("COMMIT", prepare=False)
+            connection.execute(statement, prepare=False)
             _set(connection, timeouts, is_local=False).fetchall()  # Waits without ending the pipeline.
         except BaseException:
             connection.close()
@@ -53,12 +53,12 @@ def execute_through_pooler(
 
 def find_timeouts(connection: Connection) -> dict[str, str | None]:
     """Return the timeouts that are on. The value is ``None`` unless the session has changed it."""
-    query = b"""SELECT name, NULLIF(setting, reset_val) FROM pg_catalog.pg_settings WHERE setting <> '0' AND name IN
+    query = """SELECT name, NULLIF(setting, reset_val) FROM pg_catalog.pg_settings WHERE setting <> '0' AND name IN
         ('statement_timeout', 'lock_timeout', 'transaction_timeout', 'idle_in_transaction_session_timeout',
          'idle_session_timeout')"""
     return dict(connection.execute(query, prepare=False).fetchall())
 
 
 def _set(connection: Connection, values: Mapping[str, str | None], *, is_local: bool) -> psycopg.Cursor[Any]:
-    query = b"SELECT set_config(name, value, %s) FROM unnest(%s::text[], %s::text[]) AS s (name, value)"
+    query = "SELECT set_config(name, value, %s) FROM unnest(%s::text[], %s::text[]) AS s (name, value)"
     return connection.execute(query, [is_local, list(values), list(values.values())], prepare=False)
