@@ -7,11 +7,14 @@ The models are unmanaged. ``migrate`` or ``belay_migrate`` creates the tables.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Any, ClassVar, Final, NoReturn
 
-from django.db import models
+from django.db import IntegrityError, models, transaction
+from django.db.models.signals import pre_save
+from django.dispatch import receiver
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
@@ -20,7 +23,7 @@ from django_belay._compat.django import replace_internal_writes
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
-from django_belay.contract.names import is_reserved, sleep_step
+from django_belay.contract.names import is_reserved, parse_job_scope, sleep_step
 from django_belay.contract.state import INCOMPLETE, TERMINAL
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ReadOnly
@@ -547,3 +550,37 @@ class SchemaVersion(ReadOnlyModel):
 
     def __str__(self) -> str:
         return str(self.version)
+
+
+@receiver(pre_save, sender=Job)
+@receiver(pre_save, sender=Step)
+@receiver(pre_save, sender=Event)
+@receiver(pre_save, sender=Signal)
+def _check_fixture_row(sender: Any, instance: Any, using: str, **_: Any) -> None:
+    """Keep ``loaddata``, which bypasses ``save()``, from changing a job that did not come from its fixtures."""
+    from django_belay.db.postgres import DjangoSession  # A project without PostgreSQL may have no libpq.
+
+    if sender is Job:
+        job_ids = [instance.pk, instance.parent_id]
+    else:
+        job_ids = [parse_job_scope(instance.scope) if sender is Signal else instance.job_id]
+    session, is_stored = DjangoSession(using), _is_stored(instance, using)
+    for job_id in filter(None, job_ids):
+        is_loaded = job_id != instance.pk and session.run("is_uncommitted", {"id": job_id}) == [(True,)]
+        if not (is_stored or is_loaded) and Job.objects.using(using).filter(pk=job_id).exists():
+            raise IntegrityError(
+                f"The database already has a job with the ID {job_id}, which is not from these fixtures. "
+                'To load them without jobs, add "--exclude belay".'
+            )
+        # loaddata ends by resetting the sequence to the highest ID in the table, so that IDs would be reused.
+        [(highest,)] = session.run("reserve_job_id", {"id": job_id})
+        transaction.on_commit(partial(session.run, "reserve_job_id", {"id": highest}), using)
+
+
+def _is_stored(row: Any, using: str) -> bool:
+    """Return whether the database has this very row, rather than another with the same primary key."""
+    stored, at = type(row).objects.using(using).filter(pk=row.pk), row.inserted_at
+    if isinstance(row, Job):
+        stored = stored.for_kind(row.kind)
+    margin = timedelta(milliseconds=1)  # JSON fixtures have no microseconds.
+    return at is not None and stored.filter(inserted_at__range=(at - margin, at + margin)).exists()
