@@ -43,7 +43,7 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
     ``error`` is the exception's message, or its type if the message is empty. ``traceback`` is the last
     4 KiB of the traceback. Likely secrets are masked in both.
     """
-    kind = _type_name(error)
+    kind = _type_name(type(error))
     message = _try_format("message", lambda: str(error))
     trace = _try_format("traceback", lambda: "".join(traceback.format_exception(error, limit=-_MAX_FRAMES)))
     return {
@@ -52,9 +52,17 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
         "type": kind,
         "at": iso(at),
         "traceback": mask_and_truncate(trace, max_bytes=TRACEBACK_BYTES, keep_end=True),
+        **_bases_field(type(error)),
         **_location_field(error),
         **step_field(error),
     }
+
+
+def _bases_field(kind: type) -> dict[str, JSON]:
+    """Return an entry's ``bases``, for readers that have not imported the exception's class."""
+    bases = [base for base in kind.__mro__[1:] if issubclass(base, BaseException)]
+    is_implied = kind.__module__ == "builtins" or bases[0] is Exception
+    return {} if is_implied else {"bases": list(map(_type_name, bases))}
 
 
 def _location_field(error: BaseException) -> dict[str, JSON]:
@@ -182,8 +190,7 @@ def _clean(value: JSON, *, depth: int) -> JSON:
     return mask_and_truncate(_safe_repr(value), max_bytes=TEXT_BYTES)
 
 
-def _type_name(error: BaseException) -> str:
-    kind = type(error)
+def _type_name(kind: type) -> str:
     module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
     path = f"{module}{kind.__qualname__}"
     return clean_text(STORED_CLASS_PATHS.get(path, path), max_bytes=256)

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
 from datetime import datetime
+from functools import lru_cache
 from typing import Any
 
 from django_belay import conf
@@ -39,16 +40,33 @@ _IMPORT_PATHS = {stored: path for path, stored in STORED_CLASS_PATHS.items()}
 class _StoredTaskError(TaskError):
     """A ``TaskError`` that never imports a module, because its class path comes from an untrusted row."""
 
-    __slots__ = ()
+    __slots__ = ("_belay_bases",)
 
     @property
     def exception_class(self) -> type[BaseException]:
-        path = _IMPORT_PATHS.get(self.exception_class_path, self.exception_class_path)
-        module, _, name = path.rpartition(".")
-        cls = vars(sys.modules[module]).get(name) if module in sys.modules else None
-        if isinstance(cls, type) and issubclass(cls, BaseException):
-            return cls
-        raise ValueError(f"{self.exception_class_path!r} is not an exception class in an imported module.")
+        path, bases = (
+            self.exception_class_path,
+            getattr(self, "_belay_bases", ()),
+        )  # A copy has only the fields.
+        return _find_exception(path) or _build_stand_in(
+            path, tuple(filter(None, map(_find_exception, bases)))
+        )
+
+
+def _find_exception(path: str) -> type[BaseException] | None:
+    """Return the exception class with this path, if its module has been imported."""
+    module, _, name = _IMPORT_PATHS.get(path, path).rpartition(".")
+    cls = getattr(sys.modules.get(module or "builtins"), "__dict__", {}).get(name)
+    return cls if isinstance(cls, type) and issubclass(cls, BaseException) else None
+
+
+@lru_cache
+def _build_stand_in(path: str, bases: tuple[type[BaseException], ...]) -> type[BaseException]:
+    module, _, name = path.rpartition(".")
+    try:
+        return type(name, bases or (Exception,), {"__module__": module})
+    except TypeError:  # The bases cannot be combined.
+        return type(name, (Exception,), {"__module__": module})
 
 
 def flip_priority(priority: int) -> int:
@@ -105,9 +123,11 @@ def worker_id(leased_by: str) -> str:
     return leased_by.rpartition(":")[0] or leased_by
 
 
-def build_task_error(path: str, text: str) -> TaskError:
+def build_task_error(path: str, text: str, bases: object = None) -> TaskError:
     """Return a ``TaskError``. A class path without a module refers to a builtin."""
-    return _StoredTaskError(exception_class_path=path if "." in path else f"builtins.{path}", traceback=text)
+    error = _StoredTaskError(exception_class_path=path if "." in path else f"builtins.{path}", traceback=text)
+    object.__setattr__(error, "_belay_bases", list(map(str, bases)) if isinstance(bases, list) else ())
+    return error
 
 
 def build_belay_error(name: str, text: str) -> TaskError:
@@ -170,7 +190,7 @@ def _read_errors(entries: Any) -> Iterable[TaskError]:
         text = str(entry.get("error", entry.get("reason", "")))
         detail = f"{text}: {entry['detail']}" if "detail" in entry else text
         if "type" in entry:
-            yield build_task_error(str(entry["type"]), str(entry.get("traceback", text)))
+            yield build_task_error(str(entry["type"]), str(entry.get("traceback", text)), entry.get("bases"))
         elif "reason" in entry:
             yield build_belay_error("JobCancelled", text)
         elif text == "lease_expired":

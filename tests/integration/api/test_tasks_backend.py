@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import pickle
 import pkgutil
+import smtplib
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -525,6 +527,24 @@ def test_error_entries_map_to_exception_classes(entry: dict[str, Any], error: ty
     row.errors = [entry, {"omitted": 3}, "no entry"]
     [reported] = build_task_result(row, tasks.noop).errors
     assert reported.exception_class is error
+
+
+def test_exception_class_that_only_the_worker_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+    entry = error_entry(smtplib.SMTPServerDisconnected(), attempt=1, at=timezone.now())
+    monkeypatch.delitem(sys.modules, "smtplib")
+    row = replace(client.get_row(int(tasks.noop.enqueue().id)), errors=[entry, entry])
+    first, second = (error.exception_class for error in build_task_result(row, tasks.noop).errors)
+    assert (first.__module__, first.__name__) == ("smtplib", "SMTPServerDisconnected")
+    assert issubclass(first, OSError)
+    assert first is second
+    assert "smtplib" not in sys.modules
+
+
+@pytest.mark.parametrize("bases", [None, 5, "OSError", [{}], ["int"], ["OSError", "OSError"]])
+def test_invalid_bases_of_an_exception_are_ignored(bases: Any) -> None:
+    row = replace(client.get_row(int(tasks.noop.enqueue().id)), errors=[{"type": "no.Such", "bases": bases}])
+    [error] = build_task_result(row, tasks.noop).errors
+    assert error.exception_class.__bases__ == (Exception,)
 
 
 @pytest.mark.parametrize("state", ["ready", "held", "awaiting", "paused"])

@@ -122,7 +122,6 @@ def test_task_error_class_is_not_imported() -> None:
     from django_belay.tasks_backend._result import build_task_error
 
     for path in (f"{MODULE}.Reached", MODULE, "os.system", "sys.modules", "", ".", "no.such.Thing"):
-        with pytest.raises(ValueError, match="is not an exception class in an imported module"):
-            _ = build_task_error(path, "").exception_class
+        assert build_task_error(path, "", [path]).exception_class.__bases__ == (Exception,)
     assert build_task_error("ValueError", "").exception_class is ValueError
     assert build_task_error("django_belay.exceptions.UnknownKind", "").exception_class is UnknownKind
