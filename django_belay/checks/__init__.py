@@ -268,7 +268,7 @@ def _check_alerts(alerts: conf.AlertSettings | None) -> Iterator[checks.CheckMes
         )
     if alerts is not None and alerts.site_url is None:
         yield checks.Warning(
-            "The links in alerts have no host, because ALLOWED_HOSTS does not name one.",
+            "The links in alerts have no host, because ALLOWED_HOSTS does not name exactly one domain.",
             hint='Set BELAY["ALERTS"]["SITE_URL"] to an address such as "https://shop.example.org".',
             id="belay.W032",
         )

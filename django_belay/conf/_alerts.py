@@ -14,14 +14,15 @@ def _read_site_url(section: Section, key: str, default: None) -> str | None:
     url = section.text(key, default)
     if url is not None and not re.fullmatch(r"https?://[^\s/?#@]+(/[^\s?#]*)?", url):
         section.reject_value(key, url, 'Use the address of your site, such as "https://shop.example.org".')
-    return url or _guess_site_url()
+    return url or _default_site_url()
 
 
-def _guess_site_url() -> str | None:
+def _default_site_url() -> str | None:
+    """Return the address of the only domain that the site serves. Patterns and IP addresses name none."""
     if settings.DEBUG:
         return "http://127.0.0.1:8000"
-    hosts = (host for host in settings.ALLOWED_HOSTS if host not in ("", "*", "localhost", "127.0.0.1"))
-    return next((f"https://{host.lstrip('.')}{settings.FORCE_SCRIPT_NAME or ''}" for host in hosts), None)
+    domains = {host for host in settings.ALLOWED_HOSTS if re.fullmatch(r"([\w-]+\.)+[a-zA-Z][\w-]*", host)}
+    return f"https://{domains.pop()}{settings.FORCE_SCRIPT_NAME or ''}" if len(domains) == 1 else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

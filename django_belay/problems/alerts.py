@@ -15,9 +15,11 @@ from typing import Any, Final
 
 from asgiref.sync import async_to_sync
 from django.apps import apps
+from django.conf import settings
 from django.core.mail import mail_admins
 from django.db import connections
 from django.urls import NoReverseMatch, reverse
+from django.utils import translation
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -207,9 +209,13 @@ def _get_urls(links: Sequence[Link], site_url: str | None) -> Iterator[str]:
         return
     from django.contrib.admin.utils import quote
 
+    language = translation.get_language() or settings.LANGUAGE_CODE
+    with suppress(LookupError):  # i18n_patterns() serves the default language, "en-us", under /en/.
+        language = translation.get_supported_language_variant(language)
     for link in links:
         try:
-            path = reverse(f"admin:belay_{link.page}", args=[quote(arg) for arg in link.args])
+            with translation.override(language):
+                path = reverse(f"admin:belay_{link.page}", args=[quote(arg) for arg in link.args])
         except NoReverseMatch:  # The project does not serve this page.
             continue
         except Exception as error:  # Importing the URLconf runs the project's code. Send the alert anyway.

@@ -10,7 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 from aiosmtpd.controller import Controller
+from django.conf.urls.i18n import i18n_patterns
+from django.contrib import admin
 from django.core.checks import run_checks
+from django.urls import path
+from django.utils import translation
 
 from django_belay import bulk, client, conf
 from django_belay.contract.job import Lease, NewJob
@@ -215,7 +219,7 @@ def test_message_is_bounded_and_its_subject_is_one_line(cluster):
         (False, ["*"], []),
         ("false", ["*"], []),
         (True, ["*"], ["belay.W031", "belay.W032"]),
-        ("1", [".example.org"], ["belay.W031"]),
+        ("1", ["example.org"], ["belay.W031"]),
         ("shop.post", ["*"], ["belay.E003"]),
         ({"HANDLER": "no.such"}, ["example.org"], ["belay.E013"]),
         ({"HANDLER": f"{__name__}.handler", "SITE_URL": "example.org"}, ["*"], ["belay.E003"]),
@@ -226,6 +230,38 @@ def test_checks(settings, value, hosts, ids):
     before = run_checks(tags=["belay"])
     settings.BELAY, settings.ALLOWED_HOSTS = {**settings.BELAY, "ALERTS": value}, hosts
     assert [message.id for message in run_checks(tags=["belay"]) if message not in before] == ids
+
+
+@pytest.mark.parametrize(
+    ("hosts", "site_url"),
+    [
+        (
+            ["0.0.0.0", "10.0.0.7", "[::1]", "web", "localhost", "*", "shop.example.org"],
+            "https://shop.example.org",
+        ),
+        ([".example.org", "example.org"], "https://example.org"),
+        (["0.0.0.0"], None),
+        ([".example.org"], None),
+        (["api.example.org", "admin.example.org"], None),
+    ],
+)
+def test_default_site_url_is_the_only_allowed_domain(settings, hosts, site_url):
+    settings.ALLOWED_HOSTS = hosts
+    settings.BELAY = {**settings.BELAY, "ALERTS": True}
+    assert conf.get().alerts.site_url == site_url
+
+
+@pytest.mark.parametrize("language", ["en-us", "de-at", "pt-br"])
+@pytest.mark.parametrize("has_prefix", [True, False])
+def test_links_open_an_admin_under_i18n_patterns(settings, admin_client, language, has_prefix):
+    settings.LANGUAGE_CODE = language
+    settings.MIDDLEWARE = [*settings.MIDDLEWARE, "django.middleware.locale.LocaleMiddleware"]
+    settings.ROOT_URLCONF = tuple(
+        i18n_patterns(path("admin/", admin.site.urls), prefix_default_language=has_prefix)
+    )
+    with translation.override(language):
+        link = alerts.build_alert([Problem("key", "error", "Down.")], [], None).text.split()[-1]
+        assert admin_client.get(link).status_code == 200
 
 
 WORKER = """
