@@ -10,7 +10,8 @@ If the project already has a metrics endpoint, add `BelayCollector` to its regis
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
+from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any, Final, get_args
 
 from django.db import DatabaseError, transaction
@@ -32,6 +33,11 @@ from django_belay.storage.base import NodeRow, QueueStats
 
 #: The values of the ``state`` label, which are attributes of ``QueueStats``.
 STATES: Final = ("ready", "scheduled", "running", "awaiting", "held", "paused", "failed")
+_STORAGE_STATS: Final = (
+    "rows", "dead_rows", "vacuumed_s", "transaction_s",  # PostgreSQL's. The others are the journal's.
+    "last_sequence", "segments", "bytes", "base_bytes", "room_bytes", "last_write_s", "jobs_open", "jobs_finished",
+    "restored_jobs", "rejected_writes", "index_lag_s",
+)  # fmt: skip
 
 
 @transaction.non_atomic_requests
@@ -47,12 +53,15 @@ def metrics(request: HttpRequest, *, token: str | None = None, multiprocess: boo
     """
     require_monitoring_access(request, token)
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-    registry = CollectorRegistry()
+    registry = CollectorRegistry(auto_describe="name[]" in request.GET)
     registry.register(BelayCollector())
     if multiprocess:
         MultiProcessCollector(registry)  # type: ignore[no-untyped-call]
         remove_dead_gauges()
-    return HttpResponse(encode(registry), content_type=content_type)
+    names = request.GET.getlist("name[]")
+    return HttpResponse(
+        encode(registry.restricted_registry(names) if names else registry), content_type=content_type
+    )
 
 
 class BelayCollector(Collector):
@@ -62,8 +71,10 @@ class BelayCollector(Collector):
     """
 
     def describe(self) -> Iterable[Metric]:
-        """Return no metrics, so that registering the collector does not query the database."""
-        return ()
+        """Return the metrics without querying the database. A registry needs their names to filter them."""
+        now = datetime.now(UTC)
+        storage = _storage_metrics(dict.fromkeys(_STORAGE_STATS, 0))
+        return [_up_metric(False), *_queue_metrics((), {}, now), *_worker_metrics((), now), *storage]
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, or only `belay_up` with the value 0 if the storage backend is unavailable."""
@@ -71,17 +82,29 @@ class BelayCollector(Collector):
         try:
             storage = storage_for_client().storage
             families = [
-                *_queue_metrics(client.stats(), now),
+                *_queue_metrics(client.stats(), _count_retrying(), now),
                 *_worker_metrics(storage.list_nodes(), now),
                 *_storage_metrics(storage.stats()),
             ]
         except BelayError:
             families = []
-        yield GaugeMetricFamily("belay_up", "Whether the storage is available.", value=float(bool(families)))
+        yield _up_metric(bool(families))
         yield from families
 
 
-def _queue_metrics(queues: Iterable[QueueStats], now: datetime) -> Iterator[Metric]:
+def _up_metric(is_up: bool) -> Metric:
+    return GaugeMetricFamily("belay_up", "Whether the storage is available.", value=float(is_up))
+
+
+def _count_retrying() -> Mapping[str, int] | None:
+    with suppress(DatabaseError):  # The journal's index can be unreadable while the storage works.
+        return count_retrying()
+    return None
+
+
+def _queue_metrics(
+    queues: Iterable[QueueStats], counts: Mapping[str, int] | None, now: datetime
+) -> Iterator[Metric]:
     jobs = GaugeMetricFamily(
         "belay_jobs", "Number of jobs by queue and state. Large counts are capped.", labels=("queue", "state")
     )
@@ -91,10 +114,6 @@ def _queue_metrics(queues: Iterable[QueueStats], now: datetime) -> Iterator[Metr
     retrying = GaugeMetricFamily(
         "belay_retrying_jobs", "Number of scheduled jobs that wait for a retry.", labels=("queue",)
     )
-    try:
-        counts = count_retrying()
-    except DatabaseError:  # The journal's index can be unreadable while the storage works.
-        counts = None
     for queue in queues:
         if counts is not None:
             retrying.add_metric((queue.queue,), counts[queue.queue])
@@ -130,8 +149,8 @@ def _get_counter(stats: Any, name: str) -> float:
 
 def _storage_metrics(stats: Mapping[str, Any]) -> Iterator[Metric]:
     """Yield a gauge for each numeric storage statistic that ``belay_stats`` reports."""
-    for name, value in stats.items():
-        if type(value) in (int, float) and not name.endswith("_pid"):
+    for name in _STORAGE_STATS:
+        if (value := stats.get(name)) is not None:
             unit = "_seconds" if name.endswith("_s") else ""
             yield GaugeMetricFamily(
                 f"belay_storage_{name.removesuffix('_s')}{unit}", "See belay_stats.", value=float(value)

@@ -117,7 +117,9 @@ def test_metrics_cover_queues_workers_and_storage() -> None:
     assert ("belay_worker_slots", "free", "n:3") not in samples  # Its heartbeat is stale.
     assert samples["belay_worker_jobs_total", "n:1"] == 41
     assert samples["belay_worker_jobs_total", "n:2"] == 0
-    assert any(name.startswith("belay_storage_") for name, *_ in samples)
+    for stat, value in storage().stats().items():
+        if type(value) in (int, float) and not stat.endswith(("_pid", "_s")):
+            assert (f"belay_storage_{stat}",) in samples
     assert not any("pid" in name for name, *_ in samples)
 
 
@@ -141,6 +143,22 @@ def test_unavailable_storage_is_reported(monkeypatch: pytest.MonkeyPatch) -> Non
         503,
         {"problems": ["The storage backend is unavailable: connection lost"]},
     )
+
+
+@pytest.mark.django_db
+@with_urls
+def test_every_metric_can_be_selected_by_name() -> None:
+    jobs.echo.enqueue(1)
+    write_heartbeat("n:1")
+    registry = CollectorRegistry()
+    registry.register(BelayCollector())
+    for name in {sample.name for family in registry.collect() for sample in family.samples}:
+        [family] = registry.restricted_registry([name]).collect()
+        assert {sample.name for sample in family.samples} == {name}
+    text = (
+        Client().get("/metrics/", {"name[]": ["belay_up", "belay_jobs"]}, headers=WITH_TOKEN).content.decode()
+    )
+    assert [family.name for family in text_string_to_metric_families(text)] == ["belay_up", "belay_jobs"]
 
 
 def test_registering_collector_does_not_query_storage(monkeypatch: pytest.MonkeyPatch) -> None:
