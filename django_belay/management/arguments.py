@@ -7,6 +7,9 @@ as text are therefore converted in ``handle()``, with ``parse()``.
 from __future__ import annotations
 
 import argparse
+import codecs
+import io
+import json
 import math
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -33,6 +36,11 @@ _REPEATED = "_repeated_"
 _stderr: ContextVar[OutputWrapper] = ContextVar("stderr")
 
 
+def _escape_as_json(error: Any) -> tuple[str, int]:
+    """Replace characters that cannot be encoded. Unlike "backslashreplace", this keeps JSON output valid."""
+    return json.dumps(error.object[error.start : error.end])[1:-1], error.end
+
+
 class ParsingCommand(BaseCommand):
     """A command that accepts choices in any case, and warns about ambiguous arguments."""
 
@@ -52,6 +60,12 @@ class ParsingCommand(BaseCommand):
         )
         self.add_arguments(parser)
         return parser
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            codecs.register_error("django_belay.json", _escape_as_json)
+            sys.stdout.reconfigure(errors="django_belay.json")
+        super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         token = _stderr.set(OutputWrapper(options["stderr"]) if options.get("stderr") else self.stderr)

@@ -120,7 +120,9 @@ def limit_memory(memory_bytes: int) -> None:
 def data_bytes() -> int:
     """Return the memory that currently counts toward ``RLIMIT_DATA``, or 0 if it cannot be read."""
     with contextlib.suppress(OSError):
-        match = re.search(r"^VmData:\s+(\d+) kB", Path("/proc/self/status").read_text(), re.MULTILINE)
+        match = re.search(
+            r"^VmData:\s+(\d+) kB", Path("/proc/self/status").read_text("latin-1"), re.MULTILINE
+        )
         return int(match[1]) * 1024 if match else 0
     return 0
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import logging
-from contextlib import suppress
-from io import StringIO
+from contextlib import redirect_stdout, suppress
+from io import BytesIO, StringIO, TextIOWrapper
 from typing import Any
+from unittest import mock
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError, call_command, execute_from_command_line
+from django.db import connections
 from django.utils import timezone
 
 from django_belay.db import storage_for_client
@@ -96,3 +98,14 @@ def test_log_messages_are_escaped(job_id: int, caplog: pytest.LogCaptureFixture)
         storage_for_client().storage.queue_stats(now=timezone.now())
     assert any("ERROR forged" in message for message in caplog.messages)
     assert [message for message in caplog.messages if not message.isprintable()] == []
+
+
+@pytest.mark.parametrize(("encoding", "shown"), [("ascii", r"\u00e9"), ("latin-1", "é"), ("utf-8", "é")])
+def test_characters_that_the_terminal_lacks_are_json_escapes(encoding: str, shown: str) -> None:
+    value, stdout = "é 漢 😀", TextIOWrapper(BytesIO(), encoding=encoding)
+    with redirect_stdout(stdout), mock.patch.object(connections, "close_all"):
+        execute_from_command_line(["manage.py", "belay_decode", "--hex", json.dumps(value).encode().hex()])
+    stdout.seek(0)
+    text = stdout.read()
+    assert json.loads(text) == value
+    assert shown in text

@@ -33,7 +33,7 @@ def get_filesystem_type(directory: Directory) -> str:
     device_id = f"{os.major(device)}:{os.minor(device)}"
     by_device = by_path = "unknown"
     longest = ""
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
+    for line in os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).splitlines():
         fields = line.split(" ")
         mount, kind = fields[4].rstrip("/"), fields[fields.index("-") + 1]
         if fields[2] == device_id:
