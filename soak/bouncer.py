@@ -1,4 +1,4 @@
-"""Run PgBouncer in transaction mode in front of a test server."""
+"""Run PgBouncer in front of a test server."""
 
 from __future__ import annotations
 
@@ -31,7 +31,15 @@ def supports_prepared_statements(program: str) -> bool:
 class Bouncer:
     """A PgBouncer process."""
 
-    def __init__(self, program: str, cluster: Cluster, *, pool_size: int = SERVER_CONNECTIONS) -> None:
+    def __init__(
+        self,
+        program: str,
+        cluster: Cluster,
+        *,
+        pool_size: int = SERVER_CONNECTIONS,
+        mode: str = "transaction",
+    ) -> None:
+        self._mode = mode
         self._program = program
         self._pool_size = pool_size
         with socket.create_server(("127.0.0.1", 0)) as free:
@@ -58,7 +66,7 @@ class Bouncer:
 [databases]
 * = host={server["host"]} user={server["user"]}
 [pgbouncer]
-pool_mode = transaction
+pool_mode = {self._mode}
 listen_addr = 127.0.0.1
 listen_port = {self.port}
 unix_socket_dir =

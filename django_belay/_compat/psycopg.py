@@ -13,6 +13,7 @@ from psycopg import abc, adapt, generators
 from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
+from psycopg_pool import ConnectionPool
 
 #: A function that sends one command through libpq, and optionally one that receives its result.
 Command: TypeAlias = tuple[Callable[[], None], Callable[[PGresult], None] | None]
@@ -120,3 +121,11 @@ class BoundedConnection(psycopg.Connection[Any]):
         return psycopg.OperationalError(
             f"The server did not respond within {seconds:g} s or to a cancel request. Closed the connection."
         )
+
+
+class KeepingPool(ConnectionPool[BoundedConnection]):
+    """A pool that keeps ``min_size`` open connections. psycopg also counts those that it is still waiting for."""
+
+    def _shrink_pool(self) -> None:
+        if self.get_stats()["pool_available"] > self.min_size:
+            super()._shrink_pool()

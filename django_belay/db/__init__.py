@@ -125,9 +125,11 @@ def shared_storage() -> AbstractContextManager[Storage]:
     return _load("postgres").shared_storage()  # type: ignore[no-any-return]
 
 
-def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -> Storage:
-    """Open a storage with up to ``pool_size`` dedicated connections. The caller must close it."""
-    return provider().storage_for_worker(pool_size=pool_size, application_name=application_name)
+def storage_for_worker(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> Storage:
+    """Open a storage with ``min_size`` to ``pool_size`` dedicated connections. The caller must close it."""
+    return provider().storage_for_worker(
+        pool_size=pool_size, min_size=min_size, application_name=application_name
+    )
 
 
 def storage_for_supervisor() -> AbstractContextManager[Storage]:

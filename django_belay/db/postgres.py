@@ -410,10 +410,21 @@ def rollup_store(storage: PostgresStore) -> PostgresRollups:
     return PostgresRollups(storage.session)
 
 
+_storage_session: Session
+
+
+def get_storage_session() -> Session:
+    """Return the session of the storage that this worker process opened last."""
+    return _storage_session
+
+
 def storage_for_worker(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> Storage:
     """Open a pooled storage that the caller must close. The ``pool_size`` setting takes precedence."""
-    session = worker_session(pool_size=pool_size, min_size=min_size, application_name=application_name)
-    return _postgres_store(session, coalesce=True)
+    global _storage_session
+    _storage_session = worker_session(
+        pool_size=pool_size, min_size=min_size, application_name=application_name
+    )
+    return _postgres_store(_storage_session, coalesce=True)
 
 
 def storage_for_supervisor() -> closing[Storage]:

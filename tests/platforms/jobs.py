@@ -52,6 +52,16 @@ def holds(ctx) -> None:
         ctx.emit("held")
 
 
+@job(kind="Platforms.Session", queue="default")
+def session(ctx) -> None:
+    """Keep a session open, and then need the storage outside and inside a transaction."""
+    hold(ctx, "session")
+    ctx.emit("outside")
+    with transaction.atomic():
+        record_effect(ctx.id, "inside", ctx.attempt)
+        ctx.emit("inside")
+
+
 @job(kind="Platforms.Locks", queue="default")
 def locks(ctx) -> None:
     with transaction.atomic():

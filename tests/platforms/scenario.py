@@ -91,7 +91,7 @@ class Scenario:
         Args:
             through: A connection string to use instead of the direct connection.
             options: The storage options.
-            settings: Further keys of the ``BELAY`` setting.
+            settings: Further keys of the ``BELAY`` setting, and ``DATABASE`` for those of the default database.
         """
         belay = {**OPTIONS, **settings, "STORAGE": {"OPTIONS": dict(options or {})}}
         environment = {

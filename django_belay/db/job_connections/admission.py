@@ -8,7 +8,6 @@ still gets through. Otherwise it gives way before the job has used it, and tries
 
 from __future__ import annotations
 
-import atexit
 import math
 import random
 import threading
@@ -17,12 +16,11 @@ from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError, wait
 from contextlib import ExitStack, suppress
 from contextvars import Context
-from functools import cached_property
 from typing import Any
 
 import psycopg
 
-from django_belay.db.postgres import worker_session
+from django_belay.db.postgres import get_storage_session
 from django_belay.engine.run import Run
 from django_belay.exceptions import StorageError
 from django_belay.storage.postgres.session import Session, Transaction
@@ -56,12 +54,6 @@ class Admission:
         self._was_alone = False
         self._had_room = False
         self._has_logged = False
-
-    @cached_property
-    def session(self) -> Session:
-        session = worker_session(application_name="belay-probe")
-        atexit.register(session.close)
-        return session
 
     def begin(self, connection: psycopg.Connection[Any], run: Run) -> threading.Event:
         """Begin a transaction, and return an event that is set once a second server connection was available.
@@ -97,7 +89,7 @@ class Admission:
         def begin() -> None:
             with suppress(InvalidStateError, StorageError), ExitStack() as stack:
                 try:
-                    opened = stack.enter_context(self.session.transaction())
+                    opened = stack.enter_context(get_storage_session().transaction())
                     opened.run("read_clock")  # BEGIN is sent with the first statement.
                 except Exception as error:
                     future.set_exception(error)
@@ -113,7 +105,7 @@ class Admission:
         has_room = threading.Event()
         _mark(connection)
         threading.Thread(
-            target=Context().run, args=(self._probe, self.session, has_room), daemon=True
+            target=Context().run, args=(self._probe, get_storage_session(), has_room), daemon=True
         ).start()
         deadline = time.monotonic() + PROBE_TIMEOUT_S
         while not has_room.wait(CHECK_S):

@@ -29,6 +29,8 @@ from django_belay.storage.postgres.statements import statement
 IDLE_S = 5.0
 #: Connections are replaced regularly, so that a failover, new credentials and other workers' demand apply.
 LIFETIME_S = 60.0
+#: Behind a pooler, an open connection may occupy a server connection that another client is waiting for.
+POOLER_LIFETIME_S = 1.0
 #: The time in which a reset normally finishes, including a round trip.
 RESET_S = 0.01
 RESET_TIMEOUT_S = 5.0
@@ -114,8 +116,9 @@ class Pool:
     def put(self, session: Session, time_zone: str) -> bool:
         """Keep a session for the next job. Return false if the caller must close it instead."""
         connection, now = session.connection, time.monotonic()
+        lifetime_s = LIFETIME_S if self.is_direct else POOLER_LIFETIME_S
         if (
-            session.opened_at < max(now - LIFETIME_S, self._forked_at)
+            session.opened_at < max(now - lifetime_s, self._forked_at)
             or connection.pgconn.transaction_status != pq.TransactionStatus.IDLE
             or _client_state(connection) != session.client_state
         ):
@@ -127,7 +130,8 @@ class Pool:
         session.idle_since = now
         with self._lock:
             if self._closer is None:
-                self._closer = Loop("connections", self._close_idle, interval_s=1.0)
+                idle_s = IDLE_S if self.is_direct else 0.0
+                self._closer = Loop("connections", lambda: self._close_idle(idle_s), interval_s=1.0)
                 self._closer.start()
                 atexit.register(self._close_idle, 0.0)
             self._idle.append(session)
@@ -182,7 +186,7 @@ class Pool:
             ready = bisect(self._idle, time.monotonic() - RESET_S, key=attrgetter("idle_since"))
             return self._idle.pop(max(ready - 1, 0)) if self._idle else None
 
-    def _close_idle(self, idle_s: float = IDLE_S) -> None:
+    def _close_idle(self, idle_s: float) -> None:
         if os.getpid() != self.process_id:
             return
         with self._lock:

@@ -16,6 +16,7 @@ from psycopg.pq import TransactionStatus
 from django_belay import conf
 from django_belay._compat.django import keep_execute_wrapper, last_savepoint_number
 from django_belay.db.job_connections.admission import Admission
+from django_belay.db.postgres import get_storage_session
 from django_belay.engine.outage import retry_during_outage
 from django_belay.engine.run import Run, active_run
 from django_belay.exceptions import StorageError
@@ -89,7 +90,7 @@ class JobTransactions(Transaction):
             if self._is_open():
                 return self._run_in_transaction(name, params)
             self.end()
-        return _admission.session.run(name, params)
+        return get_storage_session().run(name, params)
 
     def _run_in_transaction(self, name: str, params: Params | None) -> Rows:
         raw = self._connection.connection
@@ -147,7 +148,7 @@ class JobTransactions(Transaction):
                     repeat_writes(writes, transaction)
 
             if writes:
-                operation = partial(atomically, _admission.session, repeat)
+                operation = partial(atomically, get_storage_session(), repeat)
                 retry_during_outage(run, operation, timeout_s=conf.get().ack_retry_s)
 
     def _is_idle(self) -> bool:

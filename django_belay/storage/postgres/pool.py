@@ -12,9 +12,9 @@ from typing import Any, Literal
 
 import psycopg
 from psycopg import errors as pg
-from psycopg_pool import ConnectionPool, PoolTimeout
+from psycopg_pool import PoolTimeout
 
-from django_belay._compat.psycopg import BoundedConnection
+from django_belay._compat.psycopg import BoundedConnection, KeepingPool
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base.job_transaction import find_job_transaction
@@ -38,6 +38,8 @@ logger = get_logger("django_belay.worker")
 
 #: Unused connections are closed within this time.
 IDLE_S = 60.0
+#: Behind a pooler, an unused connection may occupy a server connection. One is closed per this interval.
+POOLER_IDLE_S = 0.25
 
 # The statements rely on these defaults of PostgreSQL. At SERIALIZABLE, they would also abort the application's
 # transactions.
@@ -72,16 +74,17 @@ class PoolSession:
         self._last_failure: Exception | None = None
         self._lost_at = -math.inf
         self._logged_pooler = False
-        self._pool: ConnectionPool[BoundedConnection] = ConnectionPool(
+        self._pool = KeepingPool(
             connection_class=self._connection_class(source),
             min_size=self._options.min_size,
             max_size=self._options.size,
             # psycopg closes one connection per interval, after an interval in which it was not needed.
-            max_idle=IDLE_S / (self._options.size + 1),
+            max_idle=POOLER_IDLE_S,
             timeout=self._options.connect_timeout_s,
             reconnect_timeout=self._options.connect_timeout_s,
-            open=True,
+            open=False,
         )
+        self._pool.open()  # Its threads use self._pool.
 
     def run(self, name: str, params: Params | None = None) -> Rows:
         if find_job_transaction():
@@ -212,8 +215,10 @@ class PoolSession:
         connection.can_prepare = prepare == "always" or (prepare and is_direct)
         connection.prepare_threshold = None  # psycopg would deallocate all statements after a rollback.
         if is_direct:
+            self._pool.max_idle = IDLE_S / (self._options.size + 1)
             connection.execute(_SET_REQUIRED_SETTINGS)
         else:  # A session's settings would pass to the pooler's other clients.
+            self._pool.max_lifetime = math.inf  # A replacement would queue behind the connections of jobs.
             [(connection.has_required_settings,)] = connection.execute(_HAS_REQUIRED_SETTINGS).fetchall()
         if prepare and is_direct:
             # A plan that is prepared while a table is small would keep scanning it as it grows. The high
