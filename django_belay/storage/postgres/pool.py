@@ -193,8 +193,8 @@ class PoolSession:
         failure = self._last_failure
         if failure is None:
             return (
-                f'the pool is exhausted (the storage option "pool_size" is {self._options.size}), or the '
-                "server is not responding."
+                f'the pool is exhausted (the storage option "pool_size" is {self._options.size}), the '
+                "server is not responding, or jobs have filled a pooler (limit them with JOB_CONNECTIONS)."
             )
         return " ".join(str(failure).split())[:500]
 
