@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Protocol
 from unittest.mock import patch
 
@@ -25,6 +26,7 @@ class Transactions(Protocol):
 @contextmanager
 def hide_transaction(connection: Any, substitute: Transactions) -> Iterator[None]:
     """Set aside the connection's atomic blocks, and send its transaction commands to ``substitute``."""
+    logged: Any = partial(debug_transaction, connection)  # Also a decorator.
     with patch.multiple(
         connection,
         create=True,
@@ -32,8 +34,8 @@ def hide_transaction(connection: Any, substitute: Transactions) -> Iterator[None
         _belay_test_blocks=list_test_blocks(connection),
         _set_autocommit=lambda autocommit: None if autocommit else substitute.begin(),
         _start_transaction_under_autocommit=substitute.begin,
-        _commit=debug_transaction(connection, "COMMIT")(substitute.commit),
-        _rollback=debug_transaction(connection, "ROLLBACK")(substitute.rollback),
+        _commit=logged("COMMIT")(substitute.commit),
+        _rollback=logged("ROLLBACK")(substitute.rollback),
         close=lambda: break_open_block(connection),
     ):
         yield

@@ -124,11 +124,8 @@ class _Savepoints:
             raise IntegrityError("FOREIGN KEY constraint failed")
 
     def _is_aborted(self) -> bool:
-        connection = self._connection
-        return (
-            connection.vendor == "postgresql"
-            and connection.connection.info.transaction_status.name == "INERROR"
-        )
+        vendor, raw = self._connection.vendor, self._connection.connection
+        return bool(vendor == "postgresql" and raw.info.transaction_status.name == "INERROR")
 
     def _run(self, *statements: str) -> None:
         """Run statements without logging them, so that a test counts the queries that a worker would make."""
