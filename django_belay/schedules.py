@@ -27,7 +27,7 @@ from django_belay._api.cron_job import (
     external_schedule_error,
     get_settings_schedules,
     is_external,
-    to_marker,
+    to_pause_row,
     to_stored,
 )
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
@@ -37,7 +37,7 @@ from django_belay.contract.json_value import json_text, loads
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
-from django_belay.engine.supervisor.scheduler import Scheduler, is_marker, merge_entries, record_edit
+from django_belay.engine.supervisor.scheduler import Scheduler, is_pause_row, merge_entries, record_edit
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
@@ -70,7 +70,7 @@ __all__ = [
 ]
 
 MAX_NEXT_RUNS = 1_000
-#: Notes that a schedule's marker has been deleted. Programs may still call ``delete()`` after ``resume()``.
+#: Notes that a schedule's pause row has been deleted. Programs may still call ``delete()`` after ``resume()``.
 _RESUMED = "resumed:"
 
 Origin = Literal["settings", "row", "row over settings"]
@@ -322,7 +322,7 @@ class _Schedules:
     def _origin(self, name: str) -> Origin:
         if name not in self.settings:
             return "row"
-        return "settings" if name not in self.rows or is_marker(self.rows[name]) else "row over settings"
+        return "settings" if name not in self.rows or is_pause_row(self.rows[name]) else "row over settings"
 
 
 def _reject_external(entry: CronRow | None) -> None:
@@ -421,14 +421,14 @@ def _set_paused(name: str, *, paused: bool) -> Schedule:
     if entry.paused == paused:
         return get(name)
     storage, now = _storage(), _now()
-    if name in entries.rows and not is_marker(entries.rows[name]):
+    if name in entries.rows and not is_pause_row(entries.rows[name]):
         change = storage.pause_cron if paused else storage.resume_cron
         if not change(entry.name, now=now):
             raise InvalidCron(f"Schedule {entry.name!r:.80} was deleted while it was being updated.")
     elif (configured := entries.settings.get(name)) is None:
         raise InvalidCron(f"Schedule {name!r:.80} is no longer in the settings. Delete it.")
     elif configured.paused != paused:
-        storage.put_cron(to_marker(configured, paused=paused), now=now)
+        storage.put_cron(to_pause_row(configured, paused=paused), now=now)
     else:
         record_edit(storage, configured, now)  # First, so that no worker catches up on the pause.
         storage.delete_cron(name)

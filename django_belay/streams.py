@@ -18,7 +18,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay._api import control
 from django_belay._api.listener import ResultWaiter
-from django_belay._api.results import check_seconds, this_thread
+from django_belay._api.results import arun_due_jobs, check_seconds, this_thread
 from django_belay.contract.job import Event, Job, Signal
 from django_belay.contract.names import job_scope
 from django_belay.contract.state import State, is_terminal
@@ -136,6 +136,7 @@ def _pages(reader: _Reader, interval: _PollInterval) -> Generator[Page, None, No
                 return
             if len(page.events) < PAGE:
                 waiter.wait(interval.next_delay(page, reader.job_id))
+                this_thread.run_due_jobs()
 
 
 async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Page, None]:
@@ -147,6 +148,7 @@ async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Pa
             return
         if len(page.events) < PAGE:
             await asyncio.sleep(interval.next_delay(page, reader.job_id))
+            await arun_due_jobs()
 
 
 class _Reader:
@@ -168,7 +170,6 @@ class _Reader:
     @releasing_connections()
     def read(self, row: Job | None = None) -> Page:
         """Return the next page. The first call can take the job's current row, to avoid reading it again."""
-        this_thread.run_due_jobs()
         storage = storage_for_client().storage
         if self._job is None:
             self._job = row = row or storage.get_job(self.job_id)

@@ -14,7 +14,7 @@ from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import MAX_DEPTH, check_json, to_jsonb
 from django_belay.contract.validation import check_name
-from django_belay.engine.supervisor.scheduler import MARKER, is_marker
+from django_belay.engine.supervisor.scheduler import PAUSE_KEY, is_pause_row
 from django_belay.exceptions import ConfigurationError, InvalidCron
 from django_belay.registry import JobDefinition, JobOptions, Unique, registry
 from django_belay.storage.base import CronRow, ForeignCronRow
@@ -57,7 +57,7 @@ def get_settings_schedules(*, reads_database: bool = False) -> dict[str, CronRow
     return entries
 
 
-def to_marker(entry: CronRow, *, paused: bool) -> CronRow:
+def to_pause_row(entry: CronRow, *, paused: bool) -> CronRow:
     """Return the row that pauses or resumes a schedule of the settings without replacing it.
 
     It is also a working copy, because other SDKs and earlier releases read it as an ordinary schedule.
@@ -69,7 +69,9 @@ def to_marker(entry: CronRow, *, paused: bool) -> CronRow:
         row = replace(row, expression="@yearly")  # Other SDKs need a valid one.
     else:
         raise InvalidCron(f"Schedule {entry.name!r:.80} is disabled in {entry.scheduler}. Enable it there.")
-    return replace(row, paused=paused, opts={**row.opts, "meta": {**row.opts.get("meta", {}), MARKER: True}})
+    return replace(
+        row, paused=paused, opts={**row.opts, "meta": {**row.opts.get("meta", {}), PAUSE_KEY: True}}
+    )
 
 
 def to_stored(row: CronRow) -> CronRow:
@@ -79,7 +81,7 @@ def to_stored(row: CronRow) -> CronRow:
 
 def is_pause(row: CronRow) -> bool:
     """Return whether a stored row only pauses a schedule of the settings."""
-    return row.paused and is_marker(row)
+    return row.paused and is_pause_row(row)
 
 
 def is_external(entry: CronRow) -> bool:

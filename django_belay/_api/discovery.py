@@ -53,37 +53,41 @@ def import_tasks_modules() -> None:
                     import_errors[module] = error
 
 
-def imports_site() -> bool:
+def imports_request_code() -> bool:
     """Return whether workers import the URLconf, the middleware and the template tags."""
     config = conf.get_for_checks()
     return config.autodiscover_tasks if config.celery is None else not os.environ.get("CELERY_SKIP_CHECKS")
 
 
-def import_site(*, runs_jobs: bool = True) -> None:
+def import_request_code(*, runs_jobs: bool = True) -> None:
     """Register the jobs that only code for requests imports. An error there must not stop other jobs."""
 
-    def load(function: Callable[[], object]) -> None:
+    def load(name: str, function: Callable[[], object]) -> None:
         try:
             function()
         except Exception:
             if runs_jobs:
-                worker_log.warning("Could not import code that may define jobs.", exc_info=True)
+                worker_log.warning("Could not load %s, which may define jobs.", name, exc_info=True)
 
-    if not imports_site():
+    if not imports_request_code():
         return
     for path in settings.MIDDLEWARE:
-        load(lambda: import_string(path))  # noqa: B023 - it is called at once
+        load(path, lambda: import_string(path))  # noqa: B023 - it is called at once
     if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str) and urlconf:
-        load(lambda: import_module(urlconf))
-    load(engines.all)
+        load(urlconf, lambda: import_module(urlconf))
+    load("the template tags", engines.all)
     if runs_jobs and conf.get_for_checks().celery is not None:
-        load(run_checks)  # Celery's worker has the tasks that any check imports.
+        load("the system checks", run_checks)  # Celery's worker has the tasks that any check imports.
 
 
 def find_undiscovered() -> list[str]:
     """Return the modules that define jobs and that a worker does not import."""
-    import_site(runs_jobs=False)
-    jobs = [] if imports_site() else [definition for definition in registry if definition.extension is None]
+    import_request_code(runs_jobs=False)
+    jobs = (
+        []
+        if imports_request_code()
+        else [definition for definition in registry if definition.extension is None]
+    )
     undiscovered = {definition.function.__module__ for definition in jobs} - _startup_modules
     for app in apps.get_app_configs():
         path = Path(app.path)

@@ -118,8 +118,8 @@ def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: 
             job, waiter.job_id = found, found.id
             if index == 0:
                 _reject_uncommitted_job(job.id)
-                if timeout is None:
-                    reject_wait_for_test_job(job.id)
+            if index == 1 and timeout is None:  # By now, drain() has run the jobs that are due.
+                reject_wait_for_test_job(job.id)
             if job.state == "held":
                 _reject_deadlock(job)
             waiter.wait(delay)
@@ -131,7 +131,6 @@ async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_not
     job = None
     with AsyncResultWaiter(0, after_s=LISTEN_AFTER_S if is_notified else inf) as waiter:
         for index, delay in enumerate(_get_delays(timeout, is_notified)):
-            await arun_due_jobs(delay)
             found: T = await sync_to_async(poll)(job)
             if not isinstance(found, Job) or is_terminal(found.state):
                 return found
@@ -143,6 +142,8 @@ async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_not
             if job.state == "held":
                 await sync_to_async(_reject_deadlock)(job)
             await waiter.wait(delay)
+            if delay:
+                await arun_due_jobs()
     raise await sync_to_async(_timeout_error)(waiter.job_id, verb, timeout)
 
 
@@ -251,13 +252,13 @@ def poll_delays(
     deadline = inf if limit is None else time.monotonic() + limit
     delay = first_s
     while (remaining := deadline - time.monotonic()) > 0:
-        this_thread.run_due_jobs()
         yield min(delay, remaining)
+        this_thread.run_due_jobs()
         delay = min(delay * growth, last_s)
     yield 0.0
 
 
-async def arun_due_jobs(delay: float) -> None:
-    """Call the hook that ``poll_delays()`` cannot reach from an event loop."""
-    if delay and active_run():
+async def arun_due_jobs() -> None:
+    """Call ``this_thread.run_due_jobs()`` in the thread of the job's ORM calls."""
+    if active_run():
         await sync_to_async(lambda: this_thread.run_due_jobs())()

@@ -62,15 +62,18 @@ def _get_autocommit_state() -> dict[str, Any]:
 @contextmanager
 def allow_locks_in_autocommit(connection: Any, report: Callable[[], None]) -> Iterator[None]:
     """Call ``report`` where ``select_for_update()`` would raise ``TransactionManagementError``."""
-    original = connection.ops.for_update_sql
+    find_compiler = connection.ops.compiler
 
-    def for_update_sql(*args: Any, **kwargs: Any) -> Any:
-        if connection.autocommit:
+    class Compiler(find_compiler("SQLCompiler")):  # type: ignore[misc]
+        def as_sql(self, *args: Any, **kwargs: Any) -> Any:
+            is_locking = self.query.select_for_update and connection.features.has_select_for_update
+            if not (is_locking and connection.autocommit):
+                return super().as_sql(*args, **kwargs)
             report()
-        return original(*args, **kwargs)
+            with patch.object(connection, "autocommit", False):
+                return super().as_sql(*args, **kwargs)
 
-    with (
-        patch.object(connection.features, "supports_transactions", False),
-        patch.object(connection.ops, "for_update_sql", for_update_sql),
+    with patch.object(
+        connection.ops, "compiler", lambda name: Compiler if name == "SQLCompiler" else find_compiler(name)
     ):
         yield

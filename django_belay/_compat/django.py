@@ -37,6 +37,11 @@ def get_manage_command(subcommand: str) -> list[str]:
     return command[: command.index(subcommand)]
 
 
+def get_all_settings() -> dict[str, Any]:
+    """Return the settings without the warnings and errors that reading some of them gives."""
+    return {name: value for name, value in vars(cast(Any, settings)._wrapped).items() if name.isupper()}
+
+
 def finish_setup(current: AppConfig) -> None:
     """Do the rest of ``django.setup()`` from an app's ``ready()`` that will not return."""
     configs = list(apps.get_app_configs())
@@ -61,7 +66,10 @@ def list_test_blocks(connection: Any) -> list[tuple[object, str | None]]:
 
 
 def find_callers_savepoint(connection: Any) -> str | None:
-    """Return the savepoint of the outermost block that is not a test's, or ``""`` if there is no such block."""
+    """Return the savepoint of the outermost block that is not a test's.
+
+    Return ``None`` if that block has no savepoint, and ``""`` if there is no such block.
+    """
     blocks = zip(connection.atomic_blocks, [None, *connection.savepoint_ids], strict=False)
     return next((savepoint for block, savepoint in blocks if not block._from_testcase), "")
 

@@ -123,7 +123,7 @@ class BoundedConnection(psycopg.Connection[Any]):
         )
 
 
-class KeepingPool(ConnectionPool[BoundedConnection]):
+class MinSizePool(ConnectionPool[BoundedConnection]):
     """A pool that keeps ``min_size`` open connections. psycopg also counts those that it is still waiting for."""
 
     def _shrink_pool(self) -> None:

@@ -27,7 +27,7 @@ from django_belay.conf import _default_journal
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.db import storage_for_client
 from django_belay.engine.execution.middleware import is_guessed_async
-from django_belay.engine.supervisor.scheduler import is_marker
+from django_belay.engine.supervisor.scheduler import is_pause_row
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
 from django_belay.inputs import return_codec
 from django_belay.inspection.connection import index_connection
@@ -268,7 +268,7 @@ def _check_alerts(alerts: conf.AlertSettings | None) -> Iterator[checks.CheckMes
         )
     if alerts is not None and alerts.site_url is None:
         yield checks.Warning(
-            "The links in alerts have no host, because ALLOWED_HOSTS does not name exactly one domain.",
+            "The links in alerts have no host, because ALLOWED_HOSTS has no domain name.",
             hint='Set BELAY["ALERTS"]["SITE_URL"] to an address such as "https://shop.example.org".',
             id="belay.W032",
         )
@@ -441,7 +441,7 @@ def _check_overridden_schedules(config: conf.Settings) -> Iterator[checks.CheckM
         return
     with suppress(BelayError, DatabaseError):  # "migrate" runs the checks before it creates the tables.
         for row in storage_for_client().storage.list_crons():
-            if row.name in config.crons and not is_marker(row):
+            if row.name in config.crons and not is_pause_row(row):
                 yield checks.Warning(
                     f'A stored schedule overrides BELAY["CRONS"]["{row.name}"], so changes to that entry have '
                     "no effect. Earlier releases stored one whenever an entry was paused.",

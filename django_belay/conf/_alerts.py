@@ -18,11 +18,12 @@ def _read_site_url(section: Section, key: str, default: None) -> str | None:
 
 
 def _default_site_url() -> str | None:
-    """Return the address of the only domain that the site serves. Patterns and IP addresses name none."""
+    """Return the address of the first domain name in ``ALLOWED_HOSTS``."""
     if settings.DEBUG:
         return "http://127.0.0.1:8000"
-    domains = {host for host in settings.ALLOWED_HOSTS if re.fullmatch(r"([\w-]+\.)+[a-zA-Z][\w-]*", host)}
-    return f"https://{domains.pop()}{settings.FORCE_SCRIPT_NAME or ''}" if len(domains) == 1 else None
+    hosts = (host.lstrip(".") for host in settings.ALLOWED_HOSTS)
+    domains = (host for host in hosts if re.fullmatch(r"([\w-]+\.)+[a-zA-Z][\w-]*", host))
+    return next((f"https://{domain}{settings.FORCE_SCRIPT_NAME or ''}" for domain in domains), None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,6 +15,7 @@ from django.utils import timezone, translation
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
+from django_belay.contract.lazy import resolve_lazy
 from django_belay.engine.options import CallNext
 from django_belay.engine.telemetry import worker_log
 from django_belay.records.messages import Continuation
@@ -56,9 +57,15 @@ async def _await_in_locale(value: Awaitable[Any], language: JSON, zone: JSON) ->
 
 def _translate(result: Any) -> Any:
     """Resolve the lazy strings in a result, which the worker would encode after leaving the job's locale."""
+    if type(result) is dict:  # A chunk's outcomes can be keyed by job ID, and can be exceptions.
+        return {resolve_lazy(key): _resolve(value) for key, value in result.items()}
+    return [_resolve(value) for value in result] if type(result) is list else _resolve(result)
+
+
+def _resolve(value: Any) -> Any:
     with suppress(envelope.EnvelopeError):  # The worker reports it.
-        return result if type(result) is Continuation else envelope.decode(envelope.encode(result))
-    return result
+        return value if type(value) is Continuation else envelope.decode(envelope.encode(value))
+    return value
 
 
 @contextmanager

@@ -149,8 +149,8 @@ def _get_counter(stats: Any, name: str) -> float:
 
 def _storage_metrics(stats: Mapping[str, Any]) -> Iterator[Metric]:
     """Yield a gauge for each numeric storage statistic that ``belay_stats`` reports."""
-    for name in _STORAGE_STATS:
-        if (value := stats.get(name)) is not None:
+    for name, value in stats.items():
+        if type(value) in (int, float) and not name.endswith("_pid"):
             unit = "_seconds" if name.endswith("_s") else ""
             yield GaugeMetricFamily(
                 f"belay_storage_{name.removesuffix('_s')}{unit}", "See belay_stats.", value=float(value)

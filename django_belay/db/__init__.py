@@ -118,11 +118,11 @@ def storage_for_client() -> ClientStorage:
     return provider().storage_for_client()
 
 
-def shared_storage() -> AbstractContextManager[Storage]:
-    """Open a storage that sees the calling thread's uncommitted jobs from any thread, for ``drain()``."""
+def storage_for_drain() -> AbstractContextManager[Storage]:
+    """Open a storage that sees the calling thread's uncommitted jobs from any thread."""
     if conf.get().backend != conf.POSTGRES:
         return nullcontext(storage_for_client().storage)
-    return _load("postgres").shared_storage()  # type: ignore[no-any-return]
+    return _load("postgres").storage_for_drain()  # type: ignore[no-any-return]
 
 
 def storage_for_worker(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> Storage:

@@ -391,7 +391,7 @@ def storage_for_client() -> PostgresClient:
 
 
 @contextmanager
-def shared_storage() -> Iterator[Storage]:
+def storage_for_drain() -> Iterator[Storage]:
     from django_belay.db.shared_session import SharedSession
 
     session = storage_for_client().session

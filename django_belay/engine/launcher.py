@@ -32,12 +32,20 @@ _PR_GET_CHILD_SUBREAPER = 37
 
 @dataclass
 class Program:
-    """The module that set Django up, such as ``manage.py`` or ``wsgi.py``. Subprocesses can run it again."""
+    """The module that set Django up, such as ``manage.py`` or ``wsgi.py``. Subprocesses can run it again.
+
+    Attributes:
+        file: The module's path, which is empty with ``python -c``.
+        module: The name to import it by, unless it is a script.
+        settings: The fingerprint of the settings that subprocesses must have, if they are compared.
+        is_repeated: Whether subprocesses run the module.
+    """
 
     name: str = ""
-    file: str = ""  # Empty if there is none, as with "python -c".
-    module: str = ""  # The name to import it by, unless it is a script.
+    file: str = ""
+    module: str = ""
     arguments: list[str] = field(default_factory=list)
+    settings: str = ""
     is_repeated: bool = False
 
     def record(self) -> None:
@@ -45,16 +53,20 @@ class Program:
         stack = traceback.walk_stack(inspect.currentframe())
         module = next((frame.f_globals for frame, _ in stack if frame.f_code.co_name == "<module>"), {})
         if not self.name:
-            self.name, self.arguments = module.get("__name__", ""), sys.argv.copy()
+            self.name, self.arguments = module.get("__name__", ""), _get_original_arguments()
             self.file = file if os.path.isfile(file := module.get("__file__") or "") else ""
             self.module = getattr(module.get("__spec__"), "name", "")
 
-    def repeat_if_main(self) -> None:
-        """Have subprocesses run the module if it is this process's main program, as ``runserver`` does."""
-        self.is_repeated |= self.file == getattr(sys.modules["__main__"], "__file__", None)
-
     def inherit(self) -> None:
         vars(self).update(json.loads(os.environ.get(_PROGRAM_VARIABLE, "{}")))
+
+
+def _get_original_arguments() -> list[str]:
+    """Return ``sys.argv`` as it was before the program removed any options of its own."""
+    words = sys.orig_argv
+    if sys.argv and sys.argv[0] in words:
+        return words[words.index(sys.argv[0]) :]
+    return [*sys.argv[:1], *words[words.index("-m") + 2 :]] if "-m" in words else sys.argv.copy()
 
 
 program = Program()

@@ -1,8 +1,8 @@
 """Loads the project in every process that this package starts.
 
-The processes of the ``belay_worker`` command run its program, such as ``manage.py``, until that calls
-``django.setup()``. Other programs may not be safe to run twice, so their processes run them only if
-``DJANGO_SETTINGS_MODULE`` is not enough to load the project.
+Such a process loads ``DJANGO_SETTINGS_MODULE``. If that fails, or gives other settings than a worker's command has,
+it starts again and runs its parent's program, such as ``manage.py``, until that calls ``django.setup()``. That is not
+the first choice, because a program may take a lock or write a PID file.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ import django
 from django.apps import AppConfig
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 
-from django_belay._compat.django import finish_setup
+from django_belay._compat.django import finish_setup, get_all_settings
+from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.launcher import GEVENT_VARIABLE, child_environment, program
 from django_belay.exceptions import ConfigurationError
 from django_belay.utils.log import get_logger
@@ -50,9 +52,26 @@ def run(main: Callable[[], int | None]) -> NoReturn:
     except (ImportError, ImproperlyConfigured, ConfigurationError):
         if program.is_repeated or not program.file:
             raise
-        program.is_repeated = True
-        os.execve(sys.executable, sys.orig_argv, child_environment())  # noqa: S606 - setup cannot run twice
+        _restart_with_program()
+    if not program.is_repeated and program.settings and program.settings != _fingerprint_settings():
+        _restart_with_program()
     sys.exit(main())
+
+
+def require_same_settings() -> None:
+    """Have subprocesses run the main program if they would otherwise have different settings."""
+    if program.file == getattr(sys.modules["__main__"], "__file__", None):
+        program.settings = _fingerprint_settings()
+
+
+def _fingerprint_settings() -> str:
+    connections.settings  # noqa: B018 - the first access adds defaults to DATABASES
+    return fingerprint(get_all_settings())
+
+
+def _restart_with_program() -> NoReturn:
+    program.is_repeated = True
+    os.execve(sys.executable, sys.orig_argv, child_environment())  # noqa: S606 - setup cannot run twice
 
 
 def on_ready(app_config: AppConfig) -> None:

@@ -296,14 +296,6 @@ def _explain_backlog(queue: QueueMetrics) -> str:
 
 def _schedules(metrics: Metrics) -> Iterator[Problem]:
     for schedule in metrics.schedules:
-        link = Link(_("View schedule"), "cron_change", (schedule.name,), permission="view_cron")
-        if schedule.origin == "row over settings" and schedule.name in conf.get().crons:
-            text = _(
-                'A stored schedule overrides %(name)s in BELAY["CRONS"], so changes to that entry have no '
-                "effect. Delete the stored schedule, or remove the entry."
-            )
-            message = text % {"name": _name(schedule.name)}
-            yield Problem(f"overridden:{schedule.name}", "warning", message, (link,))
         if not schedule.paused and (found := _classify_schedule(schedule, metrics)):
             level, text = found
             at = metrics.missed_runs.get(schedule.name) or schedule.last_slot
@@ -312,6 +304,7 @@ def _schedules(metrics: Metrics) -> Iterator[Problem]:
                 "kind": _name(schedule.kind),
                 "at": formats.date_format(at.astimezone(UTC), "DATETIME_FORMAT") if at else "",
             }
+            link = Link(_("View schedule"), "cron_change", (schedule.name,), permission="view_cron")
             yield Problem(f"schedule:{schedule.name}", level, message, (link,))
 
 

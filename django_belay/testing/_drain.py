@@ -18,7 +18,7 @@ from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried, Snoozed
 from django_belay.contract.state import State
-from django_belay.db import after_insert_hooks, shared_storage
+from django_belay.db import after_insert_hooks, storage_for_drain
 from django_belay.engine.clock import Clock
 from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.execution.on_failure import build_fallback_ack
@@ -126,7 +126,7 @@ def drain(
         raise ConfigurationError("drain() cannot be called from a job. Call it from the test instead.")
     _thread.is_draining = True
     try:
-        with shared_storage() as storage:  # A job can call steps in a thread pool.
+        with storage_for_drain() as storage:  # A job can call steps in a thread pool.
             draining = _Drain(storage, queue, limit=limit, raise_failures=raise_failures, interrupt=interrupt)
             return draining.run(with_scheduled=with_scheduled)
     finally:

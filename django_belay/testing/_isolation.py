@@ -106,7 +106,7 @@ class _Savepoints:
             self.begin()
             try:
                 result = execute(sql, *arguments)
-                if not str(sql).startswith("SELECT"):
+                if not (self._connection.vendor == "sqlite" and sql.startswith("SELECT")):  # It cannot write.
                     self._check_constraints()
             except BaseException:
                 self.rollback()

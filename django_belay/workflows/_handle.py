@@ -181,7 +181,7 @@ class WorkflowHandle:
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             if not self._is_unfinished():
                 return self.status()
-            if index == 0 and timeout is None:
+            if index == 1 and timeout is None:
                 self._reject_wait_in_test()
             time.sleep(delay)
         raise self._timeout_error(timeout)
@@ -191,12 +191,13 @@ class WorkflowHandle:
         if timeout is None:
             await sync_to_async(reject_wait_in_transaction)()
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
-            await arun_due_jobs(delay)
             if not await sync_to_async(self._is_unfinished)():
                 return await self.astatus()
             if index == ASYNC_TEST_POLLS and timeout is None:
                 await sync_to_async(self._reject_wait_in_test)()
             await asyncio.sleep(delay)
+            if delay:
+                await arun_due_jobs()
         raise await sync_to_async(self._timeout_error)(timeout)
 
     @releasing_connections()

@@ -197,9 +197,13 @@ def manages_transactions_and_leaves_one_open():
     create("c")
 
 
-@case(value=[True, False])
+@case(value=[True, False, True])
 def sees_autocommit_mode():
-    return [transaction.get_autocommit(), connection.in_atomic_block]
+    return [
+        transaction.get_autocommit(),
+        connection.in_atomic_block,
+        connection.features.supports_transactions,
+    ]
 
 
 @case("failed", "TransactionManagementError")

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has 
 # Unlike a PID namespace, a subreaper needs no privileges.
 SUBREAPER = """\
 import ctypes, multiprocessing, os, subprocess, threading, time
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)
 
 def wait_until(condition):
     while not condition():
@@ -33,9 +34,7 @@ def start_programs(early):
     with open("notes", "a") as file:
         print(early.wait(), late.wait(), forked.exitcode, file=file)
 
-# A worker's processes run this file too, but only the first process stands for process 1.
-if __name__ == "__main__" and os.environ.setdefault("FIRST_PID", str(os.getpid())) == str(os.getpid()):
-    ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)
+if __name__ == "__main__":
     early = subprocess.Popen("exit 3", shell=True)
     threading.Thread(target=start_programs, args=(early,), daemon=True).start()
 """

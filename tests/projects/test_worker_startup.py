@@ -159,10 +159,11 @@ def test_jobs_see_what_the_command_did_before_setup(project, options):
         """,
     )
     project.python("look.enqueue()")
-    program = 'os.environ["DJANGO_SETTINGS_MODULE"] = "settings"\nsettings.REGION = "north"\n'
+    program = 'os.environ["DJANGO_SETTINGS_MODULE"] = "settings"\nsettings.REGION = sys.argv.pop()\n'
     program += 'os.posix_spawnp("true", ["true"], {})\n'  # The fork server inherits this child.
     project.write("manage.py", LOAD_FROM_PATH + program + COMMAND)
-    assert "Traceback" not in project.work(*options)
+    done = project.manage("belay_worker", "--until-empty", *options, "north")
+    assert "Traceback" not in done.stderr
     assert project.notes() == ["north True 0"]
 
 
@@ -219,11 +220,20 @@ def test_script_is_not_repeated_if_the_settings_module_is_enough(project, option
     assert project.notes() == ["script", "1"]
 
 
+def test_command_is_not_repeated_if_the_settings_module_is_enough(project):
+    project.create(JOBS)
+    project.python(ENQUEUE)
+    project.write("manage.py", 'print("command", file=open("notes", "a"), flush=True)\n' + MANAGE)
+    project.work()
+    assert project.notes() == ["command"] + ["1"] * 3
+
+
 @pytest.mark.full
 def test_command_that_cannot_run_twice(project):
     project.create(JOBS)
     project.python(ENQUEUE)
-    project.write("manage.py", 'open("lock", "x").close()\n' + MANAGE)
+    program = 'open("lock", "x").close()\nos.environ["DJANGO_SETTINGS_MODULE"] = "settings"\nsettings.A = 1\n'
+    project.write("manage.py", LOAD_FROM_PATH + program + COMMAND)
     assert "Loading the settings without it." in project.work()
     assert project.notes() == ["1"] * 3
 

@@ -51,7 +51,7 @@ IMPORTS = {
     "apps.py:_is_belay_backend": "the TASKS setting",
     "checks/__init__.py:check_discovery": "the ROOT_URLCONF setting",
     "contrib/celery/bridge.py:_import_tasks": "the ROOT_URLCONF setting",
-    "_api/discovery.py:import_site": "the MIDDLEWARE and ROOT_URLCONF settings",
+    "_api/discovery.py:import_request_code": "the MIDDLEWARE and ROOT_URLCONF settings",
     "_api/discovery.py:import_tasks_modules": "the tasks module of installed apps",
     "conf/__init__.py:import_callable": "dotted paths in the BELAY setting",
 }

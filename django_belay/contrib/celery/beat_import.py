@@ -12,7 +12,7 @@ from django.conf import settings
 from django_celery_beat.models import PeriodicTask
 
 from django_belay import Unique, client, conf, schedules
-from django_belay._api.cron_job import to_marker
+from django_belay._api.cron_job import to_pause_row
 from django_belay.contrib.celery.beat import CLEANUP, describe_error, encode_call, get_schedules
 from django_belay.contrib.celery.beat_rows import (
     get_clocked_time,
@@ -57,7 +57,7 @@ def _import_task(app: Celery, task: PeriodicTask, existing: Schedule | None, *, 
         if task.enabled or entry is None or entry.paused or existing is None or existing.updated_at:
             return ["skip", "Beat copied it from the Celery settings, which workers read directly."]
         if apply:
-            storage_for_client().storage.put_cron(to_marker(entry, paused=True), now=conf.clock().now())
+            storage_for_client().storage.put_cron(to_pause_row(entry, paused=True), now=conf.clock().now())
         return ["pause", "It is defined in the Celery settings, but disabled in the database."]
     if task.expires is not None and not _is_future(task.expires):
         return ["skip", f"It expired at {task.expires}."]

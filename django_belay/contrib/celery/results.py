@@ -132,7 +132,7 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
             meta: dict[str, Any] = self.get_task_meta(task_id)
             if meta["status"] in self.READY_STATES:
                 return meta
-            if index == 0 and timeout is None:
+            if index == 1 and timeout is None:
                 call_with_usable_connection(lambda: _reject_endless_wait(str(task_id)))
             if on_interval is not None:
                 on_interval()

@@ -34,7 +34,7 @@ MAX_LEAD = timedelta(seconds=10)
 MIN_DELAY = timedelta(milliseconds=10)
 
 #: The key in ``opts["meta"]`` that marks a row which only pauses or resumes a schedule of the settings.
-MARKER = "pauses_hosted_schedule"
+PAUSE_KEY = "pauses_hosted_schedule"
 
 TIMINGS_SIGNAL = "timings"
 # An unchanged record of timings is rewritten this often, so that it does not reach SIGNAL_TTL.
@@ -50,24 +50,24 @@ class FiredSlot:
     inserted: Inserted
 
 
-def is_marker(row: CronRow) -> bool:
+def is_pause_row(row: CronRow) -> bool:
     """Return whether a stored row only sets whether the settings' schedule of that name is paused."""
     meta = row.opts.get("meta") if isinstance(row.opts, dict) else None
-    return isinstance(meta, dict) and MARKER in meta
+    return isinstance(meta, dict) and PAUSE_KEY in meta
 
 
 def merge_entries(settings: Mapping[str, CronRow], rows: Iterable[CronRow]) -> dict[str, CronRow]:
     """Return all schedules by name, including paused ones, with stored rows overriding the settings.
 
     A row without a time zone or catch-up policy, as other SDKs write it, inherits those from the settings.
-    A marker whose schedule has left the settings counts as paused.
+    A pause row whose schedule has left the settings counts as paused.
     """
     merged = dict(settings)
     for row in rows:
         base = settings.get(row.name)
-        if is_marker(row) and base:
+        if is_pause_row(row) and base:
             row = replace(base, paused=row.paused, updated_at=row.updated_at)
-        elif is_marker(row):
+        elif is_pause_row(row):
             row = replace(row, paused=True, opts={})
         elif base:
             row = replace(row, timezone=row.timezone or base.timezone, catch_up=row.catch_up or base.catch_up)

@@ -26,7 +26,7 @@ class Command(output.PrintingCommand):
         output.add_format(parser, jsonl=False)
 
     def run(self, options: dict[str, Any]) -> None:
-        discovery.import_site()
+        discovery.import_request_code()
         replay = client.replay(options["id"])
         if self.format == "json":
             self.stdout.write(

@@ -14,11 +14,11 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import conf, db, schedules
 from django_belay._api import discovery, queue_names
 from django_belay.contrib import sentry
-from django_belay.engine.launcher import program, set_up_service_process, spawn
+from django_belay.engine.launcher import set_up_service_process, spawn
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
-from django_belay.management import arguments
+from django_belay.management import arguments, startup
 from django_belay.management.output import command_errors
 from django_belay.management.processes.hooks import build_services, supervisor_hooks
 from django_belay.management.processes.worker import Overrides
@@ -80,11 +80,11 @@ class Command(arguments.ParsingCommand):
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
 
     def run_from_argv(self, argv: list[str]) -> None:
-        program.repeat_if_main()
+        startup.require_same_settings()
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        discovery.import_site()  # The checks need the jobs too.
+        discovery.import_request_code()  # The checks need the jobs too.
         return super().execute(*args, **options)
 
     def handle(self, *args: Any, **flags: Any) -> None:

@@ -65,7 +65,7 @@ def main(arguments: list[str]) -> int:
     from django_belay.exceptions import BelayError
     from django_belay.management import output
 
-    discovery.import_site()
+    discovery.import_request_code()
     report: Mapping[str, Any]
     try:
         report = replay_to_json(client.replay(int(arguments[0])))

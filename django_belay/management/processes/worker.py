@@ -99,7 +99,7 @@ def load_project(overrides: Overrides) -> None:
     from django_belay import conf, steps
     from django_belay._api import discovery
 
-    discovery.import_site()
+    discovery.import_request_code()
     for extension in registry.extensions:
         extension.start_worker()
     configure_logging(overrides.verbosity)

@@ -14,7 +14,7 @@ import psycopg
 from psycopg import errors as pg
 from psycopg_pool import PoolTimeout
 
-from django_belay._compat.psycopg import BoundedConnection, KeepingPool
+from django_belay._compat.psycopg import BoundedConnection, MinSizePool
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base.job_transaction import find_job_transaction
@@ -74,7 +74,7 @@ class PoolSession:
         self._last_failure: Exception | None = None
         self._lost_at = -math.inf
         self._logged_pooler = False
-        self._pool = KeepingPool(
+        self._pool = MinSizePool(
             connection_class=self._connection_class(source),
             min_size=self._options.min_size,
             max_size=self._options.size,

@@ -24,7 +24,6 @@ from django_belay.contract.outcome import Succeeded
 from django_belay.db import storage_for_client
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.exceptions import InvalidCron, InvalidInput, PayloadTooLarge, UnknownKind
-from django_belay.problems import find_problems
 from django_belay.registry import registry
 from django_belay.storage.base import Ack, CronRow
 from django_belay.testing import override_belay
@@ -466,8 +465,7 @@ def test_marker_is_a_working_copy_for_other_readers() -> None:
 @pytest.mark.postgres  # The check reads only a journal in the configured directory.
 def test_stored_copy_of_an_entry_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def find_reports() -> list[str]:
-        messages = [one.hint for one in check_belay(databases=["default"]) if one.id == "belay.W042"]
-        return [*messages, *(one.key for one in find_problems() if one.key.startswith("overridden"))]
+        return [one.hint for one in check_belay(databases=["default"]) if one.id == "belay.W042"]
 
     monkeypatch.setattr("django_belay.checks.is_test_run", lambda: False)
     with settings_with(CRONS={"echo": ENTRY}):
@@ -477,7 +475,6 @@ def test_stored_copy_of_an_entry_is_reported(monkeypatch: pytest.MonkeyPatch) ->
         schedules.put("echo", "* * * * *", ECHO, {"value": 1})
         assert find_reports() == [
             "Run 'manage.py belay_cron delete echo' and pause it again, or remove the entry.",
-            "overridden:echo",
         ]
         assert "belay.W042" not in [one.id for one in check_belay()]
         belay_cron("delete", "echo")

@@ -11,7 +11,7 @@ from django.utils.functional import lazy
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy
 
-from django_belay import Debounce, client, job, schedules, step
+from django_belay import Chunk, Debounce, client, job, schedules, step
 from django_belay.exceptions import InvalidInput
 from django_belay.testing import drain, override_belay
 
@@ -105,6 +105,15 @@ def test_values_in_a_job():
             drain(raise_failures=True)
             assert handle.result() == ["Ja", ["Ja"], ["Ja"], ["Ja"], "Ja"]
             assert (handle.published(), other.result()) == ({"status": "Ja"}, {"text": "Ja"})
+
+
+def test_results_of_a_chunk():
+    chunk = job(kind="lazy.chunk", chunk=Chunk(5))(lambda ctx, items: {ctx.jobs[0].id: YES})
+    with override_belay(CARRY_LOCALE=True):
+        handle = chunk.enqueue()
+        with translation.override("fr"):
+            drain(raise_failures=True)
+    assert handle.result() == "Ja"
 
 
 def test_reasons():

@@ -123,6 +123,11 @@ def gives_up(ctx) -> None:
     ctx.fail("no use")
 
 
+@job(kind="drain.reads_result")
+def reads_result(job_id: int) -> None:
+    get_job(job_id).result()
+
+
 @job(kind="drain.blocks")
 def blocks() -> None:
     with pytest.raises(JobFailed):
@@ -225,6 +230,14 @@ def test_job_of_an_earlier_block_is_visible_in_a_later_one() -> None:
         job_id = note.enqueue("x").id
     with transaction.atomic():
         assert get_job(job_id).state == "ready"
+
+
+def test_reading_a_finished_result_runs_no_other_job() -> None:
+    finished = note.enqueue("finished")
+    drain()
+    note.using(queue="mail").enqueue("other")
+    reads_result.enqueue(finished.id)
+    assert len(drain("default", raise_failures=True)) == 1
 
 
 def test_failure_of_an_awaited_job_is_raised() -> None:

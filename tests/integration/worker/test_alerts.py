@@ -219,7 +219,7 @@ def test_message_is_bounded_and_its_subject_is_one_line(cluster):
         (False, ["*"], []),
         ("false", ["*"], []),
         (True, ["*"], ["belay.W031", "belay.W032"]),
-        ("1", ["example.org"], ["belay.W031"]),
+        ("1", [".example.org"], ["belay.W031"]),
         ("shop.post", ["*"], ["belay.E003"]),
         ({"HANDLER": "no.such"}, ["example.org"], ["belay.E013"]),
         ({"HANDLER": f"{__name__}.handler", "SITE_URL": "example.org"}, ["*"], ["belay.E003"]),
@@ -239,13 +239,12 @@ def test_checks(settings, value, hosts, ids):
             ["0.0.0.0", "10.0.0.7", "[::1]", "web", "localhost", "*", "shop.example.org"],
             "https://shop.example.org",
         ),
-        ([".example.org", "example.org"], "https://example.org"),
         (["0.0.0.0"], None),
-        ([".example.org"], None),
-        (["api.example.org", "admin.example.org"], None),
+        ([".example.org"], "https://example.org"),
+        (["example.org", "www.example.org"], "https://example.org"),
     ],
 )
-def test_default_site_url_is_the_only_allowed_domain(settings, hosts, site_url):
+def test_default_site_url_is_the_first_allowed_domain(settings, hosts, site_url):
     settings.ALLOWED_HOSTS = hosts
     settings.BELAY = {**settings.BELAY, "ALERTS": True}
     assert conf.get().alerts.site_url == site_url
