@@ -8,6 +8,8 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict
 
+from django.utils.functional import Promise
+
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay.contract.json_value import check_json
 from django_belay.contract.lazy import is_lazy
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from django_belay.jobs import JobFunction
 
 Duration: TypeAlias = float | timedelta
-Key: TypeAlias = str | Callable[..., str | None]
+Key: TypeAlias = str | Promise | Callable[..., str | Promise | None]
 Errors: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
 
 
@@ -67,6 +69,7 @@ OF_THE_CODE = (*CodeOptions.__annotations__, "chunk")
 #: The advice for a caller who passes an option as an argument of the job.
 HINTS = {name: f"To set the option, call using({name}=…) on the job function first." for name in OF_THE_ROW}
 HINTS |= {name: f"Set {name} in @job." for name in OF_THE_CODE}
+HINTS |= dict.fromkeys(("countdown", "eta"), HINTS["run_after"])
 
 # A smaller limit was almost certainly not meant in bytes.
 MIN_MEMORY = 1024 * 1024
@@ -240,6 +243,8 @@ def _check_flag(label: str, value: Any) -> bool:
 
 def _check_kind(label: str, value: Any) -> str | None:
     kind = getattr(value, "kind", value)  # Accept a job function in place of its kind.
+    if callable(kind):
+        raise _invalid(label, "a function that is decorated with @job, or its kind", value)
     return None if kind is None else check_name(label, kind)
 
 

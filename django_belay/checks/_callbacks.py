@@ -54,7 +54,7 @@ def check_failure_handler(job: JobDefinition, handler: JobDefinition) -> Iterato
     except (InvalidInput, TypeError) as error:
         yield checks.Warning(
             f"The on_failure handler {handler.kind!r} of job {job.kind!r} cannot be called: {error}",
-            hint="A handler receives only job_id (int), kind (str) and error (str). Remove its other parameters, "
-            "and read the failed job's arguments from get_job(job_id).job.input.",
+            hint="A handler receives only job_id (int), kind (str) and error (str). "
+            "The failed job's arguments are in get_job(job_id).job.input.",
             id="belay.W040",
         )

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.lazy import resolve_lazy
+from django_belay.contract.lazy import is_lazy, resolve_lazy
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, InvalidInput
 
@@ -29,7 +29,7 @@ def check_name(label: str, value: object, error: Callable[[str], Exception] = Co
     ):
         raise error(
             f"{label} must be a string of 1 to {MAX_NAME_LENGTH} characters without control characters, "
-            f"got {reprlib.repr(value)}."
+            f"got {'a lazy string' if is_lazy(value) else reprlib.repr(value)}."
         )
     return value
 

@@ -37,7 +37,8 @@ class Program:
     Attributes:
         file: The module's path, which is empty with ``python -c``.
         module: The name to import it by, unless it is a script.
-        settings: The fingerprint of the settings that subprocesses must have, if they are compared.
+        settings: The fingerprint of each of a worker's settings, which subprocesses compare with their own.
+        is_command: Whether the module is the main program, and was run to start a worker.
         is_repeated: Whether subprocesses run the module.
     """
 
@@ -45,7 +46,8 @@ class Program:
     file: str = ""
     module: str = ""
     arguments: list[str] = field(default_factory=list)
-    settings: str = ""
+    settings: dict[str, str] = field(default_factory=dict)
+    is_command: bool = False
     is_repeated: bool = False
 
     def record(self) -> None:
@@ -58,7 +60,7 @@ class Program:
             self.module = getattr(module.get("__spec__"), "name", "")
 
     def inherit(self) -> None:
-        vars(self).update(json.loads(os.environ.get(_PROGRAM_VARIABLE, "{}")))
+        vars(self).update(json.loads(os.environ.pop(_PROGRAM_VARIABLE, "{}")))
 
 
 def _get_original_arguments() -> list[str]:

@@ -7,10 +7,12 @@ the first choice, because a program may take a lock or write a PID file.
 
 from __future__ import annotations
 
+import logging
 import os
 import runpy
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
@@ -22,6 +24,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
+from django_belay._compat.cpython import run_exit_handlers
 from django_belay._compat.django import finish_setup, get_all_settings
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.launcher import GEVENT_VARIABLE, child_environment, program
@@ -53,20 +56,35 @@ def run(main: Callable[[], int | None]) -> NoReturn:
         if program.is_repeated or not program.file:
             raise
         _restart_with_program()
-    if not program.is_repeated and program.settings and program.settings != _fingerprint_settings():
+    if program.is_command and not program.is_repeated and _list_different_settings():
         _restart_with_program()
-    sys.exit(main())
+    sys.exit(_call(main))
 
 
-def require_same_settings() -> None:
-    """Have subprocesses run the main program if they would otherwise have different settings."""
-    if program.file == getattr(sys.modules["__main__"], "__file__", None):
-        program.settings = _fingerprint_settings()
+def record_settings(*, is_command: bool = False) -> None:
+    """Note the settings that subprocesses should have. ``is_command`` means that the command line was used."""
+    program.settings = _fingerprint_settings()
+    program.is_command |= is_command and program.file == getattr(sys.modules["__main__"], "__file__", None)
 
 
-def _fingerprint_settings() -> str:
+def _fingerprint_settings() -> dict[str, str]:
     connections.settings  # noqa: B018 - the first access adds defaults to DATABASES
-    return fingerprint(get_all_settings())
+    return {name: fingerprint(value) for name, value in get_all_settings().items()}
+
+
+def _list_different_settings() -> list[str]:
+    own = _fingerprint_settings() if program.settings else {}
+    return sorted(name for name, value in program.settings.items() if own.get(name) != value)
+
+
+def _call(main: Callable[[], int | None]) -> int | None:
+    if names := _list_different_settings():
+        logger.warning(
+            "These settings differ from those of the command that started this process: %s. Give them fixed "
+            "values in the settings module.",
+            ", ".join(names),
+        )
+    return main()
 
 
 def _restart_with_program() -> NoReturn:
@@ -104,12 +122,27 @@ def _run_instead_of_program(
 ) -> NoReturn:
     # multiprocessing and Django's reloader start the module that this names.
     sys.modules["__main__"].__spec__ = spec
+    process_id = os.getpid()
     try:
         finish_setup(app_config)
-        sys.exit(main())
+        code = _call(main)
     except Exception as error:  # The program could catch it and continue.
         sys.excepthook(type(error), error, error.__traceback__)
-        sys.exit(1)
+        code = 1
+    if os.getpid() != process_id:  # The process of an isolated job must not run the program's cleanup.
+        run_exit_handlers()
+        exit_now(code or 0)
+    sys.exit(code)
+
+
+def exit_now(code: int) -> NoReturn:
+    """Flush the output and exit, without waiting for threads or leaving any ``with`` block."""
+    with suppress(Exception):
+        logging.shutdown()
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # a job may have closed it
+            stream.flush()
+    os._exit(code)
 
 
 def _prevent_monkey_patching() -> None:

@@ -6,6 +6,7 @@ moves the savepoint forward, and a rollback returns to it.
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
@@ -24,6 +25,11 @@ from django_belay.routers import index_alias
 from django_belay.storage.postgres.statements import statement
 
 _SAVEPOINT = "belay_job"
+_TRANSACTION_COMMAND = re.compile(
+    r"\s*(?:(?P<begin>BEGIN|START TRANSACTION)\b[\w\s,]*|(?P<commit>COMMIT)|(?P<rollback>ROLLBACK)"
+    r"|SET TRANSACTION ISOLATION LEVEL\b[\w\s,]*)[\s;]*",
+    re.IGNORECASE,
+)
 
 
 @contextmanager
@@ -58,6 +64,7 @@ class _Savepoints:
         can_release = connection.features.can_release_savepoints
         self._release = [connection.ops.savepoint_commit_sql(_SAVEPOINT)] if can_release else []
         self._checks_constraints = True
+        self._has_sql_transaction = False
 
     @contextmanager
     def replace_transactions(self) -> Iterator[None]:
@@ -78,7 +85,8 @@ class _Savepoints:
                 self._run(*self._release)
 
     def end_transaction(self) -> None:
-        if not self._connection.autocommit or self._is_aborted():
+        if self._has_sql_transaction or not self._connection.autocommit or self._is_aborted():
+            self._has_sql_transaction = False
             self.rollback()
             reset_to_autocommit(self._connection)
 
@@ -101,7 +109,9 @@ class _Savepoints:
         The savepoint moves at the next statement, because SQLite cannot release it until the rows are fetched.
         """
         with _deferring_timeouts(), self._lock:
-            if not self._connection.autocommit:
+            if isinstance(sql, str) and (command := _TRANSACTION_COMMAND.fullmatch(sql)):
+                return self._emulate(command.lastgroup)
+            if self._has_sql_transaction or not self._connection.autocommit:
                 return execute(sql, *arguments)
             self.begin()
             try:
@@ -112,6 +122,12 @@ class _Savepoints:
                 self.rollback()
                 raise
             return result
+
+    def _emulate(self, command: str | None) -> None:
+        """Stand in for SQL that would end the test's transaction. The isolation level cannot change."""
+        if command is not None:
+            self._has_sql_transaction = command == "begin"
+            {"begin": self.begin, "commit": self.commit, "rollback": self.rollback}[command]()
 
     def _check_constraints(self) -> None:
         """Raise ``IntegrityError`` if a commit would, as for a missing row that a foreign key refers to."""

@@ -197,6 +197,19 @@ def manages_transactions_and_leaves_one_open():
     create("c")
 
 
+@case(groups="ac")
+def manages_transactions_in_sql():
+    with connection.cursor() as cursor:
+        for letter, command in [("a", "COMMIT"), ("b", "rollback;")]:
+            cursor.execute("BEGIN")
+            create(letter)
+            cursor.execute(command)
+        with transaction.atomic():
+            if connection.vendor == "postgresql":
+                cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            create("c")
+
+
 @case(value=[True, False, True])
 def sees_autocommit_mode():
     return [
@@ -276,6 +289,12 @@ def enqueues_in_blocks(ctx):
 
     job_id, other = ctx.step("enqueue", enqueue)
     return [get_job(job_id).result(), other]
+
+
+@case("failed", "ConfigurationError")
+def blocks_for_an_uncommitted_job():
+    with transaction.atomic():
+        return double.enqueue(1).result(timeout=30)
 
 
 @case(value=6)

@@ -134,11 +134,12 @@ def test_program_that_provides_the_settings(project, program):
 @pytest.mark.parametrize("options", [(), pytest.param(("--reload",), marks=pytest.mark.full)])
 def test_jobs_see_what_the_command_did_before_setup(project, options):
     jobs = """
-        import multiprocessing
+        import multiprocessing, os
         from django.conf import settings
 
         @job(isolation="process")
         def look():
+            os.environ["PROCESS"] = "job"
             process = multiprocessing.get_context("spawn").Process(target=int)  # It imports __main__.
             process.start()
             process.join()
@@ -161,9 +162,14 @@ def test_jobs_see_what_the_command_did_before_setup(project, options):
     project.python("look.enqueue()")
     program = 'os.environ["DJANGO_SETTINGS_MODULE"] = "settings"\nsettings.REGION = sys.argv.pop()\n'
     program += 'os.posix_spawnp("true", ["true"], {})\n'  # The fork server inherits this child.
-    project.write("manage.py", LOAD_FROM_PATH + program + COMMAND)
+    program += (
+        f'try: {COMMAND}finally: print(os.environ.get("PROCESS"), file=open("cleanups", "a"), flush=True)\n'
+    )
+    project.write("manage.py", LOAD_FROM_PATH + program)
     done = project.manage("belay_worker", "--until-empty", *options, "north")
     assert "Traceback" not in done.stderr
+    assert "settings differ" not in done.stderr
+    assert "job" not in (project.path / "cleanups").read_text()
     assert project.notes() == ["north True 0"]
 
 
@@ -212,10 +218,12 @@ def test_script_is_not_repeated_if_the_settings_module_is_enough(project, option
         @job(kind="late")
         def late(): ...
 
+        settings.REGION = "north"
         call_command(*sys.argv[1:])
     """
     project.write("manage.py", LOAD_FROM_PATH + dedent(script))
     log = project.work(*options)
+    assert "settings differ from those of the command that started this process: REGION. " in log
     assert options or "cannot run these job kinds: late. " in log
     assert project.notes() == ["script", "1"]
 

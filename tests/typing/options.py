@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from django.utils.translation import gettext_lazy
+
 from django_belay import Chunk, Debounce, Unique, enqueue_job, job
 from django_belay.workflows import call_kind
 
@@ -26,6 +28,7 @@ def use() -> None:
     notify.using(debounce=Debounce(5), unique=None, serial=False).enqueue(user_id=7, copies=2)
     ship.using(debounce=timedelta(seconds=5), run_after=timedelta(hours=1)).enqueue(1)
     ship.using(unique=Unique("k"), partition_key="a", max_attempts=None).enqueue(order_id=1)
+    ship.using(unique=gettext_lazy("k")).enqueue(order_id=1)
     notify.enqueue(7, "two")  # type: ignore[arg-type]
     ship.enqueue("one")  # type: ignore[arg-type]
     ship.using(qeue="mail")  # type: ignore[call-arg]

@@ -105,7 +105,7 @@ def test_aliases_find_the_job() -> None:
         {"unique": Unique("k", scope="always", within=timedelta(1))}, {"budget": 3},
         {"meta": [1]}, {"meta": {"a": float("nan")}}, {"partition_key": ""},
         {"run_after": datetime(2030, 1, 1)}, {"run_after": 5}, {"chunk": 5}, {"chunk": Chunk(size=0)},
-        {"isolation": "container"}, {"encrypted": 1}, {"on_failure": 3}, {"aliases": 3}, {"kind": ""},
+        {"isolation": "container"}, {"encrypted": 1}, {"on_failure": 3}, {"on_failure": print}, {"aliases": 3}, {"kind": ""},
     ],
     ids=repr,
 )  # fmt: skip

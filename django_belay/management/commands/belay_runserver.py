@@ -21,7 +21,7 @@ class Command(BaseCommand):
         )
 
     def run_from_argv(self, argv: list[str]) -> None:
-        startup.require_same_settings()
+        startup.record_settings(is_command=True)
         # Only the project's runserver knows which options it has.
         super().run_from_argv(argv if {"-h", "--help"} & set(argv) else [*argv[:2], "--", *argv[2:]])
 

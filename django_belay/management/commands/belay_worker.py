@@ -80,10 +80,11 @@ class Command(arguments.ParsingCommand):
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
 
     def run_from_argv(self, argv: list[str]) -> None:
-        startup.require_same_settings()
+        startup.record_settings(is_command=True)
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
+        startup.record_settings()
         discovery.import_request_code()  # The checks need the jobs too.
         return super().execute(*args, **options)
 

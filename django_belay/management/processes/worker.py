@@ -8,7 +8,6 @@ from __future__ import annotations
 import _thread
 import contextlib
 import json
-import logging
 import os
 import signal
 import socket
@@ -147,7 +146,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         # A thread is still running a job. A normal exit would wait for that thread or crash it.
         kill_programs(os.environ[MARKER_VARIABLE])
         run_exit_handlers()
-        _exit_now(code)
+        startup.exit_now(code)
     services.storage.close()
     return code
 
@@ -159,16 +158,7 @@ def _exit_after_timeout(code: int) -> None:
     logger.warning(
         "Forcing the worker process to exit. Threads still running: %s", ", ".join(names) or "none"
     )
-    _exit_now(code)
-
-
-def _exit_now(code: int) -> None:
-    with contextlib.suppress(Exception):
-        logging.shutdown()
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):  # a job may have closed it
-            stream.flush()
-    os._exit(code)
+    startup.exit_now(code)
 
 
 if __name__ == "__main__":

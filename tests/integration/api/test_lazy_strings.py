@@ -12,7 +12,7 @@ from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy
 
 from django_belay import Chunk, Debounce, client, job, schedules, step
-from django_belay.exceptions import InvalidInput
+from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.testing import drain, override_belay
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("restore_registry")]
@@ -108,12 +108,17 @@ def test_values_in_a_job():
 
 
 def test_results_of_a_chunk():
-    chunk = job(kind="lazy.chunk", chunk=Chunk(5))(lambda ctx, items: {ctx.jobs[0].id: YES})
+    chunk = job(kind="lazy.chunk", chunk=Chunk(size=5))(lambda ctx, items: {ctx.jobs[0].id: YES})
     with override_belay(CARRY_LOCALE=True):
         handle = chunk.enqueue()
         with translation.override("fr"):
             drain(raise_failures=True)
     assert handle.result() == "Ja"
+
+
+def test_names_cannot_be_lazy():
+    with pytest.raises(ConfigurationError, match="got a lazy string"):
+        typed.using(queue=YES)
 
 
 def test_reasons():
