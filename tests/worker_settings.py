@@ -11,6 +11,7 @@ from tests.settings import *  # noqa: F403
 atexit.register(gc.freeze)  # Skips the final collection, so that processes exit sooner.
 # Workers start faster without the admin.
 INSTALLED_APPS = [app for app in INSTALLED_APPS if app != "django.contrib.admin"]  # noqa: F405
+ROOT_URLCONF = None
 
 DATABASES = {"default": json.loads(os.environ["BELAY_TEST_WORKER_DATABASE"])}
 BELAY = {"ENCRYPTION_KEYS": [bytes(32)], **json.loads(os.environ["BELAY_TEST_WORKER_OPTIONS"])}

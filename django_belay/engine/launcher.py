@@ -37,8 +37,7 @@ class Program:
     Attributes:
         file: The module's path, which is empty with ``python -c``.
         module: The name to import it by, unless it is a script.
-        settings: The fingerprint of each of a worker's settings, which subprocesses compare with their own.
-        is_command: Whether the module is the main program, and was run to start a worker.
+        settings: The fingerprint of each of a supervisor's settings, which its processes compare with their own.
         is_repeated: Whether subprocesses run the module.
     """
 
@@ -47,7 +46,6 @@ class Program:
     module: str = ""
     arguments: list[str] = field(default_factory=list)
     settings: dict[str, str] = field(default_factory=dict)
-    is_command: bool = False
     is_repeated: bool = False
 
     def record(self) -> None:

@@ -1,8 +1,8 @@
 """Loads the project in every process that this package starts.
 
-Such a process loads ``DJANGO_SETTINGS_MODULE``. If that fails, or gives other settings than a worker's command has,
-it starts again and runs its parent's program, such as ``manage.py``, until that calls ``django.setup()``. That is not
-the first choice, because a program may take a lock or write a PID file.
+Such a process loads ``DJANGO_SETTINGS_MODULE``. If the project cannot be imported in that way, or with
+``belay_worker --rerun-command``, it runs its parent's program, such as ``manage.py``, until that calls
+``django.setup()``. That is not the first choice, because a program may take a lock or write a PID file.
 """
 
 from __future__ import annotations
@@ -55,41 +55,25 @@ def run(main: Callable[[], int | None]) -> NoReturn:
     except (ImportError, ImproperlyConfigured, ConfigurationError):
         if program.is_repeated or not program.file:
             raise
-        _restart_with_program()
-    if program.is_command and not program.is_repeated and _list_different_settings():
-        _restart_with_program()
-    sys.exit(_call(main))
+        program.is_repeated = True
+        os.execve(sys.executable, sys.orig_argv, child_environment())  # noqa: S606 - setup cannot run twice
+    sys.exit(main())
 
 
-def record_settings(*, is_command: bool = False) -> None:
-    """Note the settings that subprocesses should have. ``is_command`` means that the command line was used."""
-    program.settings = _fingerprint_settings()
-    program.is_command |= is_command and program.file == getattr(sys.modules["__main__"], "__file__", None)
-
-
-def _fingerprint_settings() -> dict[str, str]:
+def fingerprint_settings() -> dict[str, str]:
     connections.settings  # noqa: B018 - the first access adds defaults to DATABASES
     return {name: fingerprint(value) for name, value in get_all_settings().items()}
 
 
-def _list_different_settings() -> list[str]:
-    own = _fingerprint_settings() if program.settings else {}
-    return sorted(name for name, value in program.settings.items() if own.get(name) != value)
-
-
-def _call(main: Callable[[], int | None]) -> int | None:
-    if names := _list_different_settings():
+def report_different_settings() -> None:
+    """Warn if this process lacks a change that the supervisor's program made to the settings."""
+    own = fingerprint_settings()
+    if names := sorted(name for name, value in program.settings.items() if own.get(name) != value):
         logger.warning(
-            "These settings differ from those of the command that started this process: %s. Give them fixed "
-            "values in the settings module.",
+            "These settings differ between the supervisor and its worker process: %s. If your command changes "
+            "them, use belay_worker --rerun-command. If you edited them, restart the worker.",
             ", ".join(names),
         )
-    return main()
-
-
-def _restart_with_program() -> NoReturn:
-    program.is_repeated = True
-    os.execve(sys.executable, sys.orig_argv, child_environment())  # noqa: S606 - setup cannot run twice
 
 
 def on_ready(app_config: AppConfig) -> None:
@@ -125,7 +109,7 @@ def _run_instead_of_program(
     process_id = os.getpid()
     try:
         finish_setup(app_config)
-        code = _call(main)
+        code = main()
     except Exception as error:  # The program could catch it and continue.
         sys.excepthook(type(error), error, error.__traceback__)
         code = 1

@@ -26,9 +26,12 @@ from django_belay.storage.postgres.statements import statement
 
 _SAVEPOINT = "belay_job"
 _TRANSACTION_COMMAND = re.compile(
-    r"\s*(?:(?P<begin>BEGIN|START TRANSACTION)\b[\w\s,]*|(?P<commit>COMMIT)|(?P<rollback>ROLLBACK)"
-    r"|SET TRANSACTION ISOLATION LEVEL\b[\w\s,]*)[\s;]*",
-    re.IGNORECASE,
+    r"""\s*(
+        (?P<begin>BEGIN|START\ TRANSACTION)\b[\w\s,]*
+        | ((?P<commit>COMMIT|END) | (?P<rollback>ROLLBACK|ABORT))(\ WORK|\ TRANSACTION)?
+        | SET\ TRANSACTION\ ISOLATION\ LEVEL\b[\w\s,]*
+    )[\s;]*""",
+    re.IGNORECASE | re.VERBOSE,
 )
 
 
@@ -64,7 +67,7 @@ class _Savepoints:
         can_release = connection.features.can_release_savepoints
         self._release = [connection.ops.savepoint_commit_sql(_SAVEPOINT)] if can_release else []
         self._checks_constraints = True
-        self._has_sql_transaction = False
+        self._has_sql_transaction = self._is_executing = False
 
     @contextmanager
     def replace_transactions(self) -> Iterator[None]:
@@ -74,7 +77,7 @@ class _Savepoints:
             self.commit()
         except IntegrityError:  # The test's own rows would fail every statement of the job.
             self._checks_constraints = False
-            self.rollback()
+            self._undo()
         with hide_transaction(connection, self), allow_locks_in_autocommit(connection, _warn_about_lock):
             keep_execute_wrapper(connection, self._execute)
             try:
@@ -85,23 +88,30 @@ class _Savepoints:
                 self._run(*self._release)
 
     def end_transaction(self) -> None:
-        if self._has_sql_transaction or not self._connection.autocommit or self._is_aborted():
-            self._has_sql_transaction = False
-            self.rollback()
-            reset_to_autocommit(self._connection)
+        self.rollback()
+        reset_to_autocommit(self._connection)
 
     def begin(self) -> None:
         if self._is_aborted():  # COPY bypasses execute wrappers.
-            self.rollback()
+            self._undo()
         self._run(*self._release, self._create)
 
     def commit(self) -> None:
         if not self._is_aborted():
             self._check_constraints()
         self.begin()
+        self._has_sql_transaction = False
 
     def rollback(self) -> None:
+        if self._is_in_transaction() or self._is_aborted():
+            self._undo()
+        self._has_sql_transaction = False
+
+    def _undo(self) -> None:
         self._run(self._connection.ops.savepoint_rollback_sql(_SAVEPOINT))
+
+    def _is_in_transaction(self) -> bool:
+        return self._has_sql_transaction or not self._connection.autocommit
 
     def _execute(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         """Run a statement outside ``atomic()`` in a transaction of its own.
@@ -110,24 +120,31 @@ class _Savepoints:
         """
         with _deferring_timeouts(), self._lock:
             if isinstance(sql, str) and (command := _TRANSACTION_COMMAND.fullmatch(sql)):
-                return self._emulate(command.lastgroup)
-            if self._has_sql_transaction or not self._connection.autocommit:
+                return self._emulate(command)
+            if self._is_in_transaction() or self._is_executing:  # Other wrappers may run queries.
                 return execute(sql, *arguments)
             self.begin()
+            self._is_executing = True
             try:
                 result = execute(sql, *arguments)
                 if not (self._connection.vendor == "sqlite" and sql.startswith("SELECT")):  # It cannot write.
                     self._check_constraints()
             except BaseException:
-                self.rollback()
+                self._undo()
                 raise
+            finally:
+                self._is_executing = False
             return result
 
-    def _emulate(self, command: str | None) -> None:
+    def _emulate(self, command: re.Match[str]) -> None:
         """Stand in for SQL that would end the test's transaction. The isolation level cannot change."""
-        if command is not None:
-            self._has_sql_transaction = command == "begin"
-            {"begin": self.begin, "commit": self.commit, "rollback": self.rollback}[command]()
+        if command["commit"]:
+            self.commit()
+        elif command["rollback"]:
+            self.rollback()
+        elif command["begin"] and not self._is_in_transaction():
+            self.begin()
+            self._has_sql_transaction = True
 
     def _check_constraints(self) -> None:
         """Raise ``IntegrityError`` if a commit would, as for a missing row that a foreign key refers to."""

@@ -200,7 +200,7 @@ def manages_transactions_and_leaves_one_open():
 @case(groups="ac")
 def manages_transactions_in_sql():
     with connection.cursor() as cursor:
-        for letter, command in [("a", "COMMIT"), ("b", "rollback;")]:
+        for letter, command in [("a", "COMMIT TRANSACTION"), ("b", "rollback;")]:
             cursor.execute("BEGIN")
             create(letter)
             cursor.execute(command)
@@ -208,6 +208,16 @@ def manages_transactions_in_sql():
             if connection.vendor == "postgresql":
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             create("c")
+
+
+@case(groups="abc")
+def ends_transactions_that_are_not_open():
+    create("a")
+    transaction.rollback()
+    connection.cursor().execute("BEGIN")
+    create("b")
+    connection.commit()
+    create("c")
 
 
 @case(value=[True, False, True])
@@ -252,7 +262,7 @@ def retries_after_a_failed_query(ctx):
     return read()
 
 
-@case(value="timed out", groups="ab")
+@case(value="timed out", groups="abc")
 def times_out_among_queries():
     @step(name="query", timeout=0.1)
     def query():
@@ -260,11 +270,14 @@ def times_out_among_queries():
             time.sleep(0)
 
     create("a")
-    try:
-        query()
-    except TimeoutError:
-        create("b")
-        return "timed out"
+    create("b")
+    for _ in own_groups().iterator(chunk_size=1):  # Its cursor is open during the timeout.
+        try:
+            query()
+        except TimeoutError:
+            create("c")
+            return "timed out"
+    return None
 
 
 @case(value=[0, 2, 4, 6])

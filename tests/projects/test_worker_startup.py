@@ -166,7 +166,7 @@ def test_jobs_see_what_the_command_did_before_setup(project, options):
         f'try: {COMMAND}finally: print(os.environ.get("PROCESS"), file=open("cleanups", "a"), flush=True)\n'
     )
     project.write("manage.py", LOAD_FROM_PATH + program)
-    done = project.manage("belay_worker", "--until-empty", *options, "north")
+    done = project.manage("belay_worker", "--until-empty", "--rerun-command", *options, "north")
     assert "Traceback" not in done.stderr
     assert "settings differ" not in done.stderr
     assert "job" not in (project.path / "cleanups").read_text()
@@ -223,13 +223,13 @@ def test_script_is_not_repeated_if_the_settings_module_is_enough(project, option
     """
     project.write("manage.py", LOAD_FROM_PATH + dedent(script))
     log = project.work(*options)
-    assert "settings differ from those of the command that started this process: REGION. " in log
+    assert options or "between the supervisor and its worker process: REGION. " in log
     assert options or "cannot run these job kinds: late. " in log
     assert project.notes() == ["script", "1"]
 
 
 def test_command_is_not_repeated_if_the_settings_module_is_enough(project):
-    project.create(JOBS)
+    project.create(JOBS, settings="import uuid\nRANDOM = uuid.uuid4()")
     project.python(ENQUEUE)
     project.write("manage.py", 'print("command", file=open("notes", "a"), flush=True)\n' + MANAGE)
     project.work()
@@ -240,9 +240,8 @@ def test_command_is_not_repeated_if_the_settings_module_is_enough(project):
 def test_command_that_cannot_run_twice(project):
     project.create(JOBS)
     project.python(ENQUEUE)
-    program = 'open("lock", "x").close()\nos.environ["DJANGO_SETTINGS_MODULE"] = "settings"\nsettings.A = 1\n'
-    project.write("manage.py", LOAD_FROM_PATH + program + COMMAND)
-    assert "Loading the settings without it." in project.work()
+    project.write("manage.py", 'open("lock", "x").close()\n' + MANAGE)
+    assert "Loading the settings without it." in project.work("--rerun-command")
     assert project.notes() == ["1"] * 3
 
 

@@ -196,7 +196,12 @@ def test_every_typed_option_is_validated() -> None:
 
 @pytest.mark.parametrize(
     ("name", "hint"),
-    [("queue", r"call using\(queue=…\)"), ("timeout", "Set timeout in @job"), ("color", "int$")],
+    [
+        ("queue", r"call using\(queue=…\)"),
+        ("countdown", "run_after"),
+        ("timeout", "Set timeout in @job"),
+        ("color", "int$"),
+    ],
 )
 def test_option_passed_as_an_argument(name: str, hint: str) -> None:
     with pytest.raises(InvalidInput, match=f"unexpected {name}.*{hint}"):

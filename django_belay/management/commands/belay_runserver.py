@@ -6,7 +6,6 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandParser
 
 from django_belay._compat.django import get_manage_command
-from django_belay.management import startup
 from django_belay.management.commands.belay_worker import require_posix
 from django_belay.management.reloader import MANAGE, Reloader, Service
 
@@ -21,7 +20,6 @@ class Command(BaseCommand):
         )
 
     def run_from_argv(self, argv: list[str]) -> None:
-        startup.record_settings(is_command=True)
         # Only the project's runserver knows which options it has.
         super().run_from_argv(argv if {"-h", "--help"} & set(argv) else [*argv[:2], "--", *argv[2:]])
 

@@ -14,7 +14,7 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import conf, db, schedules
 from django_belay._api import discovery, queue_names
 from django_belay.contrib import sentry
-from django_belay.engine.launcher import set_up_service_process, spawn
+from django_belay.engine.launcher import program, set_up_service_process, spawn
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
@@ -78,13 +78,15 @@ class Command(arguments.ParsingCommand):
             "paused queues do not keep the worker running.",
         )
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
-
-    def run_from_argv(self, argv: list[str]) -> None:
-        startup.record_settings(is_command=True)
-        super().run_from_argv(argv)
+        parser.add_argument(
+            "--rerun-command",
+            action="store_true",
+            help="Run manage.py, or the project's own command, in each process until it calls django.setup().",
+        )
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        startup.record_settings()
+        program.settings = startup.fingerprint_settings()
+        program.is_repeated |= bool(options.get("rerun_command") and program.file)
         discovery.import_request_code()  # The checks need the jobs too.
         return super().execute(*args, **options)
 

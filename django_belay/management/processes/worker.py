@@ -79,6 +79,7 @@ def main(arguments: list[str]) -> int:
     """Run the worker process until it stops, and return the exit code."""
     overrides = Overrides.loads(arguments[0])
     ignore_signal(signal.SIGINT)  # The project's program may have set a handler.
+    startup.report_different_settings()
     with _exit_if_misconfigured():
         load_project(overrides)
         return _run(Channel(socket.socket(fileno=int(arguments[1]))), overrides)

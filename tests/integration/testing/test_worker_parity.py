@@ -35,11 +35,10 @@ def get_outcomes(handles):
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_in_a_worker(start_worker):
-    worker, handles = start_worker(), enqueue_all()
-    for handle in handles:
-        eventually(
-            lambda handle=handle: handle.refresh().state in ("succeeded", "failed"), what=lambda: worker.log
-        )
+    worker, handles = start_worker(), []
+    for job, _ in TABLE:  # One at a time, because SQLite cannot wait for a lock while a cursor is open.
+        handles.append(job.enqueue())
+        eventually(lambda: handles[-1].refresh().state in ("succeeded", "failed"), what=lambda: worker.log)
     assert get_outcomes(handles) == EXPECTED
 
 
