@@ -688,3 +688,38 @@ def test_export_includes_the_rows_for_a_store_that_was_salvaged(site):
         site.python("say.enqueue('undelivered')")
     salvage_into_new_store(site)
     assert "jobs: 2" in site.manage("belay_journal", "export", "jobs.export").stdout
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("vendor", ["mysql"])
+def test_drain_emulates_autocommit(site):
+    tests = """
+        from contextlib import suppress
+        from django.contrib.auth.models import Group
+        from django.db import IntegrityError, connection, transaction
+        from django.test import TestCase
+        from django_belay import job
+        from django_belay.testing import drain
+
+        @job
+        def create():
+            for name in "aab":
+                with suppress(IntegrityError):
+                    Group.objects.create(name=name)
+            with suppress(IntegrityError), transaction.atomic():
+                Group.objects.bulk_create([Group(name="c"), Group(name="a")], batch_size=1)
+            connection.close()
+
+        class Tests(TestCase):
+            def test_first(self):
+                self.assertFalse(Group.objects.exists())
+                create.enqueue()
+                drain(raise_failures=True)
+                self.assertEqual(sorted(group.name for group in Group.objects.all()), ["a", "b"])
+
+            test_second = test_first
+    """
+    site.write("shop/tests.py", tests)
+    with open(site.path / "settings.py", "a") as settings:
+        settings.write('\nINSTALLED_APPS += ["django.contrib.contenttypes", "django.contrib.auth"]\n')
+    assert "Ran 2 tests" in site.manage("test", "--noinput").stderr

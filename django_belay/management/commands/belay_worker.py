@@ -151,7 +151,7 @@ def require_posix(command: str) -> None:
 def format_flags(flags: dict[str, Any], queues: dict[str, int | None]) -> list[str]:
     """Return the arguments of the worker that ``--reload`` starts."""
     values = ("processes", "concurrency", "max_jobs", "max_rss", "alive_file", "verbosity")
-    switches = ("until_empty", "once", "skip_checks", "traceback")
+    switches = ("until_empty", "once", "rerun_command", "skip_checks", "traceback")
     return [
         *(f"--queue={name}={limit}" if limit else f"--queue={name}" for name, limit in queues.items()),
         *(f"--{name.replace('_', '-')}={flags[name]}" for name in values if flags[name] is not None),
