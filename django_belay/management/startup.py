@@ -66,12 +66,13 @@ def fingerprint_settings() -> dict[str, str]:
 
 
 def report_different_settings() -> None:
-    """Warn if this process lacks a change that the supervisor's program made to the settings."""
+    """Warn about settings that differ from the supervisor's."""
     own = fingerprint_settings()
     if names := sorted(name for name, value in program.settings.items() if own.get(name) != value):
         logger.warning(
             "These settings differ between the supervisor and its worker process: %s. If your command changes "
-            "them, use belay_worker --rerun-command. If you edited them, restart the worker.",
+            "them, use belay_worker --rerun-command. If you edited them, restart the worker. If they are "
+            "random, give them fixed values.",
             ", ".join(names),
         )
 

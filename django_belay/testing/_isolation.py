@@ -27,9 +27,9 @@ from django_belay.storage.postgres.statements import statement
 _SAVEPOINT = "belay_job"
 _TRANSACTION_COMMAND = re.compile(
     r"""\s*(
-        (?P<begin>BEGIN|START\ TRANSACTION)\b[\w\s,]*
-        | ((?P<commit>COMMIT|END) | (?P<rollback>ROLLBACK|ABORT))(\ WORK|\ TRANSACTION)?
-        | SET\ TRANSACTION\ ISOLATION\ LEVEL\b[\w\s,]*
+        (?P<begin>BEGIN|START\s+TRANSACTION)\b[\w\s,]*
+        | ((?P<commit>COMMIT|END) | (?P<rollback>ROLLBACK|ABORT))(\s+WORK|\s+TRANSACTION)?
+        | SET\s+TRANSACTION\s+ISOLATION\s+LEVEL\b[\w\s,]*
     )[\s;]*""",
     re.IGNORECASE | re.VERBOSE,
 )
@@ -139,7 +139,11 @@ class _Savepoints:
     def _emulate(self, command: re.Match[str]) -> None:
         """Stand in for SQL that would end the test's transaction. The isolation level cannot change."""
         if command["commit"]:
-            self.commit()
+            try:
+                self.commit()
+            except IntegrityError:
+                self.rollback()
+                raise
         elif command["rollback"]:
             self.rollback()
         elif command["begin"] and not self._is_in_transaction():

@@ -266,18 +266,18 @@ def retries_after_a_failed_query(ctx):
 def times_out_among_queries():
     @step(name="query", timeout=0.1)
     def query():
+        rows = own_groups().iterator(chunk_size=1)
+        next(rows)
         while read():
             time.sleep(0)
 
     create("a")
     create("b")
-    for _ in own_groups().iterator(chunk_size=1):  # Its cursor is open during the timeout.
-        try:
-            query()
-        except TimeoutError:
-            create("c")
-            return "timed out"
-    return None
+    try:
+        query()
+    except TimeoutError:
+        create("c")
+        return "timed out"
 
 
 @case(value=[0, 2, 4, 6])

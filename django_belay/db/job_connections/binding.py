@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from django_belay._compat.django import break_open_block, intercept_cursors
 from django_belay.engine.durable.waits.in_place import note_query
 from django_belay.engine.run import Resource, Run, active_run
-
-#: SQLite checks whether a statement was cancelled after this many of its instructions, about a millisecond.
-_SQLITE_INSTRUCTIONS = 100_000
 
 
 class Binding:
@@ -22,7 +18,6 @@ class Binding:
         self.connection = connection
         self.run: Run | None = None
         self.cursors = 0
-        self._requests: dict[str, bool] = {}
         self._ensure_connection = intercept_cursors(connection, self._bind_and_connect)
 
     def _bind_and_connect(self) -> None:
@@ -38,12 +33,6 @@ class Binding:
             for step in run.list_timed_steps():
                 step.resources[self] = run.resources[self]
         self._ensure_connection()
-        if self.connection.vendor == "sqlite":
-            # interrupt() would also fail later statements, for as long as any cursor has unread rows.
-            # The handler is not a Python function, in which SQLite would swallow the job's interruption.
-            self._requests.clear()
-            is_cancelled = partial(self._requests.pop, "cancel", False)
-            self.connection.connection.set_progress_handler(is_cancelled, _SQLITE_INSTRUCTIONS)
 
     def release(self) -> None:
         """Prepare the connection for the next job."""
@@ -52,7 +41,8 @@ class Binding:
 
     def cancel_query(self, driver_connection: Any) -> None:
         """Cancel the running statement, from another thread."""
-        self._requests["cancel"] = True
+        if self.connection.vendor == "sqlite":
+            driver_connection.interrupt()
 
     def revoke(self, driver_connection: Any) -> None:
         """Release the locks of an abandoned attempt, from another thread."""

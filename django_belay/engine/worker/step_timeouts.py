@@ -6,6 +6,7 @@ import asyncio
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Awaitable, Callable
 from functools import cache
 from time import monotonic
@@ -74,6 +75,8 @@ def call_with_timeout(
         if not step.is_interrupted or outer.is_interrupted or run.is_interrupted:
             raise
         step.stop_resources()
+        # Close the step's cursors. SQLite keeps interrupting statements for as long as one has unread rows.
+        traceback.clear_frames(error.__traceback__)
         raise _timeout_error(seconds) from error
     finally:
         outer.timed_steps.pop(thread_id, None)
