@@ -263,3 +263,13 @@ def test_jobs_that_only_the_site_imports(project):
     assert f"Job kinds: {', '.join(modules)}" in log
     assert "No module named 'missing'" in log
     assert "belay.W017" not in project.manage("check").stderr
+
+
+@pytest.mark.full
+def test_rerun_is_refused_without_a_program_file(project):
+    project.create(JOBS)
+    command = [sys.executable, "-c", MANAGE, "belay_worker", "--until-empty", "--rerun-command"]
+    done = subprocess.run(
+        command, cwd=project.path, env=project.environment, capture_output=True, text=True, timeout=120
+    )
+    assert "CommandError: --rerun-command needs" in done.stderr

@@ -86,7 +86,10 @@ class Command(arguments.ParsingCommand):
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         program.settings = startup.fingerprint_settings()
-        program.is_repeated |= bool(options.get("rerun_command") and program.file)
+        if options.get("rerun_command"):
+            if not program.file:
+                raise CommandError('--rerun-command needs a script or a module, not "python -c".')
+            program.is_repeated = True
         discovery.import_request_code()  # The checks need the jobs too.
         return super().execute(*args, **options)
 
