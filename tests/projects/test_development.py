@@ -64,6 +64,8 @@ def test_changes_apply_after_a_syntax_error_and_kill_leaves_nothing(project):
     assert get_page(project) == "old"
     settings = (project.path / "settings.py").read_text()
     project.write("settings.py", settings + "(")
+    # Django's reloader misses a change that precedes its first look at the file.
+    project.until(lambda: "changed, reloading" in project.log() or (project.path / "settings.py").touch())
     project.until(lambda: "server has stopped" in project.log() and "worker has stopped" in project.log())
     project.write_jobs(JOBS.format(queue="mail", text="newer"))
     added = {"QUEUES": {"mail": 1}, "CRONS": {"greet": {"expression": "@every 1s", "kind": "shop.greet"}}}
