@@ -461,3 +461,37 @@ def test_events_are_not_repeated_by_a_resume(driver, store, style):
     jobs = {"sync": report, "in a step": lambda ctx: step(report)(ctx), "tasks": concurrent}
     driver.deploy(jobs[style]).finish()
     assert [event.payload for event in store.list_events(driver.id)] == [0, 1, 2, "done"]
+
+
+@pytest.mark.parametrize("late", ["remind", "$await:late:1"])
+def test_late_record_of_an_attempt_that_lost_its_lease_keeps_the_order(driver, late):
+    """The contract does not fence steps, so such a record can arrive after the next run has read the history."""
+    seen, signalled = [], {"payload": 1, "inserted_at": "2030-01-01T12:00:00Z", "version": 2}
+
+    async def job(ctx):
+        order, answered = [], asyncio.Event()
+
+        async def remind():
+            await answered.wait()
+            return 1
+
+        async def track(name, outcome):
+            await outcome
+            order.append(name)
+            answered.set()
+
+        await ctx.step("read the history", int)
+        driver.record({late: 1 if late == "remind" else signalled})
+        await asyncio.gather(
+            track("answer", ctx.wait_signal("answer")),
+            track("late", ctx.step("remind", remind) if late == "remind" else ctx.wait_signal("late")),
+        )
+        seen.append(order)
+        await ctx.sleep("replay", 1)
+
+    for name in ("answer", "late"):
+        driver.signal(name, 1)
+        driver.clock.advance(timedelta(seconds=1))
+    driver.deploy(job).finish()
+    assert seen == [["late", "answer"]] * 2
+    assert driver.row.errors == []

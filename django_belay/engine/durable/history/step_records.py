@@ -32,10 +32,11 @@ class StepRecords:
     Attributes:
         is_read_only: Whether this is a replay, whose lookups never block on storage.
         defers_cancel: Whether a status check only sets ``is_cancel_requested``, because the job has cleanup code.
+        is_concurrent: Whether the run has several tasks, which must observe the records in their stored order.
         write_lock: Held while a step is written, so that ``history`` has the same order as the storage.
     """
 
-    is_read_only = is_cancel_requested = defers_cancel = False
+    is_read_only = is_cancel_requested = defers_cancel = is_concurrent = False
 
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         self._run = run
@@ -91,6 +92,7 @@ class StepRecords:
         step = NewStep(name=name, value=envelope.encode(value, limit=envelope.MAX_STEP_BYTES))
         with self.write_lock, self._services.gate:
             written = self._put(self._services.storage, step)
+            self._restart_if_overtaken(name, written)
             self._remember(step, written.value)
         self._snooze_if_foreign([self.history.steps[name]])
         self._raise_if_stopped(written.status)
@@ -153,6 +155,12 @@ class StepRecords:
             extra=job_log_fields(job),
         )
         raise Snooze(now + delay)
+
+    def _restart_if_overtaken(self, name: str, written: StepWritten) -> None:
+        """Start a concurrent run again if an attempt that lost its lease made this record, at an unknown position."""
+        if self.is_concurrent and not written.inserted and name not in self.history.steps:
+            self._raise_if_stopped(written.status)
+            raise Snooze(self._services.clock.now())
 
     def _read_status(self) -> RunStatus:
         try:

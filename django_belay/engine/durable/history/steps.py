@@ -248,6 +248,7 @@ class Steps(StepCosts):
         """Cache a written step, check that the run may continue, and return the stored value."""
         if written.inserted:
             self._services.rollups.count_cost(self._run.job, step)
+        self._restart_if_overtaken(step.name, written)
         self._remember(step, written.value, header if written.inserted else None)
         self._raise_if_stopped(written.status)
         self._check_costs()
