@@ -28,7 +28,7 @@ def replay(job_id: int) -> Replay:
     Raises:
         JobNotFound: The job does not exist.
         UnknownKind: The job's kind is not registered.
-        NotReplayable: The job is a chunk job, which has no step history.
+        NotReplayable: The job is a chunk job, a cleanup job or a Celery task.
         PayloadErased: The job's input and step values were erased.
         ForeignReservedStep: Another SDK started the job.
     """

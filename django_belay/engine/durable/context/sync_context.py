@@ -86,7 +86,7 @@ class JobContext(DeprecatedMethods):
             *args: Positional arguments for the function.
             cost: A ``Cost`` to charge to the job's budget, or a callable that computes it from the result.
             atomic: Commit the function's ORM writes and the step's record in one transaction, so that the
-                writes happen exactly once. Requires the PostgreSQL backend.
+                writes happen exactly once.
             **kwargs: Keyword arguments for the function.
 
         Returns:
