@@ -20,8 +20,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Protocol
 
-from soak.driver import checks, features
-from soak.driver.rows import NewJob, Snapshot
+from soak.driver import changes, checks, features
+from soak.driver.rows import NewJob, Snapshot, save_evidence
 from soak.driver.waves import SIGNAL, make_wave, signal_payload
 from soak.plan import OUTAGE_S, Events, Plan
 from soak.report import Run, format_report
@@ -85,11 +85,14 @@ class Soak:
         self._signals: list[tuple[float, int, int]] = []
         duration_s = 60 * plan.minutes
         self._wind_down_at = time.time() + max(duration_s - features.WIND_DOWN_S, duration_s / 2)
+        self._deploy_at: float | None = time.time() + duration_s / 2
 
     def run(self) -> float:
         """Enqueue jobs and inject faults, then return the seconds that the remaining jobs took to finish."""
         start = reported_at = time.monotonic()
         end = start + 60 * self._plan.minutes
+        if self._plan.feature_wave_s and self._deploy_at:
+            self._insert(changes.make_checkouts(self._rng, self._deploy_at))
         while (now := time.monotonic()) < end or self._is_wave_due(end - start):
             self._run_iteration(now - start)
             if (duration := time.monotonic() - now) > OUTAGE_S:
@@ -122,11 +125,15 @@ class Soak:
             events.record(self._workers.kill())
         if events.is_due("terminate", plan.terminate_s):
             events.record(self._workers.terminate())
+        if self._deploy_at and time.time() >= self._deploy_at:
+            self._deploy_at = None
+            events.record(self._workers.deploy())
         self._backend.inject_faults(events, self._workers, plan)
         self._workers.restart_exited()
         if events.is_due("features", plan.feature_wave_s):
             has_transactions, until = self._backend.has_transactions, self._wind_down_at
             self._insert(features.make_wave(self._rng, has_transactions=has_transactions, until=until))
+            self._insert(changes.make_wave(self._rng))
         if self._is_wave_due(elapsed_s):
             self._waves += 1
             for jobs in make_wave(self._waves, self._rng):
@@ -192,7 +199,9 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--seed", type=int, help="the random seed for jobs and faults (default: a new seed)")
     parser.add_argument("--report", type=Path, help="save the report to this Markdown file")
-    parser.add_argument("--keep", type=Path, help="keep the worker logs and the journal in this directory")
+    parser.add_argument(
+        "--keep", type=Path, help="keep the logs, the journal and the checked data in this directory"
+    )
     options = parser.parse_args(argv)
     if options.load <= 0:
         parser.error("--load must be greater than 0.")
@@ -220,11 +229,13 @@ def main(argv: list[str] | None = None) -> int:
             soak = Soak(backend, plan, workers, rng)
             drain_s = soak.run()
             soak.events.record("Worker did not exit after SIGTERM", workers.stop())
-            snapshot = replace(backend.driver.load(), kills=soak.kills, load=options.load)
+            snapshot = replace(backend.driver.load(), faults=[*soak.events.faults, *workers.faults])
             standard, extended = features.split(snapshot)
             results = [*checks.run_checks(standard), *backend.run_final_checks()]
             if plan.feature_wave_s:
-                results += checks.run_checks(extended, features.CHECKS)
+                results += checks.run_checks(extended, features.CHECKS | changes.CHECKS)
+            if options.keep:
+                save_evidence(snapshot, directory)
         finally:
             workers.kill_all()
         run = Run(
@@ -240,10 +251,11 @@ def main(argv: list[str] | None = None) -> int:
             drain_s=drain_s,
             outages=soak.outages,
             events=soak.events.counts,
+            kills=soak.kills,
             starts=workers.starts,
             notes=backend.notes,
         )
-    text = format_report(run, replace(snapshot, effects=standard.effects), results)
+    text = format_report(run, snapshot, results)
     print(text)
     if options.report is not None:
         options.report.write_text(text)

@@ -18,6 +18,7 @@ from django_belay.testing.postgres import find_postgres
 from soak.database import fresh_database
 from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
+from soak.driver.rows import Fault
 from soak.journal import JournalDriver
 from soak.owners import find_owner, kill_all_owners, kill_owner
 from soak.plan import Events, Plan
@@ -60,31 +61,36 @@ class PostgresBackend:
         self.name = f"PostgreSQL {self.driver.version()}"
 
     def inject_faults(self, events: Events, workers: WorkerPool, plan: Plan) -> None:
+        start = time.time()
         if self._server.can_restart and events.is_due("restart", plan.restart_s):
             self._server.restart("immediate")
-            events.record("Server restarted without a checkpoint")
+            events.record_fault("Server restarted without a checkpoint", start)
         if events.is_due("cut", plan.cut_s):
-            events.record(
-                "Connection terminated by the server", self.driver.cut_connections(0.5, self._rng.random)
-            )
+            count = self.driver.cut_connections(0.5, self._rng.random)
+            events.record_fault("Connection terminated by the server", start, count)
         if events.is_due("network", plan.network_s):
-            events.record(self._inject_network_fault())
+            self._inject_network_fault(events, workers)
 
-    def _inject_network_fault(self) -> str:
-        seconds = self._rng.uniform(2, 12)
+    def _inject_network_fault(self, events: Events, workers: WorkerPool) -> None:
+        start, seconds = time.time(), self._rng.uniform(2, 12)
         match self._rng.randrange(4):
             case 0:
                 self._proxy.stall(seconds)
-                return "Network stalled"
+                fault = Fault("Network stalled", start, time.time() + seconds)
             case 1:
                 self._proxy.slow(seconds)
-                return "Network slowed"
+                events.record("Network slowed")  # This is no reason to repeat anything.
+                return
             case 2:
                 # Some connections stay half open for an hour, so only a job's timeout can stop its query.
-                self._proxy.leave_half_open(seconds if self._rng.random() < 0.7 else 3600)
-                return "Connections left half open"
-        self._proxy.reset()
-        return "Connections reset"
+                seconds = seconds if self._rng.random() < 0.7 else 3600
+                self._proxy.leave_half_open(seconds)
+                fault = Fault("Connections left half open", start, time.time() + seconds, workers.running)
+            case _:
+                self._proxy.reset()
+                fault = Fault("Connections reset", start, time.time())
+        events.record(fault.label)
+        events.faults.append(fault)
 
     def finish(self, events: Events, pauses: list[float]) -> list[float]:
         return pauses
@@ -142,8 +148,9 @@ class JournalBackend:
                 self._ownerless_s += elapsed_s
                 # Otherwise, no owner would live long enough to open a large store and catch up.
                 events.postpone(2 * elapsed_s)
-        if events.is_due("restart", plan.restart_s / 4) and kill_owner(self._journal):
-            events.record("Journal owner killed")
+        if events.is_due("restart", plan.restart_s / 4) and (owner := find_owner(self._journal)):
+            workers.note_stop(owner)  # By default, the owner is a worker's supervisor.
+            events.record("Journal owner killed", kill_owner(self._journal))
         if events.is_due("power", plan.power_s):
             cut_at = time.monotonic()
             self._site.kill()

@@ -97,9 +97,10 @@ class FailoverBackend:
 
     def inject_faults(self, events: Events, workers: WorkerPool, plan: Plan) -> None:
         if events.is_due("failover", plan.failover_s):
+            start = time.time()
             interrupted = self._fail_over(workers)
             self._interrupted += interrupted
-            events.record("Asynchronous failover")
+            events.record_fault("Asynchronous failover", start)
             events.record("ID of a running job reissued", interrupted)
 
     def _fail_over(self, workers: WorkerPool) -> int:

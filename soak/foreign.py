@@ -237,8 +237,10 @@ class Context:
     def record_effect(self, step: str) -> None:
         """Record in ``soak_effects`` that a step or job started executing."""
         self.database.execute(
-            "INSERT INTO soak_effects (job_id, step, attempt, tag) VALUES (%(id)s, %(step)s, %(attempt)s, 'foreign')",
-            id=self.job.id, step=step, attempt=self.job.attempt,
+            "INSERT INTO soak_effects (job_id, step, attempt, worker, claimed_at)"
+            " VALUES (%(id)s, %(step)s, %(attempt)s, %(worker)s, %(claimed_at)s)",
+            id=self.job.id, step=step, attempt=self.job.attempt, worker=os.environ.get("SOAK_WORKER_ID"),
+            claimed_at=(self.job.lease_until - LEASE - SKEW).timestamp(),
         )  # fmt: skip
 
     def step(self, name: str, body: Callable[[], Any], *, usd_micros: int = 0) -> Any:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from soak.driver.rows import Fault
+
 #: The storage counts as unavailable if an enqueue takes longer than this.
 OUTAGE_S = 1.0
+#: How long a stopping worker lets its jobs run.
+SHUTDOWN_GRACE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,11 +57,12 @@ class Plan:
 
 @dataclass(slots=True)
 class Events:
-    """A random schedule of events, with a count of those that occurred."""
+    """A random schedule of events, with a count of those that occurred and the faults of the storage."""
 
     rng: random.Random
     now: Callable[[], float]
     counts: dict[str, int] = field(default_factory=dict)
+    faults: list[Fault] = field(default_factory=list)
     _due: dict[str, float] = field(default_factory=dict)
 
     def is_due(self, name: str, mean_s: float) -> bool:
@@ -76,3 +82,8 @@ class Events:
     def record(self, label: str, times: int = 1) -> None:
         if times:
             self.counts[label] = self.counts.get(label, 0) + times
+
+    def record_fault(self, label: str, start: float, times: int = 1) -> None:
+        """Record an event that has hit all workers from the Unix time ``start`` until now."""
+        self.record(label, times)
+        self.faults.append(Fault(label, start, time.time()))

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from datetime import datetime
 
-from soak.driver import checks
 from soak.driver.checks import CONTRACT_CHECKS, CheckResult, describe_violations
+from soak.driver.repeats import count_repeats
 from soak.driver.rows import Snapshot
 from soak.plan import Plan
 
@@ -28,6 +28,7 @@ class Run:
     drain_s: float
     outages: Sequence[float]
     events: Mapping[str, int]
+    kills: int
     starts: int
     notes: tuple[str, ...] = ()
 
@@ -38,7 +39,7 @@ def format_report(run: Run, snapshot: Snapshot, results: list[CheckResult]) -> s
         f"# Soak test on {run.storage.partition(' ')[0]}: {passed} of {CONTRACT_CHECKS} contract checks passed",
         "",
         f"Date: {run.started_at:%Y-%m-%d}, minutes: {run.elapsed_s / 60:.1f}, "
-        f"jobs: {len(snapshot.jobs):,}, kills: {snapshot.kills:,}.",
+        f"jobs: {len(snapshot.jobs):,}, kills: {run.kills:,}.",
         "",
         "```",
         run.command,
@@ -68,18 +69,12 @@ def format_report(run: Run, snapshot: Snapshot, results: list[CheckResult]) -> s
     lines += ["", "## Jobs", "", *_table("Kind", "State", "Jobs")]
     states = Counter((job.kind, job.state) for job in snapshot.jobs.values())
     lines += [f"| {kind} | {state} | {count:,} |" for (kind, state), count in sorted(states.items())]
-    repeats = checks.count_repeats(snapshot)
-    lines += [
-        "",
-        f"Step and job executions of the contract's kinds: {len(snapshot.effects):,}, repeats: {repeats.total():,}.",
-    ]
+    repeats = count_repeats(snapshot)
+    executions = sum(effect.body is not None for effect in snapshot.effects)
+    lines += ["", f"Step and job executions: {executions:,}, repeats: {repeats.total():,}."]
     if repeats:
-        lines += ["", *_table("Reason for the repeat", "Executions")]
-        # Error text from another SDK may contain newlines or pipes, which would break the table.
-        lines += [
-            f"| {' '.join(reason.split()).replace('|', '/'):.200} | {times:,} |"
-            for reason, times in repeats.most_common()
-        ]
+        lines += ["", *_table("Fault before the repeat", "Repeats")]
+        lines += [f"| {label} | {times:,} |" for label, times in repeats.most_common()]
     lines += ["", "## Plan", "", *_table("Parameter", "Value")]
     lines += [f"| {field.name} | {getattr(run.plan, field.name):g} |" for field in fields(run.plan)]
     return "\n".join([*lines, ""])

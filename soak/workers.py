@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import random
 import shlex
@@ -13,7 +14,12 @@ from collections.abc import Mapping
 from itertools import groupby
 from pathlib import Path
 
+from soak.driver.rows import Fault
+from soak.plan import SHUTDOWN_GRACE_S
+
 ROOT = Path(__file__).resolve().parent.parent
+#: The time between the restarts of two workers in a deployment.
+ROLLOUT_S = 4.0
 
 
 class WorkerPool:
@@ -24,6 +30,10 @@ class WorkerPool:
             assigned to the workers in turn.
         environment: Additional environment variables for every worker.
         skew_s: The maximum error of a worker's clock.
+
+    Attributes:
+        faults: The kills, and the graceful stops that outlasted the grace period. Each start of a worker has its
+            own ID.
     """
 
     def __init__(
@@ -42,7 +52,10 @@ class WorkerPool:
         self._rng = rng
         self._skews = [rng.uniform(-skew_s, skew_s) for _ in range(count)]
         self._processes: list[subprocess.Popen[bytes]] = []
-        self._groups: set[int] = set()
+        self._groups: dict[int, str] = {}  # The ID of the worker in each process group.
+        self._stopping: dict[int, Fault] = {}
+        self._outdated: list[tuple[float, subprocess.Popen[bytes]]] = []
+        self.faults: list[Fault] = []
         self.starts = 0
         for number in range(count):
             self._processes.append(self._start(number))
@@ -53,44 +66,89 @@ class WorkerPool:
             process = subprocess.Popen(
                 self._commands[number % len(self._commands)],
                 cwd=ROOT,
-                env={**self._environment, "SOAK_SKEW_S": f"{self._skews[number]:.3f}"},
+                env={
+                    **self._environment,
+                    "SOAK_SKEW_S": f"{self._skews[number]:.3f}",
+                    "SOAK_WORKER_ID": str(self.starts),
+                },
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,
             )
-        self._groups.add(process.pid)
+        self._groups[process.pid] = str(self.starts)
         return process
 
+    @property
+    def running(self) -> frozenset[str]:
+        """The IDs of the workers that still have a process."""
+        return frozenset(self._groups.values())
+
     def restart_exited(self) -> None:
+        """Continue a deployment, and replace the workers that have exited."""
+        while self._outdated and self._outdated[0][0] <= time.time():
+            self._terminate(self._outdated.pop(0)[1])
         for number, process in enumerate(self._processes):
             if process.poll() is not None:
                 self._processes[number] = self._start(number)
         # Forget empty process groups, because an unrelated process may reuse their IDs.
-        self._groups = {group for group in self._groups if _group_exists(group)}
+        self._groups = {group: worker for group, worker in self._groups.items() if _group_exists(group)}
+        for group, fault in list(self._stopping.items()):
+            if fault.start <= time.time():
+                self.faults.append(self._stopping.pop(group))
+            elif group not in self._groups:
+                del self._stopping[group]
+
+    def note_stop(self, pid: int) -> None:
+        """Note that a supervisor was told to stop or was killed. Neither may interrupt a job within the grace period."""
+        if pid in self._groups:
+            fault = self._make_fault("Grace period ended", pid, time.time() + SHUTDOWN_GRACE_S)
+            self._stopping.setdefault(pid, fault)
+
+    def _make_fault(self, label: str, group: int, start: float) -> Fault:
+        return Fault(label, start, math.inf, frozenset({self._groups[group]}))
 
     def kill(self) -> str:
         """Send SIGKILL to a random worker or only to its supervisor, and return the event's label."""
         process = self._rng.choice(self._processes)
-        supervisor_only = self._rng.random() < 0.4
-        with contextlib.suppress(ProcessLookupError):
-            (os.kill if supervisor_only else os.killpg)(process.pid, signal.SIGKILL)
-        return "Supervisor killed" if supervisor_only else "Whole worker killed"
+        if self._rng.random() >= 0.4:
+            self._kill_group(process.pid)
+            return "Whole worker killed"
+        self.note_stop(process.pid)
+        process.kill()
+        return "Supervisor killed"
 
     def kill_all(self) -> None:
         """Send SIGKILL to every worker's process group."""
         for group in self._groups:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(group, signal.SIGKILL)
+            self._kill_group(group)
         for process in self._processes:
             process.wait()
 
+    def _kill_group(self, group: int) -> None:
+        if group in self._groups:
+            self.faults.append(self._make_fault("Whole worker killed", group, time.time()))
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(group, signal.SIGKILL)
+
     def terminate(self) -> str:
-        """Send SIGTERM to a random worker, as a deployment would, and return the event's label."""
-        process = self._rng.choice(self._processes)
-        with contextlib.suppress(ProcessLookupError):
-            process.terminate()
+        """Send SIGTERM to a random worker, and return the event's label."""
+        self._terminate(self._rng.choice(self._processes))
         return "Worker restarted with SIGTERM"
+
+    def _terminate(self, process: subprocess.Popen[bytes]) -> None:
+        if process.poll() is None:
+            self.note_stop(process.pid)
+            process.terminate()
+
+    def deploy(self) -> str:
+        """Restart the workers one after another with the second release of their jobs. Return the event's label."""
+        self._environment["SOAK_RELEASE"] = "2"
+        now = time.time()
+        self._outdated = [
+            (now + number * ROLLOUT_S, process) for number, process in enumerate(self._processes)
+        ]
+        return "New release deployed"
 
     def stop(self, timeout_s: float = 30.0) -> int:
         """Stop all workers gracefully, and return how many had to be killed after the timeout."""

@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from .rows import TERMINAL, Effect, Job, Snapshot
+from .repeats import check_repeats
+from .rows import TERMINAL, Job, Snapshot
 from .values import read_value
 
 #: The error recorded for an attempt whose lease expired.
@@ -174,39 +175,6 @@ def _cron(snapshot: Snapshot) -> Findings:
     return len(slots), [f"the slot {slot} has {n} jobs" for slot, n in slots.items() if n != 1]
 
 
-def _duplicates(snapshot: Snapshot) -> Findings:
-    """Check that repeated executions are rare. They are expected only after an interrupted attempt."""
-    repeats = count_repeats(snapshot).total()
-    # The number of executions that a fault interrupts is proportional to the load.
-    allowed = int(max(200, snapshot.kills // 5) * max(1, snapshot.load))
-    violations = [f"{repeats} executions were repeats, the limit is {allowed}"] if repeats > allowed else []
-    return len(snapshot.effects) - repeats, violations
-
-
-def count_repeats(snapshot: Snapshot) -> Counter[str]:
-    """Count repeated step and job executions by the reason that the previous attempt stopped."""
-    reasons: Counter[str] = Counter()
-    last: dict[tuple[int, str], Effect] = {}
-    for effect in snapshot.effects:
-        body = effect.job_id, effect.step
-        if body in last:
-            reasons[_repeat_reason(snapshot.jobs.get(effect.job_id), last[body], effect)] += 1
-        last[body] = effect
-    return reasons
-
-
-def _repeat_reason(job: Job | None, before: Effect, current: Effect) -> str:
-    if before.attempt == current.attempt:
-        was_released = before.lease != current.lease
-        return "released by a stopping worker" if was_released else "unknown (same attempt number)"
-    if job is None:
-        return "unknown (the job is missing)"
-    # An attempt that lost its lease may record its effect after the next attempt does.
-    stopped = min(before.attempt, current.attempt)
-    error = next((entry for entry in job.errors if entry.get("attempt") == stopped), {})
-    return str(error.get("type") or error.get("error") or "unknown")
-
-
 def _spend(snapshot: Snapshot) -> Findings:
     """Check that a job's spend equals the cost of its steps. It may be higher if a step ran twice."""
     paid: Counter[int] = Counter()
@@ -277,7 +245,7 @@ CHECKS: Final[dict[str, Check]] = {
     "attempts": _attempts,
     "spawn-idempotency": _spawn,
     "cron-dedup": _cron,
-    "duplicate-rate": _duplicates,
+    "repeats": check_repeats,
     "spend": _spend,
     "settlement": _settled,
     "leases": _leases,

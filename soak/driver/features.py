@@ -14,15 +14,24 @@ from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from .checks import LEASE_EXPIRED, Check, Findings
+from .repeats import check_repeats
 from .rows import Effect, Job, NewJob, Snapshot
 from .values import read_value
 
 QUEUE: Final = "features"
 #: A run waits in place only while its queue has a free slot, and on a busy machine ``QUEUE`` has none.
 STAYS_QUEUE: Final = "stays"
+#: The queue of the debounced and serial jobs, whose keys would otherwise fall behind on a busy machine.
+KEYED_QUEUE: Final = "keyed"
 #: The kinds that wait for the driver's signal.
 SIGNALLED: Final = ("Soak.Race", "Soak.AsyncRace", "Soak.Gather")
 ROUNDS: Final = 3
+OTHER_OUTCOMES: Final = {
+    "Soak.Trip": "cancelled",
+    "Soak.CancelledSaga": "cancelled",
+    "Soak.FailedSaga": "failed",
+    "Soak.FailedEntry": "failed",
+}
 #: The kinds that have enough history to wait in place.
 LONG_KINDS: Final = ("Soak.Loop", "Soak.Conversation")
 #: The most rounds of a job that waits in place.
@@ -60,7 +69,7 @@ def make_wave(rng: random.Random, *, has_transactions: bool, until: float) -> li
 
 def split(snapshot: Snapshot) -> tuple[Snapshot, Snapshot]:
     """Return the data of the contract's workload and of this one."""
-    ids = {job.id for job in snapshot.jobs.values() if job.queue in (QUEUE, STAYS_QUEUE)}
+    ids = {job.id for job in snapshot.jobs.values() if job.queue in (QUEUE, STAYS_QUEUE, KEYED_QUEUE)}
 
     def select(is_feature: bool) -> Snapshot:
         return replace(
@@ -74,36 +83,36 @@ def split(snapshot: Snapshot) -> tuple[Snapshot, Snapshot]:
     return select(False), select(True)
 
 
-def _of_kind(snapshot: Snapshot, *kinds: str) -> list[Job]:
+def of_kind(snapshot: Snapshot, *kinds: str) -> list[Job]:
     return [job for job in snapshot.jobs.values() if job.kind in kinds]
 
 
-def _group_effects(snapshot: Snapshot) -> defaultdict[int, list[Effect]]:
+def group_effects(snapshot: Snapshot) -> defaultdict[int, list[Effect]]:
     effects = defaultdict(list)
     for effect in snapshot.effects:
         effects[effect.job_id].append(effect)
     return effects
 
 
-def _check_each(
+def check_each(
     jobs: list[Job], snapshot: Snapshot, check: Callable[[Job, list[Effect]], Iterator[str]]
 ) -> Findings:
     """Call ``check`` with each job and its effects."""
-    effects = _group_effects(snapshot)
+    effects = group_effects(snapshot)
     return len(jobs), [f"job {job.id} {problem}" for job in jobs for problem in check(job, effects[job.id])]
 
 
-def _named(effects: list[Effect], verb: str) -> list[str]:
+def get_named(effects: list[Effect], verb: str) -> list[str]:
     """Return the rest of each effect's name that starts with ``verb``."""
     return [effect.step.partition(" ")[2] for effect in effects if effect.step.startswith(f"{verb} ")]
 
 
 def _outcomes(snapshot: Snapshot) -> Findings:
-    """Check that every trip was cancelled, and that every other job succeeded."""
+    """Check that every job succeeded, unless it is meant to end in another state."""
     return len(snapshot.jobs), [
         f"job {job.id} ({job.kind}) is {job.state}: {job.errors[-1:]!r:.200}"
         for job in snapshot.jobs.values()
-        if job.state != ("cancelled" if job.kind == "Soak.Trip" else "succeeded")
+        if job.state != OTHER_OUTCOMES.get(job.kind, "succeeded")
     ]
 
 
@@ -111,7 +120,7 @@ def _replays(*kinds: str) -> Check:
     """Check that every run saw the job's result, and that no losing branch acted after that."""
 
     def check(job: Job, effects: list[Effect]) -> Iterator[str]:
-        result, seen = read_value(job.result), _named(effects, "saw")
+        result, seen = read_value(job.result), get_named(effects, "saw")
         if set(seen) != {result}:
             yield f"returned {result!r}, but its runs saw {seen}"
         decided_in = None
@@ -120,16 +129,16 @@ def _replays(*kinds: str) -> Check:
                 decided_in = effect.attempt
             # Async branches overlap until the race is decided, and so may an attempt that lost its lease.
             is_decided = job.kind == "Soak.Race" or (decided_in is not None and effect.attempt >= decided_in)
-            if is_decided and _named([effect], "after") not in ([], [result]):
+            if is_decided and get_named([effect], "after") not in ([], [result]):
                 yield f"ran {effect.step!r}, although {result!r} won"
 
-    return lambda snapshot: _check_each(_of_kind(snapshot, *kinds), snapshot, check)
+    return lambda snapshot: check_each(of_kind(snapshot, *kinds), snapshot, check)
 
 
 def _messages(snapshot: Snapshot) -> Findings:
     """Check that each message was received once, in its sender's order, and got its own reply."""
     rooms = defaultdict(list)
-    for job in _of_kind(snapshot, "Soak.Chat"):
+    for job in of_kind(snapshot, "Soak.Chat"):
         if isinstance(received := read_value(job.result), list):  # The other jobs continued.
             rooms[job.unique_key] += received
     senders = [entry for entry in snapshot.ledger if entry.kind == "Soak.Sender"]
@@ -148,13 +157,13 @@ def _cleanup(snapshot: Snapshot, *, by_cleanup_job: bool) -> Findings:
     """Check that each item that a cancelled trip booked was undone."""
 
     def check(job: Job, effects: list[Effect]) -> Iterator[str]:
-        booked, undone = set(_named(effects, "book")), set(_named(effects, "undo"))
+        booked, undone = set(get_named(effects, "book")), set(get_named(effects, "undo"))
         if not booked or booked - undone:
             yield f"booked {sorted(booked)}, but undid {sorted(undone)}"
 
-    followed = {int(str(job.unique_key).split(":")[1]) for job in _of_kind(snapshot, "$cleanup:Soak.Trip")}
-    trips = [job for job in _of_kind(snapshot, "Soak.Trip") if (job.id in followed) == by_cleanup_job]
-    return _check_each(trips, snapshot, check)
+    followed = {int(str(job.unique_key).split(":")[1]) for job in of_kind(snapshot, "$cleanup:Soak.Trip")}
+    trips = [job for job in of_kind(snapshot, "Soak.Trip") if (job.id in followed) == by_cleanup_job]
+    return check_each(trips, snapshot, check)
 
 
 def _calls(snapshot: Snapshot) -> Findings:
@@ -166,12 +175,12 @@ def _calls(snapshot: Snapshot) -> Findings:
         if (children[job.id], result) != (ROUNDS, f"{sum(range(ROUNDS + 1)) / 2:.1f}"):
             yield f"returned {result!r} with {children[job.id]} children"
 
-    return _check_each(_of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
+    return check_each(of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
 
 
 def _enqueues(snapshot: Snapshot) -> Findings:
     """Check that a job that resumes enqueued each job once. Only an exception may repeat an enqueue."""
-    notices = Counter(tuple(read_value(job.result) or ()) for job in _of_kind(snapshot, "Soak.Notice"))
+    notices = Counter(tuple(read_value(job.result) or ()) for job in of_kind(snapshot, "Soak.Notice"))
 
     def check(job: Job, effects: list[Effect]) -> Iterator[str]:
         counts = [notices[job.id, number + 1] for number in range(ROUNDS)]
@@ -179,29 +188,29 @@ def _enqueues(snapshot: Snapshot) -> Findings:
         if 0 in counts or sum(counts) > ROUNDS + exceptions:
             yield f"enqueued {counts} jobs in its rounds"
 
-    return _check_each(_of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
+    return check_each(of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
 
 
 def _published(snapshot: Snapshot) -> Findings:
     """Check that a published value can be read at once, and that no replay restores an older one."""
 
     def check(job: Job, effects: list[Effect]) -> Iterator[str]:
-        for text in _named(effects, "saw"):
+        for text in get_named(effects, "saw"):
             before, value, after = map(int, text.split())
             if after < max(before, value):
                 yield f"published {value} over {before}, and then read {after}"
 
-    return _check_each(_of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
+    return check_each(of_kind(snapshot, "Soak.Dispatcher"), snapshot, check)
 
 
 def _atomic(snapshot: Snapshot) -> Findings:
     """Check that the write of each step in a transaction was committed exactly once."""
 
     def check(job: Job, effects: list[Effect]) -> Iterator[str]:
-        if (written := _named(effects, "write")) != [str(number) for number in range(ROUNDS)]:
+        if (written := get_named(effects, "write")) != [str(number) for number in range(ROUNDS)]:
             yield f"committed the writes {written}"
 
-    return _check_each(_of_kind(snapshot, "Soak.Atomic", "Soak.AtomicStep"), snapshot, check)
+    return check_each(of_kind(snapshot, "Soak.Atomic", "Soak.AtomicStep"), snapshot, check)
 
 
 def _loops(snapshot: Snapshot) -> Findings:
@@ -215,13 +224,13 @@ def _loops(snapshot: Snapshot) -> Findings:
         if not halves or (children[job.id], result) != (len(halves), halves):
             yield f"returned {result!r} with {children[job.id]} children"
 
-    return _check_each(_of_kind(snapshot, "Soak.Loop"), snapshot, check)
+    return check_each(of_kind(snapshot, "Soak.Loop"), snapshot, check)
 
 
 def _conversations(snapshot: Snapshot) -> Findings:
     """Check that one job received all of a sender's messages, once and in order, and replied to each."""
     rooms = defaultdict(list)
-    for job in _of_kind(snapshot, "Soak.Conversation"):
+    for job in of_kind(snapshot, "Soak.Conversation"):
         rooms[job.unique_key].append(read_value(job.result))
     askers = [entry for entry in snapshot.ledger if entry.kind == "Soak.Asker"]
     violations = []
@@ -252,7 +261,7 @@ def _read_rounds(effects: list[Effect]) -> list[_Round]:
     """Return the executions run by run. A run that lost its lease may record an effect after the next run."""
     runs = defaultdict(list)
     for effect in effects:
-        _, number, pid, run, state = effect.step.split()
+        _, number, pid, run, state = effect.step.replace(":", "").split()
         runs[run].append(_Round(int(number), effect.attempt, pid, run, state == "stayed"))
     ordered = sorted(runs.values(), key=lambda rounds: (rounds[0].attempt, rounds[0].number, len(rounds)))
     return [each for rounds in ordered for each in rounds]
@@ -271,17 +280,18 @@ def _rounds(snapshot: Snapshot) -> Findings:
             if after.number - before.number not in ((0, 1) if may_repeat else (1,)):
                 yield f"ran {after} after {before}"
 
-    return _check_each(_of_kind(snapshot, *LONG_KINDS), snapshot, check)
+    return check_each(of_kind(snapshot, *LONG_KINDS), snapshot, check)
 
 
 def _waited_in_place(snapshot: Snapshot) -> Findings:
     """Count the jobs that ran a step after waiting in place. Without any, the check fails."""
-    effects, jobs = _group_effects(snapshot), _of_kind(snapshot, *LONG_KINDS)
+    effects, jobs = group_effects(snapshot), of_kind(snapshot, *LONG_KINDS)
     return sum(any(each.has_stayed for each in _read_rounds(effects[job.id])) for job in jobs), []
 
 
 CHECKS: Final[dict[str, Check]] = {
     "feature-outcomes": _outcomes,
+    "feature-repeats": check_repeats,
     "races": _replays("Soak.Race", "Soak.AsyncRace"),
     "concurrent-waits": _replays("Soak.Gather"),
     "messages": _messages,

@@ -24,17 +24,11 @@ T = TypeVar("T")
 _TABLES: Final = """
 CREATE TABLE soak_effects (
   id bigserial PRIMARY KEY, job_id bigint NOT NULL, step text NOT NULL, attempt int NOT NULL, tag text,
-  at timestamptz NOT NULL DEFAULT clock_timestamp(), lease text);
+  worker text, claimed_at float8, started_at float8 NOT NULL DEFAULT extract(epoch FROM clock_timestamp()));
 CREATE INDEX ON soak_effects (job_id);
 CREATE TABLE soak_ledger (job_id bigint PRIMARY KEY, kind text NOT NULL, expected jsonb, batch uuid NOT NULL);
 CREATE INDEX ON soak_ledger (batch);
 CREATE TABLE soak_leases (id bigserial PRIMARY KEY, job_id bigint NOT NULL, was text, now text);
-CREATE FUNCTION soak_note_run() RETURNS trigger LANGUAGE plpgsql AS $$
-BEGIN
-  NEW.lease := (SELECT leased_by FROM belay_jobs WHERE id = NEW.job_id);
-  RETURN NEW;
-END $$;
-CREATE TRIGGER soak_effects BEFORE INSERT ON soak_effects FOR EACH ROW EXECUTE FUNCTION soak_note_run();
 CREATE FUNCTION soak_note_lease() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
   INSERT INTO soak_leases (job_id, was, now)
@@ -220,7 +214,8 @@ def _load(connection: psycopg.Connection[Any]) -> Snapshot:
     jobs = connection.execute(f"SELECT {columns} FROM belay_jobs").fetchall()  # type: ignore[call-overload]
     steps = connection.execute("SELECT job_id, name, usd_micros FROM belay_steps").fetchall()
     effects = connection.execute(
-        "SELECT job_id, step, attempt, lease FROM soak_effects ORDER BY id"
+        "SELECT job_id, step, attempt, worker, coalesce(claimed_at, started_at), started_at"
+        " FROM soak_effects ORDER BY id"
     ).fetchall()
     ledger = connection.execute("SELECT job_id, kind, expected FROM soak_ledger").fetchall()
     leases = connection.execute("SELECT job_id, was, now FROM soak_leases").fetchall()

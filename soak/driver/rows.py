@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 TERMINAL: Final = frozenset({"succeeded", "failed", "cancelled"})
+#: The name of the effect that a job records just before it kills its own process.
+CRASH: Final = "saw crash"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,12 +65,38 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """A record that a step or job started executing. ``lease`` is the lease holder at that time, if known."""
+    """A record that a step or job started executing. Times are Unix times, without the worker's clock error.
+
+    Attributes:
+        worker: The worker's ``SOAK_WORKER_ID``, if it recorded that.
+        claimed_at: When the worker claimed the job for this run.
+    """
 
     job_id: int
     step: str
     attempt: int
-    lease: str | None = None
+    worker: str | None = None
+    claimed_at: float = 0.0
+    started_at: float = 0.0
+
+    @property
+    def body(self) -> str | None:
+        """The name of the step or job that executed, or ``None`` for a note that every run of a job makes."""
+        return None if self.step.startswith("saw ") else self.step.partition(":")[0]
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A fault that can interrupt a job, with the Unix times at which it started and ended.
+
+    Attributes:
+        workers: The IDs of the workers that it hit, or ``None`` for all.
+    """
+
+    label: str
+    start: float
+    end: float
+    workers: frozenset[str] | None = None
 
 
 def read_effects(path: Path) -> list[Effect]:
@@ -94,8 +122,7 @@ class Snapshot:
         effects: The executions, in the order in which they were recorded.
         leases: A message for each running job whose lease holder changed.
         releases: A message for each workflow member that became ready before a dependency succeeded.
-        kills: The number of kills during the run.
-        load: The rate of jobs, relative to the default.
+        faults: The faults that the run injected.
     """
 
     jobs: dict[int, Job]
@@ -104,5 +131,15 @@ class Snapshot:
     ledger: list[LedgerEntry]
     leases: list[str]
     releases: list[str]
-    kills: int = 0
-    load: float = 1
+    faults: list[Fault] = field(default_factory=list)
+
+
+def save_evidence(snapshot: Snapshot, directory: Path) -> None:
+    """Save the jobs, effects and faults as JSON Lines, to investigate a violation after the database is gone."""
+    for name, rows in [
+        ("jobs", snapshot.jobs.values()),
+        ("effects", snapshot.effects),
+        ("faults", snapshot.faults),
+    ]:
+        with (directory / f"checked-{name}.jsonl").open("w") as file:
+            file.writelines(json.dumps(asdict(row), default=repr) + "\n" for row in rows)

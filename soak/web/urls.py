@@ -17,7 +17,7 @@ from django.urls import URLPattern, path
 from django_belay import Budget, Unique, Workflow, client
 from django_belay.jobs import JobFunction
 from soak.driver.rows import NewJob
-from soak.worker import features
+from soak.worker import changes, features
 from soak.worker import jobs as contract_jobs
 
 from . import jobs
@@ -26,7 +26,7 @@ from .models import Visit
 
 KINDS = {
     value.kind: value
-    for module in (jobs, contract_jobs, features)
+    for module in (jobs, contract_jobs, features, changes)
     for value in vars(module).values()
     if isinstance(value, JobFunction)
 }

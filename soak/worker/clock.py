@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 from datetime import UTC, datetime, timedelta
 
+SKEW = timedelta(seconds=float(os.environ.get("SOAK_SKEW_S", "0")))
+
 
 class SkewedClock:
     """A clock that adds ``SOAK_SKEW_S`` seconds to the system time."""
 
-    def __init__(self) -> None:
-        self._skew = timedelta(seconds=float(os.environ.get("SOAK_SKEW_S", "0")))
-
     def now(self) -> datetime:
-        return datetime.now(UTC) + self._skew
+        return datetime.now(UTC) + SKEW

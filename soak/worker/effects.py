@@ -5,24 +5,32 @@ from __future__ import annotations
 import json
 import os
 import time
+from dataclasses import asdict, astuple
 from uuid import uuid4
 
 from django.db import OperationalError, close_old_connections, connection
+
+from django_belay import conf
+from django_belay.engine.durable.attempt import current_attempt
+from soak.driver.rows import Effect
+
+from .clock import SKEW
 
 #: How long to retry, so that a server restart does not fail the step.
 RETRY_TIMEOUT_S = 60.0
 # The tag prevents a duplicate row if a commit succeeded but its response was lost.
 _INSERT = """
-INSERT INTO soak_effects (job_id, step, attempt, tag)
-SELECT %(job_id)s, %(step)s, %(attempt)s, %(tag)s
+INSERT INTO soak_effects (job_id, step, attempt, worker, claimed_at, started_at, tag)
+SELECT %(job_id)s, %(step)s, %(attempt)s, %(worker)s, %(claimed_at)s, %(started_at)s, %(tag)s
  WHERE NOT EXISTS (SELECT 1 FROM soak_effects WHERE job_id = %(job_id)s AND tag = %(tag)s)
 """
 
 
 def record_effect(job_id: int, step: str, attempt: int) -> None:
     """Record an execution in the ``SOAK_EFFECTS`` file, if set, or else in the ``soak_effects`` table."""
+    effect = Effect(job_id, step, attempt, os.environ.get("SOAK_WORKER_ID"), _get_claim_time(), time.time())
     if path := os.environ.get("SOAK_EFFECTS"):
-        line = json.dumps([job_id, step, attempt]).encode() + b"\n"
+        line = json.dumps(astuple(effect)).encode() + b"\n"
         fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
             os.write(fd, line)
@@ -34,7 +42,7 @@ def record_effect(job_id: int, step: str, attempt: int) -> None:
     while True:
         try:
             with connection.cursor() as cursor:
-                cursor.execute(_INSERT, {"job_id": job_id, "step": step, "attempt": attempt, "tag": tag})
+                cursor.execute(_INSERT, {**asdict(effect), "tag": tag})
             return
         except OperationalError:
             # A transaction cannot continue on a new connection.
@@ -42,3 +50,11 @@ def record_effect(job_id: int, step: str, attempt: int) -> None:
                 raise
             time.sleep(0.1)
             close_old_connections()
+
+
+def _get_claim_time() -> float:
+    """Return when the current job was claimed, from the first expiry of its lease. A chunk has no current job."""
+    attempt = current_attempt.get()
+    if attempt is None or attempt.run.job.lease_until is None:
+        return time.time()
+    return (attempt.run.job.lease_until - SKEW).timestamp() - conf.get().lease_ttl_s

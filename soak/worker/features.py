@@ -210,7 +210,7 @@ class Rounds:
         assert attempt is not None
         note(
             self._ctx,
-            f"round {number} {os.getpid()} {self._token} {'stayed' if attempt.run.in_place_s else 'new'}",
+            f"round {number}: {os.getpid()} {self._token} {'stayed' if attempt.run.in_place_s else 'new'}",
         )
         return number
 

@@ -11,7 +11,7 @@ from django.db import connection, transaction
 from django_belay import Cost, job
 from django_belay.engine.durable.context.sync_context import JobContext
 
-from . import features  # noqa: F401 - registers its jobs
+from . import changes, features  # noqa: F401 - registers their jobs
 from .effects import record_effect
 
 #: Without a job timeout, a query on a half-open connection could block forever.

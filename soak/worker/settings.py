@@ -8,18 +8,20 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
+from soak.plan import SHUTDOWN_GRACE_S
+
 SECRET_KEY = "for soaks only"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django_belay", "soak.worker"]
 BELAY: dict[str, Any] = {
-    "QUEUES": {"default": 20, "children": 20, "flow": 10, "features": 20, "stays": 20},
+    "QUEUES": {"default": 20, "children": 20, "flow": 10, "features": 20, "stays": 20, "keyed": 20},
     "PROCESSES": int(os.environ.get("SOAK_PROCESSES", "1")),
     "LEASE_TTL": 6,
     "SWEEP_INTERVAL": 1,
     "SYNC_INTERVAL": 1,
     "CRON_INTERVAL": 5,
-    "SHUTDOWN_GRACE": 5,
+    "SHUTDOWN_GRACE": SHUTDOWN_GRACE_S,
     # Disable pruning, because the checks need every job.
     "RETENTION": {"succeeded": None, "failed": None, "cancelled": None},
     "CLOCK": "soak.worker.clock.SkewedClock",

@@ -135,7 +135,6 @@ class Scenario:
         eventually(self._is_drained, timeout_s=timeout_s, what=self._describe)
         snapshot = self._driver.load()
         assert list(checks.describe_violations(checks.run_checks(snapshot))) == []
-        assert not checks.count_repeats(snapshot)
         for worker in self.workers:
             assert worker.process.poll() is None, worker.log
             assert worker.log.count("is ready") == 1, worker.log

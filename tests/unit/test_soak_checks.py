@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import random
 from collections.abc import Callable
 from dataclasses import replace
@@ -11,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from soak.driver.checks import LEASE_EXPIRED, count_repeats, run_checks
-from soak.driver.rows import Effect, Job, LedgerEntry, NewJob, Snapshot, Step
+from soak.driver.checks import LEASE_EXPIRED, run_checks
+from soak.driver.repeats import UNEXPLAINED, count_repeats
+from soak.driver.rows import CRASH, Effect, Fault, Job, LedgerEntry, NewJob, Snapshot, Step
 from soak.driver.waves import CRON_KIND, make_wave
 
 
@@ -114,7 +116,7 @@ def test_valid_data_passes() -> None:
         ("attempts", change("Soak.Step", attempt=16)),
         ("spawn-idempotency", duplicate("Soak.Child")),
         ("cron-dedup", duplicate(CRON_KIND)),
-        ("duplicate-rate", lambda snapshot: snapshot.effects.extend(snapshot.effects * 20)),
+        ("repeats", lambda snapshot: snapshot.effects.append(snapshot.effects[0])),
         ("spend", change("Soak.Budget", spent_usd_micros=0)),
         ("settlement", change("Soak.FlowStep", state="held")),
         ("leases", lambda snapshot: snapshot.leases.append("the lease of running job 1 changed")),
@@ -134,29 +136,43 @@ def test_step_that_ran_twice_can_exceed_the_budget() -> None:
     snapshot.steps.remove(last)
     assert [result.name for result in run_checks(snapshot) if not result.passed] == ["spend"]
     snapshot.effects.extend(Effect(last.job_id, "b2", attempt) for attempt in (1, 2))
+    snapshot.faults.append(Fault("killed", 0, math.inf))
     assert all(result.passed for result in run_checks(snapshot))
 
 
+@pytest.mark.parametrize("order", [1, -1], ids=["in order", "recorded late"])
 @pytest.mark.parametrize(
-    ("load", "repeats", "failed"), [(0.5, 200, []), (5, 1000, []), (5, 1001, ["duplicate-rate"])]
+    ("fault", "is_explained"),
+    [
+        (Fault("killed", 12, math.inf, frozenset({"a"})), True),
+        (Fault("stalled", 5, 10.5), True),
+        (Fault("another worker was killed", 12, math.inf, frozenset({"b"})), False),
+        (Fault("killed after the repeat", 22, math.inf, frozenset({"a"})), False),
+        (Fault("stalled before the claim", 5, 9), False),
+    ],
 )
-def test_limit_on_repeats_grows_with_the_load(load: float, repeats: int, failed: list[str]) -> None:
-    snapshot = replace(valid_snapshot(), load=load)
-    snapshot.effects.extend(snapshot.effects[:1] * repeats)
-    assert [result.name for result in run_checks(snapshot) if not result.passed] == failed
+def test_repeat_needs_a_fault_that_hit_its_worker(fault: Fault, is_explained: bool, order: int) -> None:
+    snapshot = replace(valid_snapshot(), faults=[fault])
+    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s1", 2, "b", 20, 21)][::order])
+    assert count_repeats(snapshot) == {fault.label if is_explained else UNEXPLAINED: 1}
+    failed = [result.name for result in run_checks(snapshot) if not result.passed]
+    assert failed == ([] if is_explained else ["repeats"])
 
 
-@pytest.mark.parametrize("attempts", [(1, 2), (2, 1)])
-def test_repeat_is_attributed_to_the_earlier_attempt(attempts: tuple[int, int]) -> None:
+@pytest.mark.parametrize(("claimed_at", "label"), [(10, "Worker process killed by a job"), (15, UNEXPLAINED)])
+def test_crash_explains_only_the_jobs_of_the_process_that_died(claimed_at: float, label: str) -> None:
     snapshot = valid_snapshot()
-    change("Soak.Step", errors=[{"attempt": 1, "error": LEASE_EXPIRED}])(snapshot)
-    snapshot.effects.extend(Effect(1, "s1", attempt) for attempt in attempts)
-    assert count_repeats(snapshot) == {LEASE_EXPIRED: 1}
+    snapshot.effects.append(Effect(2, CRASH, 1, "a", 11, 12))
+    snapshot.effects.extend(
+        [Effect(1, "s1", 1, "a", claimed_at, claimed_at), Effect(1, "s1", 2, "a", 20, 21)]
+    )
+    assert count_repeats(snapshot) == {label: 1}
 
 
 def test_missing_job_does_not_crash_other_checks() -> None:
     snapshot = valid_snapshot()
     snapshot.effects.extend([replace(effect, attempt=2) for effect in snapshot.effects])
+    snapshot.faults.append(Fault("killed", 0, math.inf))
     remove("Soak.Step")(snapshot)
     assert [result.name for result in run_checks(snapshot) if not result.passed] == ["lost-jobs"]
 

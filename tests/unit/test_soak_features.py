@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 
 from soak.driver import features
 from soak.driver.checks import run_checks
-from soak.driver.rows import Effect, Job, LedgerEntry, Snapshot
+from soak.driver.rows import Effect, Fault, Job, LedgerEntry, Snapshot
 from tests.unit.test_soak_checks import change, duplicate, remove, remove_effects, valid_snapshot
 
 CHECKS = features.CHECKS
@@ -48,7 +49,7 @@ def add_feature_jobs(snapshot: Snapshot) -> Snapshot:
     add("Soak.Atomic", None, "write 0", "write 1", "write 2")
     numbers = range(features.LONG_ROUNDS)
     rounds = [
-        f"round {number} 100 run-{min(number, 6)} {'stayed' if number > 6 else 'new'}" for number in numbers
+        f"round {number}: 100 run-{min(number, 6)} {'stayed' if number > 6 else 'new'}" for number in numbers
     ]
     loop = add("Soak.Loop", [f"{number / 2:.1f}" for number in numbers[::3]], *rounds)
     for _ in numbers[::3]:
@@ -58,6 +59,7 @@ def add_feature_jobs(snapshot: Snapshot) -> Snapshot:
     add("Soak.Conversation", sent, *rounds, unique_key="long")
     asker = add("Soak.Asker", dict(zip(sent, numbers, strict=True)))
     snapshot.ledger.append(LedgerEntry(asker, "Soak.Asker", {"room": "long", "texts": texts}))
+    snapshot.faults.append(Fault("killed", 0, math.inf))
     return snapshot
 
 
@@ -136,6 +138,13 @@ def test_interrupted_step_may_be_repeated(number: int, pid: int, attempt: int) -
     snapshot = add_feature_jobs(valid_snapshot())
     add_effect("Soak.Loop", f"round {number} {pid} run-7 new", attempt=attempt)(snapshot)
     assert find_failures(snapshot) == set()
+
+
+def test_step_of_a_long_job_is_repeated_only_after_a_fault() -> None:
+    snapshot = replace(add_feature_jobs(valid_snapshot()), faults=[])
+    assert find_failures(snapshot) == set()
+    add_effect("Soak.Loop", "round 8: 200 run-7 new", attempt=2)(snapshot)
+    assert find_failures(snapshot) == {"feature-repeats"}
 
 
 def test_checks_fail_without_feature_jobs() -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from soak.workers import WorkerPool, split_commands
+from tests.integration.workers import eventually
 
 
 def test_exited_process_groups_are_not_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,6 +27,22 @@ def test_exited_process_groups_are_not_killed(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(os, "killpg", record_kill)
     workers.kill_all()
     assert len(killed) == 1
+
+
+@pytest.mark.parametrize(("handler", "labels"), [("exit", []), ("", ["Grace period ended"])])
+def test_sigterm_is_a_fault_only_if_the_grace_period_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, handler: str, labels: list[str]
+) -> None:
+    monkeypatch.setattr("soak.workers.SHUTDOWN_GRACE_S", 60 if handler else 0)
+    command = f"sh -c 'trap \"{handler}\" TERM; echo $SOAK_WORKER_ID; while :; do sleep 0.02; done'"
+    workers = WorkerPool(command, 1, environment={}, logs=tmp_path, rng=random.Random(1), skew_s=0)
+    try:
+        eventually((tmp_path / "worker-0.log").read_text, what="the worker")
+        workers.terminate()
+        eventually(lambda: workers.restart_exited() or workers.faults or workers.starts > 1, what="the stop")
+        assert [(fault.label, fault.workers) for fault in workers.faults] == [(one, {"1"}) for one in labels]
+    finally:
+        workers.kill_all()
 
 
 def test_semicolons_separate_worker_commands() -> None:
