@@ -6,12 +6,14 @@ import argparse
 import inspect
 import os
 import tomllib
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from importlib import import_module
 from pathlib import Path
 from pkgutil import iter_modules
+from typing import NamedTuple
 
-from django_belay.records.reserved import RECORDS, Place, Trait
+from django_belay.records.reserved import RECORDS, Lifetime, Place, Trait
 
 DOCS = Path(__file__).resolve().parent
 
@@ -54,6 +56,9 @@ RECORDS_HEAD = f"""# Stored records
 
 django_belay keeps its own records in the `belay_*` tables under reserved names. Use this page to identify one
 that you see in a query or an export, and don't write them yourself. An export copies them with their tables.
+
+A record is kept while its job exists, unless its table says otherwise. *Hidden* means that lists omit it, and
+*not forked* that a fork omits it or writes its own.
 """
 #: The heading and the introduction for each place that holds records.
 PLACES = {
@@ -71,50 +76,94 @@ PLACES = {
     Place.QUEUE: ("Notifications", "Queue names that appear only in notifications."),
 }
 NOTES = {
-    Trait.HIDDEN: "Hidden from lists.",
+    Trait.HIDDEN: "Hidden.",
     Trait.FORK_POINT: "A fork can start here.",
-    Trait.NOT_FORKED: "A fork omits it or writes its own.",
+    Trait.NOT_FORKED: "Not forked.",
     Trait.ERASE_ROW: "Deleted when its job is erased, unless another job can still receive it.",
     Trait.ERASE_PAYLOAD: "Emptied when its job is erased.",
 }
 
 
+class Argument(NamedTuple):
+    spelling: str
+    description: str
+    #: What a list of shared options calls it. Empty for a positional argument, which is never shared.
+    name: str
+
+
+class Section(NamedTuple):
+    """A command or a subcommand."""
+
+    title: str
+    description: str
+    arguments: list[Argument]
+
+
 def commands_page() -> str:
-    """Describe each command, with its arguments and subcommands."""
+    """Describe each command and its subcommands. An option that several of them share is described once."""
     import django_belay.management.commands as package
 
     names = sorted(
         module.name for module in iter_modules(package.__path__) if module.name.startswith("belay_")
     )
-    return "\n".join([COMMANDS_HEAD, *(line for name in names for line in _command(name))])
+    commands = [list(_sections(name)) for name in names]
+    options = (dict.fromkeys(one for section in command for one in section.arguments) for command in commands)
+    common = _repeated(options, times=4)
+    lines = [COMMANDS_HEAD, "## Common options\n", *_table(common)]
+    for command, *subcommands in commands:
+        anchors = dict.fromkeys(common, "common-options")
+        lines += [f"## {command.title}\n", *_describe(command, anchors)]
+        shared = [
+            one for one in _repeated((sub.arguments for sub in subcommands), times=2) if one not in common
+        ]
+        if shared:
+            lines += ["Several subcommands share these options:\n", *_table(shared)]
+        anchors |= dict.fromkeys(shared, command.title)
+        for sub in subcommands:
+            lines += [f"### {sub.title}\n", *_describe(sub, anchors)]
+    return "\n".join(lines)
 
 
-def _command(name: str) -> Iterator[str]:
+def _sections(name: str) -> Iterator[Section]:
     command = import_module(f"django_belay.management.commands.{name}").Command()
     parser = command.create_parser("manage.py", name)
-    yield f"## {name}\n"
-    yield f"{_sentence(command.help)}\n"
-    yield from _arguments(parser, _base_options())
+    yield Section(name, _sentence(command.help), _arguments(parser))
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            yield from _subcommands(name, action)
+            helps = {choice.dest: choice.help for choice in action._choices_actions}
+            for sub, subparser in action.choices.items():
+                yield Section(f"{name} {sub}", _sentence(helps.get(sub) or ""), _arguments(subparser))
 
 
-def _subcommands(name: str, action: argparse._SubParsersAction[argparse.ArgumentParser]) -> Iterator[str]:
-    helps = {choice.dest: choice.help for choice in action._choices_actions}
-    for sub, parser in action.choices.items():
-        yield f"### {name} {sub}\n"
-        if helps.get(sub):
-            yield f"{_sentence(helps[sub] or '')}\n"
-        yield from _arguments(parser, _base_options())
-
-
-def _arguments(parser: argparse.ArgumentParser, hidden: frozenset[str]) -> Iterator[str]:
-    rows = [
-        f"| {_spelling(action)} | {_sentence(action.help or '').replace('|', chr(92) + '|')} |"
+def _arguments(parser: argparse.ArgumentParser) -> list[Argument]:
+    hidden = _base_options()
+    return [
+        Argument(_spelling(action), _sentence(action.help or ""), _name(action))
         for action in parser._actions
         if action.dest not in hidden and not isinstance(action, argparse._SubParsersAction)
     ]
+
+
+def _name(action: argparse.Action) -> str:
+    name = ", ".join(action.option_strings)
+    # Commands differ in their formats, so the name alone would be ambiguous.
+    return f"{name} {'|'.join(action.choices or ())}" if name == "--format" else name
+
+
+def _repeated(groups: Iterable[Iterable[Argument]], *, times: int) -> list[Argument]:
+    counts = Counter(one for group in groups for one in group if one.name)
+    return [one for one, count in counts.items() if count >= times]
+
+
+def _describe(section: Section, anchors: Mapping[Argument, str]) -> Iterator[str]:
+    """Describe a section's own arguments, and link to those that ``anchors`` places elsewhere."""
+    links = [f"[`{one.name}`](#{anchors[one]})" for one in section.arguments if one in anchors]
+    yield f"{section.description} Takes {', '.join(links)}.\n" if links else f"{section.description}\n"
+    yield from _table([one for one in section.arguments if one not in anchors])
+
+
+def _table(arguments: list[Argument]) -> Iterator[str]:
+    rows = [f"| {one.spelling} | {one.description.replace('|', chr(92) + '|')} |" for one in arguments]
     if rows:
         yield "\n".join(["| Argument | Description |", "|---|---|", *rows, ""])
 
@@ -177,12 +226,14 @@ def records_page() -> str:
     lines = [RECORDS_HEAD]
     for place in Place:
         title, introduction = PLACES[place]
-        lines += [f"## {title}\n", f"{introduction}\n", "| Name | Purpose | Kept while |", "|---|---|---|"]
-        for record in RECORDS:
-            if record.place is place:
-                purpose = " ".join([record.purpose, *(NOTES[one] for one in record.traits if one in NOTES)])
-                lines.append(f"| `{record.pattern}` | {purpose} | {record.lifetime.value} |")
-        lines.append("")
+        records = [record for record in RECORDS if record.place is place]
+        width = 2 if all(record.lifetime is Lifetime.JOB for record in records) else 3
+        rows = [("Name", "Purpose", "Kept while")]
+        for record in records:
+            purpose = " ".join([record.purpose, *(NOTES[one] for one in record.traits if one in NOTES)])
+            rows.append((f"`{record.pattern}`", purpose, record.lifetime.value))
+        header, *body = (f"| {' | '.join(row[:width])} |" for row in rows)
+        lines += [f"## {title}\n", f"{introduction}\n", header, "|---" * width + "|", *body, ""]
     return "\n".join(lines)
 
 
