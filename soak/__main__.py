@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from soak.driver import changes, checks, features
+from soak.driver.repeats import list_crashes
 from soak.driver.rows import NewJob, Snapshot, save_evidence
 from soak.driver.waves import SIGNAL, make_wave, signal_payload
 from soak.plan import OUTAGE_S, Events, Plan
@@ -229,7 +230,8 @@ def main(argv: list[str] | None = None) -> int:
             soak = Soak(backend, plan, workers, rng)
             drain_s = soak.run()
             soak.events.record("Worker did not exit after SIGTERM", workers.stop())
-            snapshot = replace(backend.driver.load(), faults=[*soak.events.faults, *workers.faults])
+            snapshot = backend.driver.load()
+            snapshot.faults.extend([*soak.events.faults, *workers.faults, *list_crashes(snapshot.effects)])
             standard, extended = features.split(snapshot)
             results = [*checks.run_checks(standard), *backend.run_final_checks()]
             if plan.feature_wave_s:

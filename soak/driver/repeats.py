@@ -23,7 +23,6 @@ class Repeat(NamedTuple):
 
 
 def find_repeats(snapshot: Snapshot) -> Iterator[Repeat]:
-    faults = [*snapshot.faults, *_list_crashes(snapshot)]
     executions = defaultdict(list)
     for effect in snapshot.effects:
         if effect.body is not None:
@@ -31,12 +30,13 @@ def find_repeats(snapshot: Snapshot) -> Iterator[Repeat]:
     for effects in executions.values():
         # A run that lost its lease may record its effect after the next run does.
         for first, second in pairwise(sorted(effects, key=lambda effect: effect.claimed_at)):
-            causes = (fault for fault in faults if _explains(fault, first, second))
+            causes = (fault for fault in snapshot.faults if _explains(fault, first, second))
             yield Repeat(first, second, min(causes, key=lambda fault: fault.start, default=None))
 
 
-def _list_crashes(snapshot: Snapshot) -> Iterator[Fault]:
-    for effect in snapshot.effects:
+def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
+    """Yield a fault for each job that killed its own process."""
+    for effect in effects:
         if effect.step == CRASH:
             start, workers = effect.started_at, frozenset({str(effect.worker)})
             yield Fault("Worker process killed by a job", start, start + CRASH_S, workers)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from soak.driver.checks import LEASE_EXPIRED, run_checks
-from soak.driver.repeats import UNEXPLAINED, count_repeats
+from soak.driver.repeats import UNEXPLAINED, count_repeats, list_crashes
 from soak.driver.rows import CRASH, Effect, Fault, Job, LedgerEntry, NewJob, Snapshot, Step
 from soak.driver.waves import CRON_KIND, make_wave
 
@@ -162,7 +162,7 @@ def test_repeat_needs_a_fault_that_hit_its_worker(fault: Fault, is_explained: bo
 @pytest.mark.parametrize(("claimed_at", "label"), [(10, "Worker process killed by a job"), (15, UNEXPLAINED)])
 def test_crash_explains_only_the_jobs_of_the_process_that_died(claimed_at: float, label: str) -> None:
     snapshot = valid_snapshot()
-    snapshot.effects.append(Effect(2, CRASH, 1, "a", 11, 12))
+    snapshot.faults.extend(list_crashes([Effect(2, CRASH, 1, "a", 11, 12)]))
     snapshot.effects.extend(
         [Effect(1, "s1", 1, "a", claimed_at, claimed_at), Effect(1, "s1", 2, "a", 20, 21)]
     )
