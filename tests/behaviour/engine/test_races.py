@@ -480,6 +480,7 @@ def test_late_record_of_an_attempt_that_lost_its_lease_keeps_the_order(driver, l
             order.append(name)
             answered.set()
 
+        await ctx.emit("started")
         await ctx.step("read the history", int)
         driver.record({late: 1 if late == "remind" else signalled})
         await asyncio.gather(
@@ -494,4 +495,4 @@ def test_late_record_of_an_attempt_that_lost_its_lease_keeps_the_order(driver, l
         driver.clock.advance(timedelta(seconds=1))
     driver.deploy(job).finish()
     assert seen == [["late", "answer"]] * 2
-    assert driver.row.errors == []
+    assert (driver.row.errors, len(driver.store.list_events(driver.id))) == ([], 1)
