@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 
 from django_belay import Cost, current_step, step
+from django_belay.records.reserved import HEADER_MARKER, NOW
 from tests.behaviour.workbench import Workbench
 
 
@@ -130,3 +133,36 @@ def test_job_resumes_whose_earlier_runs_did_not_record_its_pool(driver):
 
     driver.deploy(build(contextvars.Context)).run()
     assert (driver.deploy(build(contextvars.copy_context)).finish(), driver.row.errors) == (3, [])
+
+
+@pytest.mark.parametrize("method", ["now", "first"])
+def test_numbered_calls_keep_their_results_if_threads_swap_places(driver, clock, method):
+    seen = []
+
+    def job(ctx):
+        first, has_called = len(seen) % 2, threading.Event()
+
+        def call(number):
+            assert number == first or has_called.wait(10)
+            clock.advance(timedelta(seconds=1))
+            result = ctx.now() if method == "now" else ctx.first(**{f"branch{number}": lambda: number})
+            has_called.set()
+            return result
+
+        with ThreadPoolExecutor(2) as pool:
+            seen.append(list(pool.map(call, range(2))))
+        ctx.sleep("pause", 1)
+
+    driver.deploy(job).finish()
+    assert (seen[1:], driver.row.errors) == (seen[:1], [])
+
+
+def test_job_resumes_whose_pool_shared_the_numbering_of_version_1(driver):
+    def job(ctx):
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(ctx.now).result().year
+
+    time = {"time": "2001-01-01T00:00:00Z", "location": []}
+    driver.record({f"{NOW}now-0#1": {HEADER_MARKER: {}, "value": time}})
+    driver.deploy(lambda ctx: ctx.snooze(1)).run()
+    assert driver.deploy(job).finish() == 2001

@@ -2,6 +2,8 @@
 
 import asyncio
 import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
@@ -69,6 +71,38 @@ def test_concurrent_calls_in_an_async_job():
     handle = run(main)
     assert handle.result() == repr([Decimal("0.01"), Decimal("0.02"), Decimal("0.03")])
     assert len(children(handle)) == 5
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+def test_calls_in_a_thread_pool_may_start_in_any_order(caplog, in_step):
+    runs = itertools.count()
+
+    def fan_out() -> str:
+        ctx, first, has_called = current_context(), next(runs) % 2, threading.Event()
+
+        def call(number):
+            assert number == first or has_called.wait(10)
+            try:
+                return ctx.call(price, number)
+            finally:
+                has_called.set()
+
+        with ThreadPoolExecutor(2) as pool:
+            return repr(list(pool.map(call, range(2))))
+
+    handle = run((lambda: step(name="fan_out")(fan_out)()) if in_step else fan_out)
+    assert handle.result() == repr([Decimal(0), Decimal("0.01")])
+    assert len(children(handle)) == 2
+    assert "diverged" not in caplog.text
+
+
+def test_many_threads_call_at_once():
+    def main(ctx):
+        with ThreadPoolExecutor(4) as pool:
+            return repr(sum(pool.map(lambda cents: ctx.call(price, cents), range(8))))
+
+    handle = run(main)
+    assert (handle.result(), len(children(handle)), handle.job.errors) == (repr(Decimal("0.28")), 8, [])
 
 
 def test_call_races_a_deadline(clock):

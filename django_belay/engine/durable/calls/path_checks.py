@@ -32,7 +32,8 @@ def check_new_call(calls: Calls, call: str) -> None:
 
 def check_park(calls: Calls) -> None:
     """Report a run that waits at a point that an earlier run got past."""
-    if call := calls.history.find_unreached():
+    # A wait in one thread of a pool stops the other threads, wherever they are.
+    if (call := calls.history.find_unreached()) and not re.search(r"(^|/)thread-[^/]+\]/", call):
         calls.diverge(f"It started to wait without reaching {call!r}, which an earlier run reached.", CURE)
 
 

@@ -25,7 +25,7 @@ from django_belay.records.step_history import join_path
 
 _Task: TypeAlias = tuple[Attempt, Frame]
 
-# This becomes the current attempt and frame at the call's first @step. Until then, ctx calls ignore it.
+# This becomes the current attempt and frame at the call's first numbered call, such as a @step.
 _pool_task: ContextVar[_Task | None] = ContextVar("belay_pool_task", default=None)
 
 
@@ -53,6 +53,13 @@ def join_submitter() -> Attempt | None:
     current_attempt.set(task[0])
     current_frame.set(task[1])
     return task[0]
+
+
+def joined(attempt: Attempt) -> Attempt:
+    """Return ``attempt``, after making a pool thread number its own calls. Version 1 of the rules did not."""
+    if current_attempt.get() is None and not attempt.root.is_legacy:
+        join_submitter()
+    return attempt
 
 
 def _create_task(function: Any) -> _Task | None:

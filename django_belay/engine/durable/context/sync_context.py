@@ -16,6 +16,7 @@ from django_belay.engine.durable.calls import continuation, events, path_checks,
 from django_belay.engine.durable.calls.child_calls import ChildCall
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
 from django_belay.engine.durable.cleanup.compensations import Compensation, declare
+from django_belay.engine.durable.concurrency.pools import joined
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.waits import messages, signal_waits
 from django_belay.engine.durable.waits.child_waits import ChildrenWait
@@ -130,11 +131,11 @@ class JobContext(DeprecatedMethods):
             ConfigurationError: Another worker could not find ``step``, or it has an unsupported annotation.
             InvalidInput: An argument is invalid.
         """
-        return declare(self._attempt, step, args, kwargs)
+        return declare(joined(self._attempt), step, args, kwargs)
 
     def now(self) -> datetime:
         """Return the time, in UTC, at which the job first reached this call. Use it to compute a deadline."""
-        return recorded_time.now(self._attempt, recorded_time.locate_call())
+        return recorded_time.now(joined(self._attempt), recorded_time.locate_call())
 
     def wait_signal(
         self,
@@ -236,7 +237,7 @@ class JobContext(DeprecatedMethods):
         Raises:
             TypeError: There is no branch, or one is not callable.
         """
-        return Race(self._attempt, branches).run()
+        return Race(joined(self._attempt), branches).run()
 
     @overload
     def call(
@@ -260,7 +261,7 @@ class JobContext(DeprecatedMethods):
             StepMismatch: An earlier run passed different arguments.
             ConfigurationError: ``job`` is a chunk job or has the ``unique`` option.
         """
-        return ChildCall(self._attempt, job, args, kwargs).run()
+        return ChildCall(joined(self._attempt), job, args, kwargs).run()
 
     def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id.
