@@ -9,6 +9,7 @@ If the project already has a metrics endpoint, add `BelayCollector` to its regis
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -24,12 +25,12 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from django_belay import client, conf
 from django_belay.contrib._prometheus_files import remove_dead_gauges
-from django_belay.contrib.health import count_workers, require_monitoring_access
+from django_belay.contrib.health import require_monitoring_access
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.exceptions import BelayError
-from django_belay.failures import count_retrying
-from django_belay.storage.base import NodeRow, QueueStats
+from django_belay.problems.metrics import Worker, count_free_slots, read_queues
+from django_belay.storage.base import QueueStats
 
 #: The values of the ``state`` label, which are attributes of ``QueueStats``.
 STATES: Final = ("ready", "scheduled", "running", "awaiting", "held", "paused", "failed")
@@ -74,16 +75,22 @@ class BelayCollector(Collector):
         """Return the metrics without querying the database. A registry needs their names to filter them."""
         now = datetime.now(UTC)
         storage = _storage_metrics(dict.fromkeys(_STORAGE_STATS, 0))
-        return [_up_metric(False), *_queue_metrics((), {}, now), *_worker_metrics((), now), *storage]
+        return [_up_metric(False), *_queue_metrics((), {}, now), *_worker_metrics((), None), *storage]
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, or only `belay_up` with the value 0 if the storage backend is unavailable."""
         now = conf.clock().now()
         try:
             storage = storage_for_client().storage
+            stats, nodes, retrying, free = client.stats(), storage.list_nodes(), None, None
+            workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes]
+            with suppress(DatabaseError):  # The journal's index can be unreadable while the storage works.
+                queues = read_queues(workers, stats, now)
+                retrying = {queue.name: queue.retrying for queue in queues}
+                free = count_free_slots(workers, queues)
             families = [
-                *_queue_metrics(client.stats(), _count_retrying(), now),
-                *_worker_metrics(storage.list_nodes(), now),
+                *_queue_metrics(stats, retrying, now),
+                *_worker_metrics(workers, free),
                 *_storage_metrics(storage.stats()),
             ]
         except BelayError:
@@ -94,12 +101,6 @@ class BelayCollector(Collector):
 
 def _up_metric(is_up: bool) -> Metric:
     return GaugeMetricFamily("belay_up", "Whether the storage is available.", value=float(is_up))
-
-
-def _count_retrying() -> Mapping[str, int] | None:
-    with suppress(DatabaseError):  # The journal's index can be unreadable while the storage works.
-        return count_retrying()
-    return None
 
 
 def _queue_metrics(
@@ -124,26 +125,29 @@ def _queue_metrics(
     yield from (jobs, retrying, oldest_due)
 
 
-def _worker_metrics(nodes: Sequence[NodeRow], now: datetime) -> Iterator[Metric]:
+def _worker_metrics(processes: Sequence[Worker], free: Mapping[str, int] | None) -> Iterator[Metric]:
     workers = GaugeMetricFamily("belay_workers", "Worker processes by status.", labels=("standing",))
-    counts = count_workers(nodes, now=now)
+    counts = Counter(worker.status for worker in processes)
     for status in get_args(WorkerStatus):
         workers.add_metric((status,), counts[status])
     slots = GaugeMetricFamily("belay_worker_slots", "Slots of a worker process.", labels=("worker", "use"))
     jobs_run = CounterMetricFamily(
         "belay_worker_jobs", "Jobs that a worker process has run.", labels=("worker",)
     )
-    for node in nodes:
-        if get_worker_status(node, now=now) != "gone":
-            for use in ("running", "free", "stuck"):
-                slots.add_metric((node.incarnation, use), _get_counter(node.facts, use))
-        jobs_run.add_metric((node.incarnation,), _get_counter(node.facts, "ran"))
+    for worker in processes:
+        name = worker.node.incarnation
+        if worker.status != "gone":
+            for use in ("running", "stuck"):
+                slots.add_metric((name, use), _get_counter(worker.stats, use))
+            if free is not None:
+                slots.add_metric((name, "free"), _get_counter(free, name))
+        jobs_run.add_metric((name,), _get_counter(worker.stats, "ran"))
     yield from (workers, slots, jobs_run)
 
 
-def _get_counter(stats: Any, name: str) -> float:
+def _get_counter(stats: Mapping[str, Any], name: str) -> float:
     """Return a counter from a worker's stats, or 0 if it is invalid. Other SDKs may store any JSON."""
-    value = stats.get(name) if isinstance(stats, Mapping) else None
+    value = stats.get(name)
     return float(value) if type(value) is int and abs(value) < 2**63 else 0.0
 
 

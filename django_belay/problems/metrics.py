@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Any, Final, cast
 
 from django_belay import client, conf, queues, schedules
@@ -14,6 +16,7 @@ from django_belay.contract.job import JSON, Signal
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status, hash_kind
 from django_belay.engine.supervisor.scheduler import find_missed_slots
+from django_belay.engine.worker.slots import share_slots
 from django_belay.failures import count_retrying, stored_jobs
 from django_belay.parsing.cron import CatchUp
 from django_belay.problems.failing import FailingKind, find_failing_kinds
@@ -28,7 +31,7 @@ from django_belay.storage.base import CronRow, NodeRow, QueueStats, Storage
 LATE_AFTER: Final = timedelta(minutes=2)
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+@dataclass(kw_only=True, frozen=True)
 class Worker:
     """A worker process and its liveness status."""
 
@@ -40,13 +43,20 @@ class Worker:
         """The statistics that the worker reported, or an empty mapping if they are malformed."""
         return self.node.facts if isinstance(self.node.facts, Mapping) else {}
 
-    @property
+    @cached_property
     def limits(self) -> Mapping[str, int]:
         """The worker's concurrency for each queue."""
-        limits = self.stats.get("queues")
-        if not isinstance(limits, Mapping):
-            return {}
-        return {name: limit for name, limit in limits.items() if type(limit) is int}
+        return _read_counts(self.stats.get("queues"))
+
+    @cached_property
+    def running(self) -> Mapping[str, int]:
+        """The number of slots that each queue occupies."""
+        return _read_counts(self.stats.get("running_by_queue"))
+
+    @property
+    def unused(self) -> int:
+        """The unused part of the process's concurrency. Its queues may allow fewer jobs."""
+        return free if type(free := self.stats.get("free")) is int else sum(self.limits.values())
 
     def may_know(self, kind: str) -> bool:
         """Return whether the worker has a function for a kind, or is too old to say."""
@@ -60,7 +70,7 @@ class QueueMetrics:
 
     Attributes:
         retrying: The number of scheduled jobs that wait for a retry.
-        slots: The combined concurrency of active workers, or ``None`` if none of them serves the queue.
+        slots: The slots that it occupies or could take in active workers, or ``None`` if none serves it.
         rate_spent: The rate limit units currently used, by the busiest key if the limit is per key.
     """
 
@@ -118,7 +128,7 @@ def read_metrics() -> Metrics:
     listed, elixir_queues = schedules.list(), find_elixir_queues()
     return Metrics(
         now=now,
-        queues=_queues(workers, now),
+        queues=read_queues(workers, client.stats(), now),
         workers=workers,
         schedules=listed,
         missed_runs=_missed_runs(storage, listed, now),
@@ -137,8 +147,14 @@ def _oldest_expired_lease(now: datetime) -> datetime | None:
     return expiry and to_aware(expiry)  # Without USE_TZ, model fields hold local times.
 
 
-def _queues(workers: Sequence[Worker], now: datetime) -> list[QueueMetrics]:
-    stats = {item.queue: item for item in client.stats()}
+def _read_counts(value: object) -> dict[str, int]:
+    """Return the valid counts in a heartbeat's mapping. Other SDKs may store any JSON."""
+    items = value.items() if isinstance(value, Mapping) else ()
+    return {name: count for name, count in items if type(count) is int}
+
+
+def read_queues(workers: Sequence[Worker], counts: Sequence[QueueStats], now: datetime) -> list[QueueMetrics]:
+    stats = {item.queue: item for item in counts}
     infos = {item.name: item for item in queues.list()}
     rates = {name: rate for name, info in infos.items() if (rate := info.effective.limits.rate) is not None}
     spent, retrying = read_units_spent(rates, now), count_retrying()
@@ -146,7 +162,7 @@ def _queues(workers: Sequence[Worker], now: datetime) -> list[QueueMetrics]:
     for worker in workers:
         if worker.status == "working":
             for name, limit in worker.limits.items():
-                slots[name] = slots.get(name, 0) + limit
+                slots[name] = slots.get(name, 0) + min(limit, worker.running.get(name, 0) + worker.unused)
     return [
         QueueMetrics(
             name=name,
@@ -156,8 +172,33 @@ def _queues(workers: Sequence[Worker], now: datetime) -> list[QueueMetrics]:
             slots=slots.get(name),
             rate_spent=spent.get(name, 0),
         )
-        for name in sorted({*stats, *infos})
+        for name in sorted({*stats, *infos, *slots})
     ]
+
+
+def count_free_slots(workers: Sequence[Worker], queues: Sequence[QueueMetrics]) -> Counter[str]:
+    """Return the number of jobs that each process could start, by incarnation.
+
+    The room under a global limit or a rate limit is divided among the processes, so that the numbers add up.
+    A limit per partition key is ignored, because a job with a new key could start.
+    """
+    free: Counter[str] = Counter()
+    units: Counter[str] = Counter()  # Queues can share a rate limit.
+    for queue in sorted(queues, key=lambda queue: queue.info.effective.limits.is_limited):
+        name, info, limits, rooms = queue.name, queue.info, queue.info.effective.limits, {}
+        for worker in workers:
+            if worker.status == "working" and not (info.is_paused or worker.node.node in info.paused_nodes):
+                key, room = worker.node.incarnation, worker.limits.get(name, 0) - worker.running.get(name, 0)
+                rooms[key] = max(min(room, worker.unused - free[key]), 0)
+        count = sum(rooms.values())
+        if limits.global_limit is not None and limits.partition is None:
+            count = min(count, limits.global_limit - queue.stats.running)
+        if (rate := limits.rate) is not None and not limits.has_key_rates:
+            bucket, cost = rate.bucket(name), max(rate.estimate, 1)
+            count = min(count, (rate.allowed - max(queue.rate_spent, 0) - units[bucket]) // cost)
+            units[bucket] += max(count, 0) * cost
+        free.update(share_slots(count, list(rooms.items())))
+    return free
 
 
 def _missed_runs(storage: Storage, listed: Sequence[Schedule], now: datetime) -> dict[str, datetime]:

@@ -375,7 +375,7 @@ def test_commands_and_metrics_ignore_routers(settings: Any) -> None:
 
 def test_unreadable_models_hide_only_the_retrying_metric(monkeypatch: pytest.MonkeyPatch) -> None:
     fail("key")
-    monkeypatch.setattr("django_belay.contrib.prometheus.count_retrying", Mock(side_effect=OperationalError))
+    monkeypatch.setattr("django_belay.problems.metrics.count_retrying", Mock(side_effect=OperationalError))
     registry = CollectorRegistry()
     registry.register(BelayCollector())
     assert registry.get_sample_value("belay_jobs", {"queue": "default", "state": "failed"}) == 1

@@ -126,7 +126,56 @@ def test_stuck_worker_is_first_and_not_shown_as_idle(viewer: Client) -> None:
     rows = [
         (row["State"], row["Running"], row["Free slots"]) for row in get_table(viewer, "workers").values()
     ]
-    assert rows == [("stuck", "unknown", "unknown"), ("active", "0", "100")]
+    assert rows == [("stuck", "unknown", "unknown"), ("active", "0", "20")]
+
+
+def get_free_slots(client: Client) -> list[int]:
+    return [int(row["Free slots"]) for row in get_table(client, "workers").values()]
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        ({}, 12),
+        ({"free": 4}, 4),
+        ({"free": 97, "running_by_queue": {"a": 3}}, 9),
+        ({"free": 95, "running_by_queue": {"b": 5}}, 10),  # The queue's concurrency has been lowered.
+        ({"state": "draining"}, 0),
+    ],
+)
+def test_free_slots_are_limited_by_the_process_and_its_queues(
+    viewer: Client, facts: dict[str, Any], expected: int
+) -> None:
+    send_heartbeat(facts={"queues": {"a": 10, "b": 2}, "free": 100, **facts})
+    assert get_free_slots(viewer) == [expected]
+
+
+def test_free_slots_respect_pauses_and_shared_limits(viewer: Client) -> None:
+    for node in ("web-1", "web-2"):
+        send_heartbeat(incarnation=f"{node}:1", node=node, facts={"queues": {"a": 10, "b": 10}, "free": 100})
+    queues.put("a", global_limit=7)
+    storage().insert_jobs([NewJob(kind="k", queue="a")], now=timezone.now())
+    claim("a", take=1)
+    assert get_free_slots(viewer) == [13, 13]
+    queues.pause("b", node="web-2")
+    assert get_free_slots(viewer) == [13, 3]
+    queues.pause("a")
+    assert get_free_slots(viewer) == [10, 0]
+
+
+def test_free_slots_count_a_shared_rate_limit_once(viewer: Client) -> None:
+    send_heartbeat(facts={"queues": {"a": 10, "b": 10}, "free": 100})
+    for name in "ab":
+        queues.put(name, rate={"allowed": 9, "period": 3600, "estimate": 2, "resource": "api"})
+    assert get_free_slots(viewer) == [4]
+
+
+def test_queue_has_no_slots_that_other_queues_occupy(viewer: Client) -> None:
+    send_heartbeat(facts={"queues": {"a": 10, "b": 10}, "free": 0, "running_by_queue": {"b": 4}})
+    storage().insert_jobs([NewJob(kind="k", queue="a")], now=timezone.now() - timedelta(hours=1))
+    assert any("all worker slots are busy" in alert for alert in get_alerts(viewer))
+    storage().insert_jobs([NewJob(kind="k", queue="b")], now=timezone.now())
+    assert get_table(viewer, "queues")["b"]["Limits"] == "Slots in use: 0 of 4"
 
 
 def test_refresh_returns_only_a_fragment(viewer: Client) -> None:

@@ -43,7 +43,7 @@ from django_belay.inspection.recent import (
 )
 from django_belay.models import Job
 from django_belay.problems.base import Link, Problem
-from django_belay.problems.metrics import Metrics
+from django_belay.problems.metrics import Metrics, count_free_slots
 from django_belay.problems.rules import examine, running_jobs_link
 from django_belay.schedules import Schedule
 
@@ -172,6 +172,7 @@ def _workers(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
         "working": tone_badge("good", _("active")),
     }
     live = [worker for worker in metrics.workers if worker.status in badges]
+    free = count_free_slots(live, metrics.queues)
     for worker in sorted(live, key=lambda worker: list(badges).index(worker.status)):
         # A stuck worker's statistics date from before it took the job that blocks it.
         node, stats = worker.node, {} if worker.status == "stuck" else worker.stats
@@ -179,7 +180,7 @@ def _workers(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
             _("State"): badges[worker.status],
             _("Last claim"): format_relative(node.claimed_at, metrics.now) or _("never"),
             _("Running"): _format_count(stats.get("running")),
-            _("Free slots"): _format_count(stats.get("free")),
+            _("Free slots"): _format_count(free[node.incarnation] if "free" in stats else None),
             _("Processed"): _format_count(stats.get("ran")),
             _("Started"): format_relative(node.started_at, metrics.now),
         }

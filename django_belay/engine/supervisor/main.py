@@ -466,10 +466,9 @@ class Supervisor:
             "kinds": member.kinds,
             "running": 0,  # Until the process sends its first status.
             "free": self._options.concurrency,
-            **{
-                key: member.status[key] for key in ("running", "free", "stuck", "ran") if key in member.status
-            },
         }
+        reported = ("running", "running_by_queue", "free", "stuck", "ran")
+        stats |= {key: member.status[key] for key in reported if key in member.status}
         now = self._services.clock.now()
         return NodeRow(
             incarnation=member.incarnation,

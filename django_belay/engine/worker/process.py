@@ -226,6 +226,7 @@ class WorkerProcess:
             {
                 "t": "status",
                 "running": self.slots.total,
+                "running_by_queue": dict(self.slots.running),
                 "free": self._options.concurrency - self.slots.total,
                 "stuck": self.watchdog.stuck,
                 "blocked": self.executor.event_loop.blocked_s() > max_blocked_s,

@@ -103,7 +103,8 @@ def test_metrics_cover_queues_workers_and_storage() -> None:
     for number in range(3):
         jobs.echo.enqueue(number)
     claim(take=1)
-    write_heartbeat("n:1", facts={"running": 1, "free": 9, "ran": 41})
+    busy = {"queues": {"default": 10}, "running_by_queue": {"default": 1}}
+    write_heartbeat("n:1", facts={"running": 1, "free": 99, "ran": 41, **busy})
     write_heartbeat("n:2", facts=["written by another SDK"])
     write_heartbeat("n:3", seen_s_ago=600, facts={"running": 0, "free": 10, "ran": 7})
     samples = scrape()

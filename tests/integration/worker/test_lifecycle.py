@@ -276,6 +276,7 @@ def test_heartbeat_reports_the_latest_claim_time(start_worker: StartWorker) -> N
     storage = storage_for_client().storage
     row = eventually(lambda: next((node for node in storage.list_nodes() if node.claimed_at), None))
     assert row.facts["queues"] == {"work": 20}
+    eventually(lambda: any("running_by_queue" in node.facts for node in storage.list_nodes()))
     eventually(lambda: any(node.claimed_at > row.claimed_at for node in storage.list_nodes()))
 
 
