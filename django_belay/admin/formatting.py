@@ -93,6 +93,13 @@ def format_relative(timestamp: datetime | None, now: datetime) -> str:
     return text % {"duration": format_duration(now - timestamp)}
 
 
+def format_elapsed(job: Any, now: datetime) -> str:
+    """Format the time from a job's first start to its finish, or to now if it is running. Waits count."""
+    if job.started_at is None or not (job.finished_at or job.state == "running"):
+        return ""
+    return format_duration((job.finished_at or now) - job.started_at)
+
+
 def format_timestamp(timestamp: datetime, now: datetime) -> SafeString | str:
     """Format a timestamp as both absolute and relative time, such as ``14:03:21 (in 2 h)``."""
     if is_infinite(timestamp):

@@ -17,6 +17,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from django.utils import timezone
 
+from django_belay import job
 from django_belay.admin import job_query
 from django_belay.admin.changelist import views
 from django_belay.admin.job import JobAdmin
@@ -24,6 +25,8 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Retried
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
+from django_belay.testing import drain
+from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
 from tests.integration.manual_worker import claim, park, run, storage
 
 pytestmark = pytest.mark.django_db
@@ -369,3 +372,65 @@ def test_invisible_characters_are_escaped(get_list: GetList) -> None:
     assert "mail\\u200b" in page
     assert "shop.\\u2066pay" in page
     assert not set("\u200b\u2066") & set(re.sub(r"<[^>]+>", "", page))
+
+
+def get_rows(page: str) -> list[str]:
+    """Return the text of each row of the list, oldest first."""
+    rows = re.findall(r"<tr>.*?</tr>", page.partition("<tbody>")[2], re.DOTALL)
+    return [" ".join(re.sub(r"<[^>]+>", " ", row).split()) for row in reversed(rows)]
+
+
+@pytest.mark.usefixtures("restore_registry")
+@pytest.mark.parametrize("pause", ["retry", "sleep"])
+def test_time_counts_from_the_first_start(get_list: GetList, belay_clock: Any, pause: str) -> None:
+    @job(kind="list.pause", backoff=[1])
+    def resume(ctx: Any) -> None:
+        if pause == "sleep":
+            ctx.sleep("nap", 1)
+        elif ctx.attempt == 1:
+            belay_clock.advance(10)
+            raise ConnectionError
+
+    resume.enqueue()
+    belay_clock.advance(100)
+    drain(raise_failures=False, with_scheduled=False)
+    belay_clock.advance(16 if pause == "sleep" else 6)
+    drain()
+    assert get_rows(get_list())[0].endswith("ago 16.0 s start to finish")
+
+
+@pytest.mark.usefixtures("restore_registry")
+def test_resumed_job_does_not_claim_to_have_run_or_waited_since_its_start(
+    get_list: GetList, belay_clock: Any
+) -> None:
+    @job(kind="list.nap")
+    def nap(ctx: Any) -> None:
+        ctx.sleep("nap", 20)
+        ctx.wait_signal("go")
+
+    handle = nap.enqueue()
+    drain(with_scheduled=False)
+    belay_clock.advance(20)
+    drain(with_scheduled=False)
+    assert get_rows(get_list())[0].endswith("started 20.0 s ago")
+    handle.signal("go")
+    claim(take=1, now=belay_clock.now())
+    assert get_rows(get_list())[0].endswith("started 20.0 s ago")
+
+
+@pytest.mark.usefixtures("restore_registry")
+def test_continued_job(get_list: GetList, belay_clock: Any) -> None:
+    @job(kind="list.countdown")
+    def countdown(ctx: Any, left: int) -> None:
+        belay_clock.advance(10 + left)
+        if left:
+            ctx.continue_as_new(left=left - 1)
+
+    countdown.enqueue(2)
+    drain()
+    rows = get_rows(get_list())
+    assert [(row.split()[1], row.partition("ago ")[2]) for row in rows] == [
+        ("continued", "12.0 s for this part"),
+        ("continued", "11.0 s for this part"),
+        ("succeeded", "10.0 s for this part"),
+    ]

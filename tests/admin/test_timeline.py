@@ -145,8 +145,7 @@ def test_retried_workflow(admin_client, belay_clock):
         read(admin_client, pay, "tree"),
         read(admin_client, pay).partition("Queue default")[0],
     ):
-        assert "≤ 2.0 s" in page
-        assert "2 h" not in page
+        assert "2 h" in page  # From its first start to its finish.
 
 
 def test_messages_and_published_value(admin_client, viewer, belay_clock):

@@ -10,23 +10,23 @@ from typing import Any, Final
 
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import ERROR_FLAG, PAGE_VAR, SEARCH_VAR, ChangeList
-from django.db.models import BooleanField, Case, ExpressionWrapper, F, QuerySet, TextField, When
+from django.db.models import BooleanField, Case, ExpressionWrapper, F, Q, QuerySet, TextField, When
 from django.db.models.functions import Cast, Length
 from django.db.models.lookups import LessThanOrEqual
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.text import capfirst
-from django.utils.translation import gettext, pgettext_lazy
+from django.utils.translation import gettext, pgettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_belay._api.extension_jobs import format_attempts
 from django_belay._api.formatting import DisplayCount, format_duration
 from django_belay.admin.base import BelayModelAdmin, has_perm
-from django_belay.admin.durations import WAS_RETRIED, format_elapsed
 from django_belay.admin.error_display import describe_error, get_error_message
 from django_belay.admin.formatting import (
     format_cost,
+    format_elapsed,
     format_relative,
     format_tokens,
     get_now,
@@ -41,6 +41,8 @@ from django_belay.admin.urls import link, page_url, parse_digits
 from django_belay.inspection.last_error import LastError
 from django_belay.inspection.search import ERROR_KEYS
 from django_belay.models import Job, retrying_condition
+from django_belay.records.messages import CONTINUED
+from django_belay.records.reserved import FIRST_KEY
 
 from .filters import FILTERS
 from .search import search
@@ -226,7 +228,9 @@ class JobListAdmin(BelayModelAdmin):
         """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
         jobs = Job.objects.filter(pk__in=ids).only(*LIST_FIELDS)
         jobs = jobs.annotate(
-            is_retrying=ExpressionWrapper(retrying_condition(), BooleanField()), was_retried=WAS_RETRIED
+            is_retrying=ExpressionWrapper(retrying_condition(), BooleanField()),
+            has_continued=Q(result=CONTINUED),
+            is_continuation=Q(meta__has_key=FIRST_KEY),
         )
         jobs = jobs.annotate(dismissed=Case(When(state="failed", then=LastError("errors", part="dismissed"))))
         if has_perm(request, "view_job_payload"):
@@ -244,6 +248,8 @@ class JobListAdmin(BelayModelAdmin):
     def standing(self, job: Job) -> SafeString:
         if getattr(job, "dismissed", None):
             return tone_badge("still", gettext("dismissed"))
+        if getattr(job, "has_continued", False):
+            return tone_badge("still", pgettext("job state", "continued"))
         return job_badge(job)
 
     @admin.display(description=_("kind and queue"))
@@ -267,7 +273,7 @@ class JobListAdmin(BelayModelAdmin):
 
     @admin.display(description=pgettext_lazy("of a job", "time"))
     def time(self, job: Job) -> SafeString:
-        """Display how long the job has been waiting or running, or when it finished and how long it took."""
+        """Display when the job is due, when it started, or when it finished and how long it took."""
         now = get_now()
         text, timestamp, note = _describe_time(job, now)
         return _two_lines(time_tag(text, timestamp), note)
@@ -275,28 +281,31 @@ class JobListAdmin(BelayModelAdmin):
 
 def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
     """Return the time column's main text, the timestamp that it refers to, and a secondary line."""
+    note = ""
     if job.finished_at is not None:
-        duration = format_elapsed(job, now)
-        return (
-            format_relative(job.finished_at, now),
-            job.finished_at,
-            gettext("%(duration)s start to finish") % {"duration": duration} if duration else "",
-        )
+        if duration := format_elapsed(job, now):
+            is_part = getattr(job, "has_continued", False) or getattr(job, "is_continuation", False)
+            note = (
+                gettext("%(duration)s for this part") if is_part else gettext("%(duration)s start to finish")
+            )
+            note %= {"duration": duration}
+        return format_relative(job.finished_at, now), job.finished_at, note
     if job.state == "running":
-        since = job.started_at or job.inserted_at
         note = gettext("cancellation requested") if job.cancel_requested else ""
         if job.lease_until is not None and job.lease_until < now:
             note = gettext("lease expired")
-        duration = format_elapsed(job, now) or format_duration(now - since)
-        return gettext("running for %(duration)s") % {"duration": duration}, since, note
     if job.state == "ready" and job.ready_at is not None and job.ready_at > now:
+        due = gettext("never") if is_infinite(job.ready_at) else format_relative(job.ready_at, now)
+        return due, job.ready_at, note
+    is_queued = job.state in ("ready", "held")
+    if job.started_at is not None and not is_queued:  # The start of the current run or wait is not stored.
         return (
-            gettext("never") if is_infinite(job.ready_at) else format_relative(job.ready_at, now),
-            job.ready_at,
-            "",
+            gettext("started %(ago)s") % {"ago": format_relative(job.started_at, now)},
+            job.started_at,
+            note,
         )
-    since = (job.ready_at if job.state in ("ready", "held") else job.started_at) or job.inserted_at
-    return gettext("waiting for %(duration)s") % {"duration": format_duration(now - since)}, since, ""
+    since = (job.ready_at if is_queued else None) or job.inserted_at
+    return gettext("waiting for %(duration)s") % {"duration": format_duration(now - since)}, since, note
 
 
 def _arguments(job: Any) -> SafeString | str:

@@ -15,11 +15,11 @@ from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
-from django_belay.admin.durations import format_elapsed
 from django_belay.admin.error_display import is_backing_off
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
+    format_elapsed,
     format_relative,
     format_time,
     format_timestamp,
@@ -246,8 +246,6 @@ class StatusSummary:
         job = self.job
         if not (duration := format_elapsed(job, self.now)):
             text = _("Succeeded at {when}.")
-        elif job.was_retried:  # type: ignore[attr-defined]
-            text = _("Succeeded at {when}, after a retry. Its last run took {duration}.")
         else:
             text = _("Succeeded at {when}, {duration} after it first started.")
         yield format_html(text, when=self._finish_time(), duration=duration)

@@ -23,7 +23,6 @@ from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
-from django_belay.admin.durations import WAS_RETRIED
 from django_belay.admin.error_display import summarize_last_error
 from django_belay.admin.formatting import get_now, job_badge, tone_badge
 from django_belay.admin.history import entries_since
@@ -201,7 +200,6 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
         is_erased=Q(input=ERASED),
         has_continued=Q(result=CONTINUED),
         divergences=Signal.objects.filter(scope=job_scope(job_id), name=DIVERGED).values("payload"),
-        was_retried=WAS_RETRIED,
         is_retrying=retrying_condition(),
         needs_approval=Q(has_request, ~Q(ready_at__lte=get_now()), state="awaiting"),
     )

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from django_belay.admin.detail.queries import count_states, read_most_urgent
-from django_belay.admin.durations import WAS_RETRIED
 from django_belay.models import Job
 
 #: Maximum number of jobs loaded. In larger graphs, the jobs in the most urgent states are loaded.
@@ -67,7 +66,6 @@ def read_workflow(workflow_id: str) -> JobGraph:
     members = Job.objects.in_workflow(workflow_id)
     counts = count_states(members)
     is_truncated = sum(counts.values()) > MAX_NODES
-    members = members.annotate(was_retried=WAS_RETRIED)
     in_order = members.only(*COLUMNS).order_by("id")
     jobs = read_most_urgent(members, COLUMNS, MAX_NODES) if is_truncated else list(in_order)
     # If a name is duplicated, the newest job wins, as it does in settlement.
@@ -96,7 +94,7 @@ def read_tree(root: Job) -> JobGraph:
         children = Job.objects.filter(parent_id__in=generation)
         counts.update(count_states(children))
         capacity = MAX_NODES - len(by_id)
-        rows = read_most_urgent(children.annotate(was_retried=WAS_RETRIED), COLUMNS, capacity + 1)
+        rows = read_most_urgent(children, COLUMNS, capacity + 1)
         is_truncated = is_truncated or len(rows) > capacity
         # Skip jobs that are already loaded, in case bad data contains a cycle.
         unseen = [job for job in rows[:capacity] if job.pk not in by_id]

@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay._api.formatting import format_number
-from django_belay.admin.durations import format_elapsed
+from django_belay.admin.formatting import format_elapsed
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import page_url
 from django_belay.models import JobState

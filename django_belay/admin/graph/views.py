@@ -17,8 +17,7 @@ from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import BelayModelAdmin
 from django_belay.admin.detail.queries import get_urgency
 from django_belay.admin.detail.status import format_state_counts
-from django_belay.admin.durations import WAS_RETRIED, format_elapsed
-from django_belay.admin.formatting import format_cost, get_now, state_badge
+from django_belay.admin.formatting import format_cost, format_elapsed, get_now, state_badge
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.state import INCOMPLETE
@@ -67,11 +66,7 @@ class JobGraphAdmin(BelayModelAdmin):
 
     def tree_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
         self.require_view_permission(request)
-        job = (
-            Job.objects.filter(pk=job_id).annotate(was_retried=WAS_RETRIED).first()
-            if job_id < 2**63
-            else None
-        )
+        job = Job.objects.filter(pk=job_id).first() if job_id < 2**63 else None
         if job is None:
             raise Http404(_("Job not found."))
         title = _("Job tree of %(job)s") % {"job": f"{sanitize(job.kind)} {job.pk}"}
