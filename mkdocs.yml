@@ -44,6 +44,7 @@ nav:
       - patterns/chat.md
       - patterns/fan-out.md
       - patterns/progress-bar.md
+      - patterns/import-file.md
   - Running jobs:
       - how-to/deploy.md
       - how-to/upgrading.md

@@ -19,10 +19,17 @@ ROOT_URLCONF = "shop.urls"
 ALLOWED_HOSTS = ["testserver"]
 MIDDLEWARE = ["shop.shell.log_in"]
 TEMPLATES = [{{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}}]
+MEDIA_ROOT = BASE_DIR / "media"
 EMAIL_BACKEND = "shop.mail.Backend"
 OTHER_OPTIONS = BELAY
 {documented}
 BELAY |= OTHER_OPTIONS
+"""
+# The recipes' models have no migrations, and refer to a table that has.
+MIGRATE = """
+from django.core.management import call_command
+call_command("migrate", verbosity=0)
+call_command("migrate", run_syncdb=True, verbosity=0)
 """
 FILES = {
     "shop/models.py": """
@@ -35,6 +42,17 @@ FILES = {
         class Product(models.Model):
             sku = models.TextField()
 
+        class Contact(models.Model):
+            name = models.TextField()
+            email = models.EmailField(unique=True)
+
+            def save(self, **options):
+                from shop.service import request
+
+                super().save(**options)
+                if self.name == "held":
+                    request(f"save {self.email}")
+
         class Album(models.Model):
             owner = models.ForeignKey("auth.User", models.CASCADE, db_constraint=False)
             job_id = models.BigIntegerField()
@@ -42,8 +60,10 @@ FILES = {
     "shop/urls.py": """
         from django.urls import include, path
         from chat.views import say
+        from imports.views import upload_contacts
 
         urlpatterns = [path("say/", say), path("albums/", include("albums.urls"))]
+        urlpatterns += [path("upload/", upload_contacts)]
     """,
     # Every process is ahead of the system clock by the seconds in a file, so the recipes keep their durations.
     "shop/clock.py": """
@@ -148,6 +168,7 @@ FILES = {
         from datetime import timedelta
         from unittest import mock
         from django.contrib.auth.models import User
+        from django.core.files.uploadedfile import SimpleUploadedFile
         from django.test import Client
         from django.utils import timezone
         from django_belay import client, get_job
@@ -157,8 +178,9 @@ FILES = {
         from billing.services import change_plan, subscribe, unsubscribe
         from catalog.jobs import list_catalog
         from contracts.jobs import request_signature
+        from imports.models import Upload
         from orders.services import check_out, record_payment
-        from shop.models import Album, Order, Product
+        from shop.models import Album, Contact, Order, Product
         from trips.jobs import book_trip
 
         def log_in(get_response):
@@ -175,6 +197,11 @@ FILES = {
             with mock.patch.object(client.Receipt, "reply", lambda self, timeout: reply(self, timeout * wait)):
                 response = browser(1).post("/say/", {"id": f"id-{text}", "text": text})
             return response.status_code, response.json()
+
+        def upload(content):
+            User.objects.get_or_create(pk=1)
+            response = browser(1).post("/upload/", {"file": SimpleUploadedFile("contacts.csv", content)})
+            return response.json()
 
         def is_idle():
             jobs = client.list_jobs(states=["ready", "awaiting", "running"])
@@ -197,6 +224,7 @@ class Site:
         self._offset = timedelta(0)
         self._write_project()
         self._shell = Shell(project)
+        self._shell.execute(MIGRATE)
         self._shell.execute("from shop.shell import *")
         self._worker = project.start_worker()
 
@@ -209,6 +237,7 @@ class Site:
         self.reset()
         self.advance()
         self.project.create(
+            migrate=False,
             settings=SETTINGS.format(apps=apps, documented=documented),
             CLOCK="shop.clock.Clock",
             BACKOFF=[0.1],

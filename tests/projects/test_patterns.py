@@ -1,9 +1,11 @@
 """The recipes in docs/patterns/ run as written, and survive a worker that is killed in the middle."""
 
+from contextlib import closing
+
 import pytest
 
 from tests.projects.patterns_site import Site
-from tests.projects.project import temporary_project
+from tests.projects.project import Project, temporary_project
 
 pytestmark = pytest.mark.slow
 
@@ -256,3 +258,57 @@ def test_progress_bar(site):
     assert status() == {"state": "succeeded", "finished": True, "published": {"done": 4, "total": 4}}
     assert site.requests() == [f"resize {path}" for path in "abcdd"]
     assert site(f"browser(2).get('/albums/jobs/{job}/').status_code") == 403
+
+
+def check_import_survives_a_kill(site):
+    lines = [f"Person {number},{number}@example.com" for number in range(2, 504)]
+    lines[0] = '"Zoë ""Z""\r\nSmith, Jr.",2@example.com'
+    lines[1:5] = ["Ann,not an address", ",", "Again,2@example.com", "Smith, Bob,bob@example.com"]
+    lines += ["Late,late", "held,held@example.com", "Last,last@example.com"]  # These are in the second batch.
+    content = "\r\n".join(["Name,Email", *lines]).encode("utf-8-sig")
+    site.hold("save held@example.com")
+    job = site(f"upload({content!r})")["job_id"]
+    site.wait_for("save held@example.com")
+    site.kill_worker()
+    assert site("Contact.objects.count()") == 497
+    site.start_worker()
+    site.wait_for_state(job, "succeeded")
+    assert site(f"Contact.objects.count(), get_job({job}).published()") == [500, {"done": 504, "total": 504}]
+    assert site("Contact.objects.get(email='2@example.com').name") == 'Zoë "Z"\r\nSmith, Jr.'
+    rejected = f"Upload.objects.get(job_id={job}).rejected_rows.order_by('pk')"
+    assert site(f"[(row.number, sorted(row.errors)) for row in {rejected}]") == [
+        [3, ["email"]],
+        [5, ["email"]],
+        [6, ["__all__", "email"]],
+        [504, ["email"]],
+    ]
+    assert "example.com" not in site(f"repr(get_job({job}).steps())")
+
+
+def test_file_import(site):
+    check_import_survives_a_kill(site)
+
+
+@pytest.mark.full
+def test_file_import_on_sqlite(tmp_path):
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db.sqlite3")}
+    with closing(Project(tmp_path, database, "journal")) as project, closing(Site(project)) as site:
+        check_import_survives_a_kill(site)
+
+
+def test_file_import_rejects_an_unreadable_file_as_a_whole(site):
+    good = "name,email\n" + "".join(f"Person,{number}@example.org\n" for number in range(600))
+    files = {
+        "can't decode byte 0xeb": (good + "Zoë,z@example.org").encode("cp1252"),
+        "can't decode byte 0xff": good.encode("utf-16"),
+        "unexpected end of data": (good + '"Ann,a@example.org\nBob,b@example.org').encode(),
+        "first line must be: name,email": good.replace(",", ";").encode(),
+        "first line must be": "".encode("utf-8-sig"),
+    }
+    for message, content in files.items():
+        job = site(f"upload({content!r})")["job_id"]
+        site.wait_for_state(job, "failed")
+        assert message in site(f"Upload.objects.get(job_id={job}).error")
+    assert site("upload(b'')") == {"file": ["The submitted file is empty."]}
+    site.wait_for_state(site("upload(b'name,email')")["job_id"], "succeeded")
+    assert site("Contact.objects.filter(email__endswith='.org').count()") == 0
