@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -11,7 +12,7 @@ import pytest
 from soak.bench.peers import chart, page, readme
 from soak.bench.peers.deployment import DISTANT, PERSISTENT
 from soak.bench.peers.drivers import probe
-from soak.bench.peers.measurements import check_acks
+from soak.bench.peers.measurements import check_acks, drain
 from soak.bench.peers.results import RESULTS, Results
 from soak.bench.peers.scenarios import SCENARIOS, schedule, with_baselines
 from soak.bench.peers.servers import MeasurementError
@@ -38,7 +39,7 @@ def rates(*values: float) -> list[dict[str, Any]]:
 
 def test_failed_run_is_reported_and_left_out_of_the_median() -> None:
     text = page.render(make_results({"drain-10": {OURS: [*rates(9000, 1000, 2000), {"error": "Crashed."}]}}))
-    assert "| Drain, concurrency 10 (jobs/s) | 2,000 (1,000–9,000) | – |" in text
+    assert "| django_belay | 2,000 (1,000–9,000) | – |" in text
     assert "- `drain-10`, django_belay: Crashed." in text
     assert "- `orm` was not measured." in text
 
@@ -56,7 +57,6 @@ def test_shapes_show_their_share_beside_the_peers() -> None:
     text = page.render(make_results({"global": cases}))
     assert f"| `global` | 500 (400–900) **40%** | – | {PEER}: – |" in text
     assert f"| `global` | 70 | {PEER}: 60 **6%** |" in text
-    assert "*Measured" not in text
 
 
 def test_empty_slot_time_is_derived_from_the_rate() -> None:
@@ -100,17 +100,20 @@ def test_readme_quotes_the_orm_rates_with_persistent_connections() -> None:
 
 def test_sizing_guide_is_computed() -> None:
     constant = {"rate": 100, "rows": 2**14, "table_mib": 8, "autovacuums": 1, "worker_rss": 50}
+    one, two, four = (
+        [{"rate": rate, "total_pss": 30 + 40 * count, "connections": 3 * count}]
+        for count, rate in ((1, 500), (2, 950), (4, 1000))
+    )
     scenarios = {
-        "scaling": {
-            str(count): [{"rate": rate, "total_pss": 30 + 40 * count, "connections": 3 * count}]
-            for count, rate in ((1, 500), (2, 950), (4, 1000))
-        },
+        "drain-100": {OURS: one},
+        "drain-2x100": {OURS: two},
+        "scaling": {"4": four},
         "scaling-io": {"1": rates(180), "2": rates(320), "4": rates(400)},
         "sustained": {OURS: [{"minute": n, "ran": 6000 * n, "pruned": 3000 * n, **constant} for n in (1, 2)]},
     }
     text = page.render(make_results(scenarios))
     assert "add at least 25% for overhead. This held up to 320 jobs/s" in text
-    assert "peaked at 1,000 jobs/s on this machine, and `--processes 2`" in text
+    assert "500 jobs/s in one process, and at most 1,000 jobs/s in several" in text
     assert "30 MiB per worker plus 40 MiB per worker process" in text
     assert "held 12 connections, or 3.0 per process" in text
     assert "ran 100 jobs/s and pruned 50 jobs/s" in text
@@ -127,10 +130,21 @@ def test_repeating_a_scenario_replaces_only_its_results(tmp_path: Path) -> None:
     assert [results.values(name, OURS, "rate") for name in ("orm", "steps")] == [[2], [1]]
     text = page.render(results)
     assert "| Commit | aaa; bbb for `orm` |" in text
-    assert "*Measured on 2020-01-01 at commit `bbb` (Z80, 2 cores).*" in text
-    assert "at commit `aaa` (Z80, 2 cores); `orm` on 2020-01-01 at commit `bbb`" in text
+    assert "different commits or machines" in text
     assert "`orm` was interrupted. Measurements left: 2." in text
     assert "`orm` used 0.5 times" in text
+
+
+def test_commit_is_stated_once_if_all_scenarios_share_it() -> None:
+    text = page.render(make_results({name: {OURS: rates(1)} for name in SCENARIOS if name != "sustained"}))
+    assert text.count("aaa") == text.count("2020-01-01") == text.count("Z80") == 1
+    assert "different commits" not in text
+
+
+def test_no_workload_is_drained_by_two_scenarios() -> None:
+    drains = [scenario for scenario in SCENARIOS.values() if scenario.measure is drain]
+    cases = [replace(case, backlog=0) for scenario in drains for case in scenario.cases.values()]
+    assert [case for case in cases if cases.count(case) > 1] == []
 
 
 def test_published_page_matches_the_saved_results() -> None:

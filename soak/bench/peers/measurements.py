@@ -83,7 +83,7 @@ def snapshot(deployment: Deployment, scale: float) -> Iterator[Metrics]:
         time.sleep(SNAPSHOT_S * scale - window)
         after = rate()
     _check_work(deployment, _sample(deployment)[1])
-    yield {"before": before, "rate": after, "percent": 100 * after / before}
+    yield {"rate": after, "percent": 100 * after / before}
 
 
 def _check_work(deployment: Deployment, ticks: int) -> None:

@@ -10,9 +10,9 @@ from soak.bench.peers import chart, comparisons, measurements, sizing
 from soak.bench.peers.deployment import DISTANCE_MS, DISTANT, PERSISTENT, Case
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.results import Results, Summary, format_number
-from soak.bench.peers.scenarios import PROCESSES, RETENTION_S, SCENARIOS
+from soak.bench.peers.scenarios import RETENTION_S, SCENARIOS
 from soak.bench.peers.servers import MAX_CONNECTIONS
-from soak.bench.peers.systems import ASYNCPG, BELAY, DBOS, DBOS_POLL_S, JOURNAL, PSYCOPG, RAW_SQL, System
+from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS, DBOS_POLL_S, JOURNAL, PSYCOPG, RAW_SQL
 
 MISSING = "–"
 Cell = Summary | float | str | None
@@ -29,28 +29,21 @@ def write(results: Results, directory: Path) -> Path:
 
 def render(results: Results) -> str:
     template = Template(Path(__file__).with_name("page.md.in").read_text(encoding="utf-8"))
-
-    def table(rows: Iterable[Sequence[Cell]], *scenarios: str) -> str:
-        return _table(rows) + _source(results, scenarios)
-
-    advice = "\n".join(f"- {line}" for line in sizing.advice(results))
     return template.substitute(
         warnings=_warnings(results),
-        drains=table(
-            _rows(results, comparisons.DRAINS, JOURNAL), *(row.scenario for row in comparisons.DRAINS)
-        ),
-        clients=table(_rows(results, comparisons.CLIENTS), "enqueue", "latency"),
-        shapes=table(_shapes(results, ""), *SHAPES),
-        distant_shapes=table(_shapes(results, DISTANT), *SHAPES),
-        empty_slots=table(_empty_slots(results), "io"),
-        long_jobs=table(_long_jobs(results), *measurements.SHORT_JOB_ITEMS),
-        snapshot=table(_snapshot(results), "snapshot"),
-        orm=table(_orm(results), "orm"),
-        memory=table(_memory(results), "drain-10", "drain-100"),
-        sustained=table(_sustained(results), "sustained"),
-        scaling=table(_scaling(results, "scaling"), "scaling"),
-        scaling_io=table(_scaling(results, "scaling-io"), "scaling-io"),
-        sizing=advice + _source(results, ("scaling", "scaling-io", "sustained")),
+        drains=_table(_drains(results)),
+        clients=_table(_clients(results)),
+        shapes=_table(_shapes(results, "")),
+        distant_shapes=_table(_shapes(results, DISTANT)),
+        empty_slots=_table(_empty_slots(results)),
+        long_jobs=_table(_long_jobs(results)),
+        snapshot=_table(_snapshot(results)),
+        orm=_table(_orm(results)),
+        memory=_table(_memory(results)),
+        sustained=_table(_sustained(results)),
+        scaling=_table(_scaling(results, "scaling")),
+        scaling_io=_table(_scaling(results, "scaling-io")),
+        sizing="\n".join(f"- {line}" for line in sizing.advice(results)),
         setup=_table(_setup(results)),
         backlog=f"{Case.backlog:,}",
         batch=probe.BATCH,
@@ -65,7 +58,6 @@ def render(results: Results) -> str:
         snapshot_backlog=f"{SCENARIOS['snapshot'].cases[BELAY.name].backlog:,}",
         snapshot_seconds=measurements.SNAPSHOT_S,
         snapshot_window=measurements.SNAPSHOT_WINDOW_S,
-        warm_up=measurements.WARM_UP_S,
         drain_seconds=f"{measurements.DRAIN_S:g}",
         enqueue_seconds=f"{measurements.ENQUEUE_S:g}",
         warm_up_calls=probe.WARM_UP_CALLS,
@@ -105,36 +97,23 @@ def _warnings(results: Results) -> str:
             lines.append(f"`{name}` was not measured.")
         elif (scale := results.scenarios[name]["setup"]["Scale"]) != "1":
             lines.append(f"`{name}` used {scale} times the durations and backlogs that this page describes.")
+    if len({(s["setup"]["Commit"], s["setup"]["Machine"]) for s in results.scenarios.values()}) > 1:
+        lines.append("The scenarios were measured on [different commits or machines](#machine-and-versions).")
     items = "".join(f"    - {line}\n" for line in lines)
     return f'\n!!! warning "Incomplete results"\n\n{items}' if lines else ""
 
 
-def _source(results: Results, scenarios: Sequence[str]) -> str:
-    """Say when and where the scenarios were measured, unless that is the same for the whole page."""
-    sources = {
-        name: "on {Date} at commit `{Commit}` ({Machine})".format_map(scenario["setup"])
-        for name, scenario in results.scenarios.items()
-    }
-    names: dict[str, list[str]] = {}
-    for name in scenarios:
-        if name in sources:
-            names.setdefault(sources[name], []).append(f"`{name}`")
-    if len(set(sources.values())) < 2 or not names:
-        return ""
-    usual, *others = sorted(names, key=lambda source: -len(names[source]))
-    exceptions = "".join(f"; {', '.join(names[source])} {source}" for source in others)
-    return f"\n\n*Measured {usual}{exceptions}.*"
+def _drains(results: Results) -> Iterator[list[Cell]]:
+    yield ["System", *(column.title for column in comparisons.DRAINS)]
+    for system in (BELAY, JOURNAL, ASYNCPG, PSYCOPG, CELERY, DBOS, RAW_SQL):
+        yield [system.name, *(results.summary(column.scenario, system.name) for column in comparisons.DRAINS)]
 
 
-def _rows(results: Results, rows: Sequence[comparisons.Comparison], *others: System) -> Iterator[list[Cell]]:
-    systems = (BELAY, *others, ASYNCPG, PSYCOPG, RAW_SQL)
+def _clients(results: Results) -> Iterator[list[Cell]]:
+    systems = (BELAY, ASYNCPG, PSYCOPG, RAW_SQL)
     yield ["Workload", *(system.name for system in systems)]
-    for row in rows:
-        # A peer's other scenario stands in for it, but not for another configuration of django_belay.
-        yield [
-            f"{row.title} ({row.unit})",
-            *(None if row.peer_scenario and s in others else row.summary(results, s) for s in systems),
-        ]
+    for row in comparisons.CLIENTS:
+        yield [f"{row.title} ({row.unit})", *(row.summary(results, system) for system in systems)]
 
 
 def _rate_and_share(results: Results, scenario: str, label: str) -> str:
@@ -146,7 +125,9 @@ def _shapes(results: Results, variant: str) -> Iterator[list[Cell]]:
     ours = (BELAY,) if variant else (BELAY, JOURNAL)
     yield ["Workload", *(system.name for system in ours), "Peers"]
     for name in SHAPES:
-        # A peer is listed if it runs the workload at both distances. The ORM comparison has its own table.
+        if name in ("drain-10", "orm") and not variant:
+            continue  # These rates have their own tables.
+        # A peer is listed if it runs the workload at both distances.
         peers = [case.system for case in SCENARIOS[name].cases.values() if case.is_distant][1:]
         yield [
             f"`{name}`",
@@ -186,13 +167,9 @@ def _long_jobs(results: Results) -> Iterator[list[Cell]]:
 
 
 def _snapshot(results: Results) -> Iterator[list[Cell]]:
-    yield ["System", "Before the transaction (jobs/s)", "At its end (jobs/s)"]
+    yield ["System", "Jobs/s"]
     for label in SCENARIOS["snapshot"].cases:
-        yield [
-            label,
-            results.summary("snapshot", label, "before"),
-            _rate_and_share(results, "snapshot", label),
-        ]
+        yield [label, _rate_and_share(results, "snapshot", label)]
 
 
 def _orm(results: Results) -> Iterator[list[Cell]]:
@@ -202,7 +179,7 @@ def _orm(results: Results) -> Iterator[list[Cell]]:
         "Default settings (jobs/s)",
         "PSS of all processes (MiB)",
     ]
-    for system in comparisons.ORM.systems:
+    for system in (BELAY, JOURNAL, *comparisons.ORM.peers):
         memory = results.summary("orm", system.name, "total_pss")
         rates = (results.summary("orm", system.name + variant) for variant in (PERSISTENT, ""))
         yield [system.name, *rates, memory.value if memory else None]
@@ -232,7 +209,7 @@ def _sustained(results: Results) -> Iterator[Sequence[Cell]]:
 
 def _scaling(results: Results, scenario: str) -> Iterator[list[Cell]]:
     yield ["Worker processes", "Jobs/s", "Connections", "PSS of all processes (MiB)"]
-    for count in map(str, PROCESSES):
+    for count in SCENARIOS[scenario].cases:
         yield [
             count,
             *(results.summary(scenario, count, name) for name in ("rate", "connections", "total_pss")),

@@ -33,6 +33,7 @@ from soak.bench.peers.systems import (
 )
 
 PROCESSES = (1, 2, 4, 8, 16)
+DRAINS_BY_PROCESSES = {1: "drain-100", 2: "drain-2x100"}  # The "scaling" scenario continues this series.
 RETENTION_S = 60
 CORES = min(10, os.cpu_count() or 1)
 PREFORK = {"concurrency": 1, "processes": 10}
@@ -73,8 +74,8 @@ def _orm(**options: Any) -> dict[str, Case]:
     )
 
 
-def _scaling(**workload: Any) -> Scenario:
-    cases = {str(count): Case(BELAY, processes=count, **workload) for count in PROCESSES}
+def _scaling(counts: Sequence[int], **workload: Any) -> Scenario:
+    cases = {str(count): Case(BELAY, processes=count, **workload) for count in counts}
     return Scenario(drain, cases, max_runs=3)
 
 
@@ -107,8 +108,8 @@ SCENARIOS = {
     "snapshot": Scenario(snapshot, _cases(BELAY, ASYNCPG, concurrency=100, backlog=1_000_000), max_runs=1),
     "enqueue": Scenario(enqueue, _cases(BELAY, ASYNCPG, PSYCOPG, RAW_SQL, backlog=0)),
     "latency": Scenario(latency, _cases(BELAY, ASYNCPG, PSYCOPG, backlog=0)),
-    "scaling": _scaling(concurrency=100, backlog=2 * Case.backlog),
-    "scaling-io": _scaling(job="wait"),
+    "scaling": _scaling(PROCESSES[len(DRAINS_BY_PROCESSES) :], concurrency=100, backlog=2 * Case.backlog),
+    "scaling-io": _scaling(PROCESSES, job="wait"),
     "sustained": Scenario(sustained, _cases(_pruning, concurrency=100), max_runs=1),
 }
 

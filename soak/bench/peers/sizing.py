@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from soak.bench.peers.drivers.probe import IO_WAIT_S
 from soak.bench.peers.results import Results
-from soak.bench.peers.scenarios import PROCESSES, SCENARIOS
+from soak.bench.peers.scenarios import DRAINS_BY_PROCESSES, SCENARIOS
 from soak.bench.peers.systems import BELAY
 
 
@@ -17,7 +17,10 @@ def advice(results: Results) -> Iterator[str]:
 
 
 def _by_processes(results: Results, scenario: str, metric: str) -> dict[int, float]:
-    summaries = {count: results.summary(scenario, str(count), metric) for count in PROCESSES}
+    summaries = {int(count): results.summary(scenario, count, metric) for count in SCENARIOS[scenario].cases}
+    if scenario == "scaling":
+        for count, drain in DRAINS_BY_PROCESSES.items():
+            summaries[count] = results.summary(drain, BELAY.name, metric)
     return {count: summary.value for count, summary in summaries.items() if summary}
 
 
@@ -31,12 +34,11 @@ def _processes(results: Results) -> Iterator[str]:
             f"the total concurrency, then add at least {max(0, 1 / shares[linear] - 1):.0%} for overhead. This held up to "
             f"{rates[linear]:,.0f} jobs/s with `--processes {linear}`. The highest rate was {max(rates.values()):,.0f} jobs/s."
         )
-    if rates := _by_processes(results, "scaling", "rate"):
-        best = max(rates.values())
-        enough = min(count for count, rate in rates.items() if rate >= 0.9 * best)
+    rates = _by_processes(results, "scaling", "rate")
+    if (single := rates.pop(1, None)) and rates:
         yield (
-            f"**Processes.** No-op jobs peaked at {best:,.0f} jobs/s on this machine, and `--processes {enough}` "
-            "was enough for 90% of that. Add processes for CPU-bound work only while there are idle cores."
+            f"**Processes.** No-op jobs ran at {single:,.0f} jobs/s in one process, and at most {max(rates.values()):,.0f} "
+            "jobs/s in several. Add processes for CPU-bound work only while there are idle cores."
         )
     if len(memory := _by_processes(results, "scaling", "total_pss")) > 1:
         slope, intercept = statistics.linear_regression(list(memory), list(memory.values()))
