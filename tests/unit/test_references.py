@@ -72,6 +72,14 @@ def test_architecture_page_lists_the_layers_of_the_import_contract():
     assert re.findall(r"`(\w+)(?:\.py|/)`", table) == re.findall(r"\w+", " ".join(layers))
 
 
+def test_index_and_navigation_list_every_page():
+    docs = ROOT / "docs"
+    pages = {page.relative_to(docs).as_posix() for page in docs.rglob("*.md")} - {"index.md"}
+    for listing in (docs / "index.md", ROOT / "mkdocs.yml"):
+        listed = re.findall(r"[\w/-]+\.md", listing.read_text(encoding="utf-8"))
+        assert sorted(pages.difference(listed)) == [], listing.name
+
+
 def test_source_names_existing_pages():
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_belay").rglob("*.py"))
     pages = set(re.findall(r"docs/[\w/-]+\.md", source))
