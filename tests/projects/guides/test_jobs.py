@@ -134,7 +134,7 @@ def test_async(guide):
         handles.append(async_to_sync(fetch.aenqueue)(url="https://example.com/"))
     """)
     assert guide("[handle.result(60) for handle in handles]") == [5] * 101
-    assert guide("[step.name for step in handles[0].steps()]") == ["download"]
+    assert guide("[step.name for step in handles[0].steps()]") == ["download#1"]
 
 
 def test_middleware(guide):
@@ -181,7 +181,7 @@ def test_django_tasks(guide):
     guide.until(lambda: guide("send_receipt.get_result(result_id).status") == "SUCCESSFUL")
     guide.execute("from shop.tasks import research; handle = get_job(int(research.enqueue('a').id))")
     assert guide("handle.result(60)") == "TEXT OF A"
-    assert "fetch" in guide("[step.name for step in handle.steps()]")
+    assert "download#1" in guide("[step.name for step in handle.steps()]")
 
 
 def test_chunks(guide):
@@ -306,20 +306,24 @@ def test_rate_limits(guide):
 
 
 def test_schedules(guide):
-    jobs = """
-        @job
-        def digest(audience: str):
-            note(audience)
-            return audience
+    mail = """
+        def send_digest(audience, until):
+            from shop.jobs import note
+
+            note(f"{audience} {until.timestamp() % 90} {until.utcoffset()}")
     """
-    guide.open("schedules.md", jobs=jobs, settings=MERGED)
+    guide.open("schedules.md", files={"shop/mail.py": mail}, settings=MERGED)
     assert re.fullmatch(r"\S+T0[67]:00:00Z \((Mon|Tue|Wed|Thu|Fri) 08:00 Europe/Berlin\)\n", guide.run_next())
     guide.run_next()
-    guide.until(lambda: "staff" in guide.notes())
+    guide.until(lambda: any(note.startswith("staff ") for note in guide.notes()))
     assert guide("schedules.get('digest').origin, schedules.get('digest').paused") == ["settings", False]
 
     guide.execute(
         "handle = schedules.run_now('digest'); first, second = schedules.next_runs('often', count=2)"
     )
-    assert guide("handle.result(60), handle.job.queue, handle.job.priority") == ["staff", "mail", 5]
+    assert guide("handle.result(60), handle.job.queue, handle.job.priority") == [None, "mail", 5]
     assert guide("first.timestamp() % 90, (second - first).total_seconds()") == [0, 90]
+
+    guide.execute("schedules.put('tick', '@every 1s', digest, {'audience': 'tick'})")
+    guide.project.start_worker()  # The first one looks for new schedules only every CRON_INTERVAL.
+    guide.until(lambda: any(re.fullmatch(r"tick \d+\.0 0:00:00", note) for note in guide.notes()))
