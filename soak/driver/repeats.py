@@ -31,7 +31,9 @@ def find_repeats(snapshot: Snapshot) -> Iterator[Repeat]:
         # A run that lost its lease may record its effect after the next run does.
         for first, second in pairwise(sorted(effects, key=lambda effect: effect.claimed_at)):
             causes = (fault for fault in snapshot.faults if _explains(fault, first, second))
-            yield Repeat(first, second, min(causes, key=lambda fault: fault.start, default=None))
+            yield Repeat(
+                first, second, min(causes, key=lambda fault: (-fault.end, fault.start), default=None)
+            )
 
 
 def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
@@ -59,5 +61,5 @@ def check_repeats(snapshot: Snapshot) -> tuple[int, list[str]]:
 
 
 def count_repeats(snapshot: Snapshot) -> Counter[str]:
-    """Count the repeats by the earliest fault that explains each."""
+    """Count the repeats by their fault. Of several, the one that ended last counts, and a kill never ends."""
     return Counter(fault.label if fault else UNEXPLAINED for _, _, fault in find_repeats(snapshot))
