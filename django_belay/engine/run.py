@@ -91,6 +91,7 @@ class Run:
         prefetched_steps: The step history, if the claim loop has already read it.
         parks_until: The steps that must finish before the run can wait in place. An empty name, which stands for
             code outside steps, never does.
+        running_steps: The names of the steps whose functions are running, in the order in which they began.
         in_place_s: The total time for which the run has waited in place.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         pending: The reason why the run was interrupted.
@@ -129,6 +130,7 @@ class Run:
         "pending",
         "prefetched_steps",
         "resources",
+        "running_steps",
         "timed_steps",
     )
 
@@ -155,6 +157,7 @@ class Run:
         self._sent = False
         self.has_ended = False
         self.parks_until: set[str] = set()
+        self.running_steps: dict[str, None] = {}
         self.in_place_s = 0.0
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False

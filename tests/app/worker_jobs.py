@@ -80,6 +80,11 @@ def exceeds_budget(ctx, name: str) -> None:
         ctx.step(f"b{number}", record_effect, name, number, cost=Cost(usd="0.20"))
 
 
+@job(queue="work")
+def stays_in_step(ctx) -> None:
+    ctx.step("upload", lambda: [time.sleep(0.05) for _ in range(2400)])
+
+
 @job(queue="work", backoff=[0.1])
 def holds_gil(ctx, seconds: int) -> None:
     """Sleep while holding the GIL, which ``PyDLL`` calls do not release."""

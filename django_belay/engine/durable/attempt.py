@@ -253,6 +253,7 @@ class Attempt:
     def in_step(self, frame: Frame) -> Generator[None, None, None]:
         """Enter the frame of a step's function."""
         try:
+            self.run.running_steps[frame.path] = None
             with frame.entered():
                 yield
         except BaseException as error:
@@ -264,6 +265,7 @@ class Attempt:
                 self._keep_error(frame, error)
             raise
         finally:
+            self.run.running_steps.pop(frame.path, None)
             self.calls.drop_deferred(frame.path)
         self.calls.simulate_crash()
 

@@ -467,7 +467,7 @@ class Supervisor:
             "running": 0,  # Until the process sends its first status.
             "free": self._options.concurrency,
         }
-        reported = ("running", "running_by_queue", "free", "stuck", "ran")
+        reported = ("running", "running_by_queue", "free", "stuck", "ran", "steps")
         stats |= {key: member.status[key] for key in reported if key in member.status}
         now = self._services.clock.now()
         return NodeRow(

@@ -18,7 +18,7 @@ from django_belay.engine import rollups
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
-from django_belay.engine.liveness import hash_kind
+from django_belay.engine.liveness import hash_kind, list_running_steps
 from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.services import Services
@@ -231,6 +231,7 @@ class WorkerProcess:
                 "stuck": self.watchdog.stuck,
                 "blocked": self.executor.event_loop.blocked_s() > max_blocked_s,
                 "ran": self.slots.finished,
+                "steps": list_running_steps(self.executor.active()),
                 "pending": self.acks.pending,
                 "idle": self.producer.is_idle,
             }

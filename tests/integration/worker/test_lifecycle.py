@@ -15,6 +15,7 @@ from django.db import connections
 
 from django_belay import queues
 from django_belay.db import storage_for_client
+from django_belay.engine.liveness import find_running_step
 from django_belay.engine.supervisor.main import SIGNAL_DEBOUNCE_S
 from django_belay.testing.postgres import PostgresServer
 from tests.app import worker_jobs as jobs
@@ -278,6 +279,14 @@ def test_heartbeat_reports_the_latest_claim_time(start_worker: StartWorker) -> N
     assert row.facts["queues"] == {"work": 20}
     eventually(lambda: any("running_by_queue" in node.facts for node in storage.list_nodes()))
     eventually(lambda: any(node.claimed_at > row.claimed_at for node in storage.list_nodes()))
+
+
+def test_heartbeat_names_the_running_step(start_worker: StartWorker) -> None:
+    start_worker(constants={"engine.supervisor.main.HEARTBEAT_S": 0.2})
+    job, storage = jobs.stays_in_step.enqueue(), storage_for_client().storage
+    step = eventually(lambda: find_running_step(storage.list_nodes(), job.id, get_row(job.id).leased_by))
+    assert step == "upload"
+    job.cancel(interrupt=True)
 
 
 @pytest.mark.postgres
