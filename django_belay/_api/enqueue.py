@@ -151,6 +151,7 @@ def insert_many(
         results, deferred = insertion.results, insertion.deferred
         if not (deferred and deferred.is_done and results[0].duplicate is None):  # The insert failed.
             remember([[one.job_id, one.state, bool(one.duplicate), workflow_id] for one in results])
+            effects.note_enqueued([one.job_id for one in results])
 
     if not in_transaction:
         committed()

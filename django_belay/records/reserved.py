@@ -124,6 +124,7 @@ AWAITED = _signal("$awaited", "The children that a serial job, or its descendant
 PARK_REQUEST = _signal("$park", "An operator needs a run that waits in place to park.", _HIDDEN)
 STATE_SIGNAL = _signal("$state", "The value of `ctx.publish()`.", kept=Lifetime.JOB)
 DIVERGED = _signal("$diverged", "The job's divergences.", _HIDDEN, kept=Lifetime.JOB)
+ENQUEUED_JOBS = _signal("$enqueued", "The jobs that a job with steps enqueued.", _HIDDEN, kept=Lifetime.JOB)
 MESSAGE_SIGNAL = _signal("$message", "Wakes a recipient, in `$inbox:<address>`.", _HIDDEN, kept=Lifetime.TTL)
 
 # The scopes in which the signals table holds other data.

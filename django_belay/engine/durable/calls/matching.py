@@ -171,6 +171,7 @@ class Calls:
             path_checks.check_insert(self)
             if self.effects:
                 self.effects.settle()
+                self.effects.save_enqueued(self._services)
             if error is None:
                 self._end_returned()
             elif isinstance(error, Park | Snooze):

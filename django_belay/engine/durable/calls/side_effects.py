@@ -7,22 +7,27 @@ call, and matches only an equal call that the run has not moved past. After a sn
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import uuid4
 
 from django_belay.contract.job import JSON
+from django_belay.contract.names import job_scope
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.index import RUN_DEPENDENT
 from django_belay.engine.legacy import matching as legacy
 from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.exceptions import StorageError
 from django_belay.records.cleanup import REACHED
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
     AWAIT,
     EFFECTS,
+    ENQUEUED_JOBS,
     HIDDEN_STEPS,
     MESSAGE_SIGNAL,
     PATCH,
@@ -38,6 +43,8 @@ if TYPE_CHECKING:
 RESULTS_PER_RECORD = 2_000
 #: The most results to hold in memory between two durable calls. Later runs repeat the other calls.
 MAX_UNRECORDED = 100_000
+#: The most enqueued jobs that are listed for the admin.
+MAX_ENQUEUED = 1_000
 # The records that a deployment can add without moving the job to another point.
 _NOT_POINTS = (*RUN_DEPENDENT, *HIDDEN_STEPS, PATCH)
 
@@ -59,6 +66,7 @@ class SideEffects:
         replies: Whether each reply that the job has made is recorded. The next wait for a message lists them.
         held: The skipped calls that may still have to be made. A later one replaces one with the same key.
         saved: For each recorded enqueue, signal or message, the fingerprint of the model saved before it, if any.
+        enqueued: The IDs of the first jobs that this run has enqueued.
         searched: The frames and kinds whose enqueues a crashed run has not made under a former identity.
     """
 
@@ -71,6 +79,7 @@ class SideEffects:
         self._unrecorded = 0
         self.last_snooze = ""
         self.has_keys = False
+        self.enqueued: list[int] = []
         self.searched: set[tuple[str, str]] = set()
         self.saved: dict[str, str | None] = {}
         # By the index of its record: each frame's enqueues, signals and messages that this run has not repeated,
@@ -224,6 +233,19 @@ class SideEffects:
 
     def _find_last(self, ignored: tuple[str, ...]) -> str | None:
         return next((name for name in reversed(self._names) if not name.startswith(ignored)), None)
+
+    def note_enqueued(self, ids: Sequence[int]) -> None:
+        self.enqueued += ids[: max(MAX_ENQUEUED - len(self.enqueued), 0)]
+
+    def save_enqueued(self, services: Services) -> None:
+        """List the enqueued jobs for the admin. A job without steps does not pay for this write. This blocks."""
+        if not (self.enqueued and self._calls.history.steps) or self._calls.steps.is_read_only:
+            return
+        storage, scope = services.storage, job_scope(self._run.job.id)
+        with self._run.uninterrupted(), suppress(StorageError), services.gate:
+            stored = None if self._run.is_first else storage.find_signal([scope], ENQUEUED_JOBS)
+            ids = [*(stored.payload if stored else ()), *self.enqueued][:MAX_ENQUEUED]
+            storage.write_signal(scope, ENQUEUED_JOBS, ids, now=services.clock.now())
 
     def record_snooze(self) -> None:
         """Make later runs ignore the calls so far. This blocks."""
