@@ -1,16 +1,20 @@
 """Measure the response times of the admin with three million jobs.
 
-A run takes a few minutes, mostly to create the jobs.
+A run takes a few minutes, mostly to create the jobs. ``--job-page`` only measures the pages of jobs with 10,000 steps.
 """
 
 from __future__ import annotations
 
 import argparse
 import html
+import json
 import os
 import re
 import statistics
+import tempfile
 import time
+import uuid
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,6 +26,12 @@ from soak.bench.rollups import PAGE_QUERIES, fill_rollups
 from soak.bench.site import add_postgres_option, bench_site
 
 REPEATS = 7
+LONG_HISTORY = 10_000
+#: For each long job, the name of its nth step.
+STEP_NAMES: dict[str, Callable[[int], str]] = {
+    "alternating": lambda number: f"{('read', 'write')[number % 2]}#{number}",
+    "distinct": lambda number: uuid.uuid5(uuid.NAMESPACE_OID, str(number)).hex,
+}
 
 # A week of jobs. One kind and one stuck queue occur only among the oldest jobs.
 ROWS = """
@@ -234,8 +244,10 @@ def cpu_s(backend: int) -> float:
 
 
 def measure(browser: Any, url: str, query: str, *, data: dict[str, str] | None = None) -> Page:
-    from django.db import connection
+    from django.db import connection, connections, router
     from django.test.utils import CaptureQueriesContext
+
+    from django_belay.models import Job
 
     connection.ensure_connection()
     backend = connection.connection.info.backend_pid
@@ -243,7 +255,7 @@ def measure(browser: Any, url: str, query: str, *, data: dict[str, str] | None =
     start = cpu_s(backend)
     for _ in range(REPEATS):
         before = time.perf_counter()
-        with CaptureQueriesContext(connection) as captured:
+        with CaptureQueriesContext(connections[router.db_for_read(Job)]) as captured:
             response = browser.post(url, data) if data else browser.get(f"{url}?{query}")
         durations.append(1000 * (time.perf_counter() - before))
         assert response.status_code == 200, (query, response.headers)
@@ -257,17 +269,27 @@ def main() -> None:
     parser.add_argument(
         "--serve", type=int, metavar="PORT", help="serve the admin afterwards (username and password: admin)"
     )
+    parser.add_argument(
+        "--job-page", choices=("postgres", "journal"), help="only measure the job page, on this storage"
+    )
     add_postgres_option(parser)
     args = parser.parse_args()
     now = datetime.now(UTC)
     settings = "soak.bench.admin_settings"
-    with bench_site("belay_bench_admin", {}, force=args.postgres, settings=settings) as dsn:
+    directory = tempfile.TemporaryDirectory()
+    journal = {"directory": f"{directory.name}/journal", "durability": "write", "validated_filesystem": True}
+    storage = {"STORAGE": {"BACKEND": "django_belay.storage.journal", "OPTIONS": journal}}
+    options = storage if args.job_page == "journal" else {}
+    with directory, bench_site("belay_bench_admin", options, force=args.postgres, settings=settings) as dsn:
         from django.contrib.auth.models import User
         from django.test import Client
 
-        fill(dsn, args.rows, now)
         browser = Client()
         browser.force_login(User.objects.create_superuser("admin", password="admin"))
+        if args.job_page:
+            report_long_jobs(browser)
+            return
+        fill(dsn, args.rows, now)
         report(browser, now, args.rows)
         fill_rollups()
         pages = [
@@ -285,6 +307,7 @@ def main() -> None:
         fill_queues(dsn, datetime.now(UTC))
         report_page(browser, "overview", "", "overview of 200 queues")
         report_confirmation(browser)
+        report_long_jobs(browser)
         if args.serve:
             from django.core.management import call_command
 
@@ -306,6 +329,28 @@ def report_page(browser: Any, name: str, query: str, label: str) -> None:
     """Measure and print a page other than the job list."""
     page = measure(browser, f"/admin/belay/{name}/", query)
     print_line(label, page)
+
+
+def report_long_jobs(browser: Any) -> None:
+    """Measure and print the pages of jobs with many steps, each of which has a value of 4 KB."""
+    from django_belay import client
+    from django_belay.db import storage_for_client
+    from django_belay.inspection.waiting import wait_for_index
+    from django_belay.storage.base import NewStep
+
+    storage, value = storage_for_client().storage, json.dumps(os.urandom(2_000).hex()).encode()
+    for label, get_name in STEP_NAMES.items():
+        job_id = client.enqueue_job("shop.import", {}).id
+        for number in range(LONG_HISTORY):
+            step = NewStep(name=get_name(number), value=value, usd_micros=100)
+            storage.put_step(job_id, step, now=datetime.now(UTC))
+        wait_for_index()
+        for suffix, query in (
+            ("", ""),
+            (", expanded", "row=step:read%23*" if label == "alternating" else "row=step:$other"),
+        ):
+            page = measure(browser, f"/admin/belay/job/{job_id}/change/", query)
+            print_line(f"{LONG_HISTORY:,} {label} steps{suffix}", page, f", {len(page.text) // 1000} KB")
 
 
 def report_confirmation(browser: Any) -> None:
