@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
@@ -29,6 +29,16 @@ _ENGINE_ERRORS: Final[dict[str, Callable[[], str]]] = {
 _ENGINE_FRAMES: Final = re.compile(
     r'(?<=\(most recent call last\):\n)(?>(?:  File "(?:[^"\n]*/)?django_belay/.*\n(?:    .*\n)*)+)(?=  File )'
 )
+
+
+class Cause(NamedTuple):
+    """An error, and the line that raised it. ``file`` and ``source`` are empty if the traceback omits that line."""
+
+    message: str
+    trace: str = ""
+    location: str = ""
+    file: str = ""
+    source: str = ""
 
 
 def get_errors(job: Job) -> list[dict[str, Any]]:
@@ -86,10 +96,18 @@ def is_backing_off(job: Job) -> bool:
     return job.state == "ready" and bool(job.attempt and errors) and errors[-1].get("attempt") == job.attempt
 
 
-def summarize_last_error(job: Job, *, with_payloads: bool) -> str:
-    """Return the last error in one line if the job failed, was cancelled or is waiting to be retried."""
+def get_last_error(job: Job) -> dict[str, Any]:
+    """Return the last error if the job failed, was cancelled or is waiting to be retried, or else ``{}``."""
     errors = get_errors(job)
-    if not errors or not (is_backing_off(job) or job.state in ("failed", "cancelled")):
-        return ""
-    message = get_error_message(errors[-1]) if with_payloads else None
-    return message.line if message is not None else describe_error(errors[-1])
+    return errors[-1] if errors and (is_backing_off(job) or job.state in ("failed", "cancelled")) else {}
+
+
+def get_cause(entry: dict[str, Any], *, with_payloads: bool) -> Cause:
+    """Describe an error, with the frame of its traceback that the entry's ``location`` names."""
+    if (message := get_error_message(entry) if with_payloads else None) is None:
+        return Cause(describe_error(entry))
+    location, trace = sanitize(str(entry.get("location") or "")), get_traceback(entry)
+    line, _in, function = location.partition(":")[2].partition(" in ")
+    frame = rf'File "(.*)", line {re.escape(line)}, in {re.escape(function)}\n(?:[ |]{{4,}}+(?!File ")(.*))?'
+    file, source = (re.findall(frame, trace) or [("", "")])[-1]
+    return Cause(message.text or message.line, trace, location, file, source)

@@ -42,14 +42,18 @@ def read_badge(page: Any) -> str:
     return re.findall(r'belay-why-first"><span[^>]*>([^<]*)', page.content.decode())[0].lower()
 
 
-def test_page_has_the_status_and_actions_of_the_last_link(
-    admin_client: Client, first: client.JobHandle
-) -> None:
-    url = reverse("admin:belay_job_change", args=[first.id])
+def test_each_page_describes_its_own_row(admin_client: Client, first: client.JobHandle) -> None:
+    _, second, latest = storage().list_links(first.id)
+    url, latest_url = (reverse("admin:belay_job_change", args=[pk]) for pk in (first.id, latest))
     page = admin_client.get(url)
-    assert (read_badge(page), "Succeeded" in page_text(page).partition("Input")[0]) == ("awaiting", False)
-    assert {button.job_id for button in page.context["leading_buttons"]} == {first.job.id}
-    assert reverse("admin:belay_job_progress", args=[first.id]) in page.content.decode()
+    assert read_badge(page) == "continued"
+    assert "Waiting for" not in page_text(page)
+    assert f"Next continuation {second} Latest continuation {latest} awaiting" in page_text(page)
+    assert [button.url for button in page.context["leading_buttons"]] == [latest_url]
+    page = admin_client.get(latest_url)
+    assert read_badge(page) == "awaiting"
+    assert f"Continuation of {second}" in page_text(page)
+    assert "Latest continuation" not in page_text(page)
 
     first.cancel()
     storage().prune_jobs({"cancelled": timedelta(0)}, now=timezone.now() + timedelta(days=1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from html import unescape
 from typing import Any
 
@@ -17,7 +17,7 @@ from django.utils import translation
 
 from django_belay import client as belay
 from django_belay import conf, queues, schedules
-from django_belay.admin.detail.queries import EVENTS_PER_PAGE, STEPS_PER_PAGE
+from django_belay.admin.detail import queries
 from django_belay.contract import envelope
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import NewStep
@@ -65,17 +65,16 @@ def test_timeline_shows_full_history(admin_client: Client, clock: SimClock) -> N
     assert "2 child jobs 2 succeeded" in page
     assert in_order(
         page.partition("Timeline")[2],
-        "Enqueued",
-        "Started 1 min 30 s after being enqueued",
-        'Step write', '$0.25 1,200 tokens "NIGHT"',
-        "Event 1", '{"progress": 0.5}',
+        "Queued 1 min 30 s",
+        'Step write "NIGHT"', "$0.25 · 1,200 tokens",
         "Attempt 1 failed ValueError: the printer is on fire", "Traceback",
+        'Event 1 {"progress": 0.5}',
         "Spawned 2 child jobs: chapters",
-        "Started waiting for child jobs",
-        "Slept until", "dry the ink",
-        "Started waiting for signal review (timeout at",
-        "Received signal review", '{"stars": 5}',
-        "Resumed with signal review",
+        "Wait for child jobs",
+        "Slept until", "dry the ink 10 min",
+        "Child job ", "succeeded",
+        'Resumed with signal review {"stars": 5} 1 h',
+        'Received signal review {"stars": 5}',
         "Succeeded",
     )  # fmt: skip
 
@@ -167,7 +166,7 @@ def test_thousand_separator_does_not_affect_ids_or_svg(admin_client: Client, set
 def test_job_page_without_use_tz(admin_client: Client, settings: Any) -> None:
     settings.USE_TZ = False
     connection.close()  # The connection caches its time zone handling.
-    with simulated_time():
+    with simulated_time(datetime(2026, 7, 21, 12, tzinfo=UTC)):  # Another year's dates have another format.
         job = timeline_jobs.story.enqueue(title="night")
         drain(with_scheduled=True)
         page = read(admin_client, job.id)
@@ -315,19 +314,19 @@ def add_history(job_id: int, steps: int, events: int) -> None:
         storage().append_event(job_id, number, now=conf.clock().now())
 
 
-def test_step_history_is_paginated(admin_client: Client, clock: SimClock) -> None:
+def test_step_history_is_paginated(admin_client: Client, clock: SimClock, monkeypatch: Any) -> None:
+    monkeypatch.setattr(queries, "STEPS_PER_PAGE", 3)
     job = jobs.echo.enqueue(1)
-    for number in range(STEPS_PER_PAGE + 5):
+    for number in range(5):
         clock.advance(1)
         storage().put_step(job.id, NewStep(name=f"s{number}", value=b"1"), now=clock.now())
     newest = read(admin_client, job.id)
-    assert f"Steps 6 to {STEPS_PER_PAGE + 5} of {STEPS_PER_PAGE + 5} Earlier steps" in newest
-    assert "Step s4 " not in newest
-    assert "Step s5 " in newest
-    assert "Enqueued" not in newest.partition("Timeline")[2]
+    assert in_order(newest, "Step s2 ", "Step s4 ", "Earlier steps")
+    assert "Step s1 " not in newest
+    assert "Queued" not in newest
     oldest = read(admin_client, job.id, back=1)
-    assert in_order(oldest, "Later steps", "Enqueued", "Step s0", "Step s4")
-    assert "Step s5 " not in oldest
+    assert in_order(oldest, "Queued", "Step s0", "Step s1", "Later steps")
+    assert "Step s2 " not in oldest
 
 
 def test_large_spawn_shows_child_count(admin_client: Client) -> None:
@@ -337,19 +336,15 @@ def test_large_spawn_shows_child_count(admin_client: Client) -> None:
     assert "Spawned 20,000 child jobs: fan" in read(admin_client, job.id)
 
 
-def test_events_are_collapsed_and_paginated(admin_client: Client, clock: SimClock) -> None:
+def test_events_are_folded_and_paginated(admin_client: Client, monkeypatch: Any) -> None:
+    monkeypatch.setattr(queries, "EVENTS_PER_PAGE", 4)
     job = jobs.echo.enqueue(1)
-    for number in range(2 * EVENTS_PER_PAGE + 10):
-        clock.advance(1)
-        storage().append_event(job.id, {"n": number}, now=clock.now())
-    page = read(admin_client, job.id)
-    assert in_order(
-        page, "Earlier events", f"{EVENTS_PER_PAGE} events", f'{{"n": {2 * EVENTS_PER_PAGE + 9}}}'
-    )
-    first = 2 * EVENTS_PER_PAGE + 10 - EVENTS_PER_PAGE + 1
-    earlier = read(admin_client, job.id, events=first)
-    assert in_order(earlier, "Back to steps", "Event 1 ", f"Event {first - 1}")
-    assert f"Event {first} " not in earlier
+    add_history(job.id, 0, 6)
+    assert in_order(read(admin_client, job.id), "Events ×4+ 5", "Earlier events")
+    assert in_order(read(admin_client, job.id, row="event:"), "Event 3 2", "Event 6 5")
+    earlier = read(admin_client, job.id, events=3)
+    assert in_order(earlier, "Event 1 0", "Event 2 1", "Latest events")
+    assert "Event 3 " not in earlier
 
 
 def test_detail_query_count_is_bounded(admin_client: Client, django_assert_max_num_queries: Any) -> None:
@@ -357,7 +352,7 @@ def test_detail_query_count_is_bounded(admin_client: Client, django_assert_max_n
     drain(with_scheduled=True)
     add_history(job.id, 30, 30)
     read(admin_client, job.id)
-    with django_assert_max_num_queries(20):
+    with django_assert_max_num_queries(21):
         read(admin_client, job.id, _changelist_filters="state=awaiting")
 
 

@@ -83,14 +83,11 @@ def make_retrying_job() -> int:
 
 def test_leading_buttons_suit_the_state(admin_client: Client) -> None:
     job_id = make_failed_job()
-    assert buttons(admin_client, job_id) == (
-        ["Retry", "Dismiss"],
-        ["Cancel with descendants", "Erase payload"],
-    )
+    assert buttons(admin_client, job_id) == (["Retry", "Dismiss"], ["Erase payload"])
     client.retry(job_id)
     leading, other = buttons(admin_client, job_id)
     assert leading == ["Cancel"]
-    assert "Retry" not in other
+    assert not {"Retry", "Run now", "Clear signal", "Cancel with descendants"}.intersection(other)
     park("go")
     assert buttons(admin_client, job_id)[0] == ["Send signal", "Cancel"]
     client.freeze(job_id)
@@ -109,7 +106,7 @@ def test_retrying_job_says_so(admin_client: Client) -> None:
 def test_erased_job_is_not_retried(admin_client: Client, viewer: Client) -> None:
     erased, intact = start(research, ["a", "fail"]), make_failed_job()
     client.erase_payload(erased)
-    assert buttons(admin_client, erased) == (["Dismiss"], ["Cancel with descendants"])
+    assert buttons(admin_client, erased) == (["Dismiss"], [])
     assert "Fork" not in page_text(job_page(admin_client, erased))
     assert "cannot run again" in page_text(job_page(viewer, erased))
     assert run_action(admin_client, "retry", erased, intact) == [
@@ -136,7 +133,7 @@ def test_retry_with_a_higher_budget(admin_client: Client) -> None:
     job_id = start(research, list("abc"), budget=Budget(usd="0.50", tokens=1000))
     leading, other = buttons(admin_client, job_id)
     assert leading == ["Retry with a higher budget"]
-    assert "Retry" in other
+    assert "Retry" not in other  # It would stop again at once.
     page = act(admin_client, "retry_budget", ids=job_id)
     assert page.context["form"].initial == {"usd": "1.60", "tokens": "1000"}
     too_low = act(admin_client, "retry_budget", run=signed_state(page), usd="0.80", tokens="19")
@@ -154,6 +151,7 @@ def test_child_stopped_by_a_shared_budget_leads_to_its_root() -> None:
     [child] = client.list_jobs(parent_id=root)
     [button] = job_page(user, child.id).context["leading_buttons"]
     assert (button.action, button.job_id) == ("retry_budget", root)
+    assert "Retry" not in buttons(user, child.id)[1]
     assert run_action(user, "retry_budget", root, usd="5") == ["1 job was retried."]
     drain()
     assert [client.get(job_id).state for job_id in (root, child.id)] == ["succeeded", "succeeded"]

@@ -101,7 +101,6 @@ def test_message_race_and_cost_records(admin_client):
     assert in_order(
         text,
         "Stopped sleeping before",
-        "Started waiting for a message",
         'Received a message "hello"',
         "Timed out waiting for a message",
         "Charged for step save $0.25",

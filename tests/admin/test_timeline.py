@@ -138,7 +138,7 @@ def test_retried_workflow(admin_client, belay_clock):
     drain()
     pay, notify = handle.job("pay").id, handle.job("notify").id
     assert in_order(
-        read_timeline(admin_client, notify), "A dependency did not succeed", "Started", "Succeeded"
+        read_timeline(admin_client, notify), "Queued 2 h", "A dependency did not succeed", "Succeeded"
     )
     for page in (
         page_text(admin_client.get(reverse("admin:belay_job_workflow"), {"id": handle.id})),

@@ -1,10 +1,10 @@
-"""A job that produces every type of entry in the admin's timeline."""
+"""Jobs that produce every type of entry in the admin's timeline."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 
-from django_belay import Budget, Cost, job
+from django_belay import Budget, Cost, job, step
 
 
 @job(backoff=[5], max_attempts=4, budget=Budget(usd="1.00"))
@@ -22,3 +22,23 @@ def story(ctx, title: str) -> dict[str, str]:
 @job
 def chapter(ctx, number: int) -> int:
     return number
+
+
+@step(cost=Cost(usd="0.01"))
+def read(number: int) -> int:
+    return number
+
+
+@step
+def write(number: int, message: str) -> str:
+    if number == 50:
+        raise ValueError(message)
+    return f"row {number}"
+
+
+@job(max_attempts=1)
+def import_rows(ctx, message: str) -> None:
+    """Fail in step 100."""
+    for number in range(1, 51):
+        write(read(number), message)
+        ctx.publish({"done": number, "total": 50, "file": "rows.csv"})

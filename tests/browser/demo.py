@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from django import forms
 
-from django_belay import Budget, Cost, Workflow, approvals, job, queues, schedules
+from django_belay import Budget, Cost, Workflow, approvals, conf, job, queues, schedules, step
 from django_belay.contract import envelope
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
@@ -66,6 +66,36 @@ def report(ctx, topic: str) -> None:
     ctx.step("review", lambda: "Approved")
 
 
+def _work(seconds: float) -> None:
+    conf.clock().advance(seconds)  # type: ignore[attr-defined]
+
+
+@step
+def download(url: str) -> str:
+    _work(4)
+    return "imports/prices.csv"
+
+
+@step
+def read_batch(number: int) -> list[dict[str, str]]:
+    _work(0.3)
+    return [{"currency": "EURO" if number == 18 else "EUR"}]
+
+
+@step(cost=Cost(usd="0.02"))
+def convert(rows: list[dict[str, str]]) -> float:
+    _work(0.7)
+    return {"USD": 1.0, "EUR": 1.1}[rows[0]["currency"]]
+
+
+@job(kind="shop.import_prices", max_attempts=1)
+def import_prices(ctx, url: str) -> None:
+    download(url)
+    for number in range(1, 25):
+        convert(read_batch(number))
+        ctx.publish({"done": number, "total": 24})
+
+
 @job(kind="release.run", max_attempts=1)
 def run_stage(stage: str) -> None:
     if stage == "changelog":
@@ -77,6 +107,9 @@ def create_demo(clock: SimClock) -> dict[str, object]:
     _create_finished_jobs(clock.now())
     _create_failures(clock.now())
     _create_rollups(clock.now())
+    job_id = import_prices.enqueue("https://example.org/prices.csv").id
+    drain_in_thread(with_scheduled=False)
+    report.enqueue(topic="coffee prices")
     flow = Workflow("release")
     for name, deps in {
         "build": [],
@@ -87,7 +120,7 @@ def create_demo(clock: SimClock) -> dict[str, object]:
         "announce": ["publish"],
     }.items():
         flow.add(name, run_stage, name, deps=deps)
-    ids = {"workflow": flow.enqueue().id, "job": report.enqueue(topic="coffee prices").id}
+    ids = {"workflow": flow.enqueue().id, "job": job_id}
     for order_id in range(1001, 1024):
         send_receipt.enqueue(order_id)
         create_invoice.enqueue(order_id, "EURO" if order_id % 4 == 0 else "EUR")

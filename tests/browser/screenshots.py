@@ -49,8 +49,8 @@ def visit_pages(tab: Any, ids: dict[str, object]) -> Iterator[str]:
         page = tab.open(f"/admin/belay/{path.format(**ids)}")
         if name == "failures":
             page.locator(".belay-failures summary").first.click()
-            shorten = "(pre, root) => pre.textContent = pre.textContent.replaceAll(root, '')"
-            page.locator(".belay-failures pre").first.evaluate(shorten, f"{ROOT}/")
+        shorten = "(all, root) => all.forEach(one => one.textContent = one.textContent.replaceAll(root, ''))"
+        page.locator(".belay-failures pre, .belay-location span").evaluate_all(shorten, f"{ROOT}/")
         yield name
     tab.open("/admin/belay/cron/add/").get_by_role("button", name="Preview next runs").click()
     yield "schedule-errors"

@@ -56,11 +56,10 @@ def test_fork_from_the_timeline(tab: AdminTab) -> None:
     job_id = research.enqueue().id
     drain_in_thread()
     page = tab.open(f"/admin/belay/job/{job_id}/change/")
-    assert not page.get_by_role("button", name="Retry", exact=True).is_visible()
     page.get_by_text("More actions").click()
-    assert page.get_by_role("button", name="Retry", exact=True).is_visible()
+    page.locator(".belay-timeline summary", has_text="summarize#2").click()
     tab.assert_accessible()
-    page.get_by_role("button", name="Fork from here").nth(1).click()
+    page.get_by_role("button", name="Fork from here").click()
     assert page.get_by_label("Run again from").input_value() == "summarize#2"
     tab.assert_accessible()
     page.get_by_role("button", name="Fork 1 job").click()

@@ -13,6 +13,7 @@ from django_belay.contract.outcome import Awaiting, Failed
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.storage.base import NewStep
 from django_belay.testing import simulated_time
+from tests.admin.themes import use_theme
 from tests.app import jobs, timeline_jobs
 from tests.browser.conftest import AdminTab, drain_in_thread, each_display
 from tests.integration.manual_worker import ack, claim, run, storage
@@ -35,6 +36,31 @@ def test_job_page_updates_without_reloading(tab: AdminTab) -> None:
     assert page.locator("#belay-live").text_content() == "failed"
     assert page.evaluate("window.notReloaded")
     assert page.locator("[data-belay-follow]").count() == 0
+
+
+@pytest.mark.parametrize("theme", ["django", "unfold"])
+def test_cause_of_a_failure_in_step_100_is_on_the_first_screen(open_tab: Any, theme: str) -> None:
+    job = timeline_jobs.import_rows.enqueue(message="The date is invalid. " * 80 + "\nSee above." * 20)
+    drain_in_thread()
+    wait_for_index()
+    with use_theme(theme):
+        tab = open_tab(viewport={"width": 1366, "height": 768})
+        page = tab.open(f"/admin/belay/job/{job.id}/change/")
+        summary = page.locator(".belay-summary")
+        for element in (
+            summary.get_by_text("write#100", exact=True),
+            summary.locator(".belay-last-error", has_text="ValueError: The date is invalid."),
+            summary.locator(".belay-location", has_text="timeline_jobs.py"),
+            summary.get_by_text("raise ValueError(message)", exact=True),
+            summary.get_by_role("button", name="Retry", exact=True),
+        ):
+            box = element.bounding_box()
+            assert 0 < box["y"] < box["y"] + box["height"] <= 768, element
+        page.get_by_role("link", name="×49").click()
+        page.wait_for_url("**row=*")
+        page.get_by_text("write#4", exact=True).click()
+        assert page.get_by_role("button", name="Fork from here").count() == 1
+        tab.assert_accessible("#content-main")
 
 
 def test_job_page_works_without_javascript(open_tab: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
@@ -13,15 +13,20 @@ from django.utils.translation import gettext as _
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import can_answer
 from django_belay.admin.base import has_perm
-from django_belay.admin.error_display import get_errors
+from django_belay.admin.error_display import get_last_error
 from django_belay.admin.urls import page_url
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import RunStatus
-from django_belay.contract.names import CHILDREN_SIGNAL
+from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
 from django_belay.contract.settlement import DOOMED
 from django_belay.models import Job
-from django_belay.records.reserved import MESSAGE_SIGNAL
+from django_belay.records.fork import failed_steps
 from django_belay.records.shared_budget import get_ancestors, shares_budget
+
+from .queries import HistoryPage
+
+#: The errors that a retry repeats until the job's code matches its step history again.
+_MISMATCHES: Final = ("StepMismatch", "ReplayDiverged", "SpawnChanged")
 
 
 class Button(NamedTuple):
@@ -35,12 +40,13 @@ class Button(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobButtons:
-    """A builder for a job's buttons. ``job`` is annotated with ``is_erased`` and ``needs_approval``."""
+    """A builder for a job's buttons. ``latest_id`` is the ID of the job's latest continuation, if it has one."""
 
     request: HttpRequest
     job: Any
     now: datetime
-    has_steps: bool
+    history: HistoryPage
+    latest_id: int | None
 
     def build(self) -> tuple[list[Button], list[Button]]:
         """Return at most two leading buttons, and the other actions that the user may run."""
@@ -50,10 +56,9 @@ class JobButtons:
             for name, action in ACTIONS.items()
             if self.offers(name)
         }
-        leading = [
-            *self._other_pages(),
-            *(available.pop(name) for name in self._suited() if name in available),
-        ]
+        leading = self._other_pages() or [available.pop(name) for name in self._suited() if name in available]
+        if any(button.action == "retry_budget" for button in leading):
+            available.pop("retry", None)  # The budget would stop the job again.
         return leading, list(available.values())
 
     def offers(self, name: str) -> bool:
@@ -63,36 +68,52 @@ class JobButtons:
             return False
         if name == "dismiss":
             return not job.is_dismissed
+        if name == "cancel_tree":
+            return bool(self.history.children.total or job.is_continuation or job.has_continued)
         if job.is_erased:
-            return name == "cancel_tree"
-        if name == "run_now" and job.needs_approval:
-            return can_answer(self.request)
-        can_retry = job.state in Retry.states
+            return False
+        if name == "run_now":
+            is_due = job.state == "ready" and (job.ready_at is None or job.ready_at <= self.now)
+            return can_answer(self.request) if job.needs_approval else not is_due
+        can_retry = job.state in Retry.states and not self.history.markers
         if name == "retry_budget":
             has_budget = job.budget_usd_micros is not None or job.budget_tokens is not None
             return has_budget and (can_retry or (_is_over_budget(job) and shares_budget(job)))
-        return {"retry": can_retry, "fork": self.has_steps}.get(name, True)
+        return {
+            "retry": can_retry,
+            "fork": bool(self.history.steps or failed_steps(job)),
+            "clear_signal": any(not is_reserved(row["name"]) for row in self.history.signals),
+        }.get(name, True)
 
     def _suited(self) -> Sequence[str]:
         job = self.job
         if job.needs_approval:
             return ()
-        if job.state == "failed" and _is_over_budget(job):
-            return ("retry_budget",)
+        if job.state != "succeeded" and self._has_error(*_MISMATCHES):
+            return ("fork", "dismiss", "cancel")
         if job.state in Retry.states:
-            return () if self._other_pages() else ("retry", "dismiss")
+            if self.history.markers:
+                return ("fork", "dismiss")
+            return ("retry_budget",) if _is_over_budget(job) else ("retry", "dismiss")
         if job.state == "awaiting":
-            if job.await_name == MESSAGE_SIGNAL:
-                return ("cancel",)
-            return ("cancel_tree",) if job.await_name == CHILDREN_SIGNAL else ("signal", "cancel")
-        if job.state == "ready" and job.ready_at is not None and job.ready_at > self.now:
-            return ("run_now", "cancel")
-        return ("unfreeze", "cancel") if job.state == "paused" else ("cancel",)
+            names = set(self.history.awaited) - self.history.approvals
+            if job.await_scope == job_scope(job.pk) and not all(map(is_reserved, names)):
+                return ("signal", "cancel")
+            return (
+                ("cancel_tree",) if CHILDREN_SIGNAL in names and self.offers("cancel_tree") else ("cancel",)
+            )
+        return {"ready": ("run_now", "cancel"), "paused": ("unfreeze", "cancel")}.get(job.state, ("cancel",))
+
+    def _has_error(self, *classes: str) -> bool:
+        return get_last_error(self.job).get("type") in [f"django_belay.exceptions.{name}" for name in classes]
 
     def _other_pages(self) -> list[Button]:
-        """Return a button for a job that needs an approval, or an action on its workflow or ancestor."""
-        job = self.job
-        last_error: dict[str, Any] = next(reversed(get_errors(job)), {})
+        """Return a button for a job that needs an approval, or an action on another job or its workflow."""
+        job, last_error = self.job, get_last_error(self.job)
+        if self.latest_id is not None:
+            return [Button(_("Open latest continuation"), url=page_url("job_change", self.latest_id))]
+        if self._has_error("ChildrenFailed") and self.history.children.counts.keys() & Retry.states:
+            return [Button(_("Open child jobs"), url=page_url("job_tree", job.pk))]
         if job.needs_approval and has_perm(self.request, "view_job_payload"):
             return [Button(_("Review approval request"), url=page_url("approval_changelist", job=job.pk))]
         if job.state == "cancelled" and job.workflow_id and last_error.get("reason") == DOOMED:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from django.db.models import Q
@@ -15,7 +15,7 @@ from django_belay.records.messages import Inbox
 from django_belay.records.reserved import AWAIT, INBOX_SCOPE, MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.records.step_history import unwrap
 
-from .queries import HistoryPage, read_signal_rows
+from .queries import read_signal_rows
 
 MAX_UNREAD: Final = 10
 
@@ -43,16 +43,15 @@ def _is_last(job_id: int, inbox: Inbox) -> bool:
     return last is not None and last.id == job_id
 
 
-def read_replies(job: Any, history: HistoryPage) -> Sequence[dict[str, Any]]:
-    """Return the job's replies to the messages that it received on this page of its history."""
-    names = [Inbox.of(job).prefix + message_id for message_id in _list_received(history)]
-    receipts = Signal.objects.filter(scope=RECEIPT_SCOPE, name__in=names, payload__job=job.pk)
-    return read_signal_rows(receipts.order_by("inserted_at"), len(names), with_payloads=True)
-
-
-def _list_received(history: HistoryPage) -> Iterator[str]:
-    for row in history.steps:
+def read_replies(job: Any, steps: Sequence[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the job's replies to the messages that it received in these steps, by step name."""
+    received = {}
+    for row in steps:
         if row["name"].startswith(f"{AWAIT}{MESSAGE_SIGNAL}:"):
             match unwrap(decode(row["content"])):
                 case {"payload": {"id": str(message_id)}}:
-                    yield message_id
+                    received[Inbox.of(job).prefix + message_id] = row["name"]
+    receipts = Signal.objects.filter(scope=RECEIPT_SCOPE, name__in=list(received), payload__job=job.pk)
+    return {
+        received[row["name"]]: row for row in read_signal_rows(receipts, len(received), with_payloads=True)
+    }

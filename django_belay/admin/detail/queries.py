@@ -1,8 +1,9 @@
-"""Queries for the job detail page. Their number and result size do not grow with the job's history."""
+"""Queries for the job detail page. Their number does not grow with the job's history, and their results are bounded."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
@@ -10,7 +11,7 @@ from urllib.parse import quote, unquote
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.options import get_content_type_for_model
-from django.db.models import BinaryField, Case, Count, F, Min, Q, QuerySet, Sum, TextField, Value, When
+from django.db.models import BinaryField, Case, Count, F, Q, QuerySet, Sum, TextField, Value, When
 from django.db.models.functions import Cast, Length
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
@@ -24,31 +25,48 @@ from django_belay.contract.envelope import Opaque
 from django_belay.contract.names import job_scope, read_scopes
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE
+from django_belay.db import storage_for_client
+from django_belay.engine.liveness import find_running_step
+from django_belay.exceptions import BelayError
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
+from django_belay.records import cleanup
 from django_belay.records.reserved import (
     ANSWER,
     AWAIT,
+    FAILED,
     HIDDEN_SIGNALS,
     HIDDEN_STEPS,
     REQUEST,
+    RETRY,
+    SLEEP,
     STATE_SIGNAL,
     WAIT_LIST,
 )
 from django_belay.records.step_history import plain_value, without_until
+from django_belay.storage.base import Storage
 
 #: The columns of a job that require the permission ``view_job_payload``.
 PAYLOADS: Final = ("input", "meta", "result", "errors")
 
-STEPS_PER_PAGE: Final = 100
-#: Maximum number of events shown between steps. The events-only page shows twice as many.
-EVENTS_PER_PAGE: Final = 100
+STEPS_PER_PAGE: Final = 20_000
+EVENTS_PER_PAGE: Final = 5_000
 MAX_SIGNALS: Final = 50
-MAX_CHILDREN: Final = 20
+MAX_JOBS: Final = 1_000
 MAX_LOG_ENTRIES: Final = 50
 
 #: Maximum size loaded for an internal step's value, enough for the IDs of 50,000 child jobs.
 MAX_INTERNAL_BYTES: Final = 524_288
+
+_JOB_COLUMNS: Final = (
+    "id",
+    "kind",
+    "state",
+    "inserted_at",
+    "finished_at",
+    "spent_usd_micros",
+    "spent_tokens",
+)
 
 #: Job states, starting with those most likely to need an operator's attention.
 STATES_BY_URGENCY: Final = (
@@ -87,7 +105,6 @@ class ChildSummary:
 
     counts: dict[str, int] = field(default_factory=dict)
     spent_usd_micros: int = 0
-    first_at: datetime | None = None
     sample: Sequence[Job] = ()
 
     @property
@@ -104,26 +121,31 @@ class HistoryPage:
     """A page of a job's steps, with the related events, signals, admin actions and child jobs.
 
     Attributes:
-        steps: Step rows with their ``size``. ``content`` holds the value if it is small and may be shown.
+        steps: Step rows. Only sleeps and backoffs have their value, as ``content``.
         before: The step preceding this page, or ``None`` on the earliest page.
         back: The number of later pages.
-        total: The number of steps on all pages.
         events: The latest events in this page's time range. ``older_events`` is true if there are more.
         awaited: The names of the signals that the job's await columns stand for.
-        approvals: The IDs of the approval requests that this page's steps and signals belong to.
+        approvals: The IDs of the job's approval requests.
+        compensations: The calls that ``ctx.on_abort()`` has stored, in the order in which they run.
+        markers: The names of the steps which show that the job's work was undone.
+        running_step: The step that the job's worker last reported, unless it has finished since.
     """
 
     steps: Sequence[dict[str, Any]] = ()
     before: dict[str, Any] | None = None
     back: int = 0
-    total: int = 0
     events: Sequence[dict[str, Any]] = ()
     older_events: bool = False
     signals: Sequence[dict[str, Any]] = ()
     awaited: Sequence[str] = ()
     approvals: frozenset[str] = frozenset()
+    compensations: Sequence[str] = ()
+    markers: frozenset[str] = frozenset()
+    running_step: str | None = None
     actions: Sequence[LogEntry] = ()
     children: ChildSummary = field(default_factory=ChildSummary)
+    enqueued: Sequence[Job] = ()
 
     @property
     def since(self) -> datetime | None:
@@ -144,82 +166,106 @@ class HistoryPage:
         )
 
 
-def read_history_page(job: Job, *, back: int, with_payloads: bool) -> HistoryPage:
+def read_history_page(job: Any, *, back: int, events_before: int | None, with_payloads: bool) -> HistoryPage:
     """Load the page of step history that is ``back`` pages before the latest."""
-    total = _visible_steps(job.pk).count()
-    back = min(back, max(0, (total - 1) // STEPS_PER_PAGE))
-    rows = list(_steps(job.pk, with_payloads)[back * STEPS_PER_PAGE : (back + 1) * STEPS_PER_PAGE + 1])
+    rows = list(_steps(job.pk)[back * STEPS_PER_PAGE : (back + 1) * STEPS_PER_PAGE + 1])
     page = HistoryPage(
         steps=rows[:STEPS_PER_PAGE][::-1],
         before=rows[STEPS_PER_PAGE] if len(rows) > STEPS_PER_PAGE else None,
         back=back,
-        total=total,
     )
-    events = list(_between(_events(job.pk, with_payloads), page)[: EVENTS_PER_PAGE + 1])
-    signals = _signals(job, with_payloads)
+    events = _events(job.pk, page, events_before)
+    prefixes = (REQUEST, cleanup.COMPENSATION, cleanup.WITHDRAWN, *cleanup.NOT_RESUMABLE)
+    found = Step.objects.filter(_starts_with(prefixes), job_id=job.pk).order_by("seq")
+    records: list[Any] = list(found.values_list("name", named=True))
+    names = frozenset(record.name for record in records)
+    calls = cleanup.list_compensations(records)
+    enqueued = Job.objects.filter(pk__in=_list_ids(job.enqueued_ids))
     return replace(
         page,
         events=events[:EVENTS_PER_PAGE][::-1],
         older_events=len(events) > EVENTS_PER_PAGE,
-        signals=signals,
+        signals=_signals(job, with_payloads),
         awaited=_awaited(job),
-        approvals=_approvals(job.pk, [row["name"] for row in (*page.steps, *signals)]),
+        approvals=frozenset(name.removeprefix(REQUEST) for name in names if name.startswith(REQUEST)),
+        compensations=[call.name.rpartition("(")[0].rpartition("/")[2].rpartition(":")[2] for call in calls],
+        markers=names.intersection(cleanup.NOT_RESUMABLE),
+        running_step=_running_step(job),
         actions=list(_actions(job, with_payloads)),
         children=_children(job.pk),
+        enqueued=read_most_urgent(enqueued, _JOB_COLUMNS, MAX_JOBS),
     )
 
 
-def read_events(job_id: int, *, before: int | None, with_payloads: bool) -> Sequence[dict[str, Any]]:
-    """Return a page of events numbered below ``before``, oldest first, plus one extra if there are more."""
-    rows = _events(job_id, with_payloads)
-    if before is not None:
-        rows = rows.filter(seq__lt=before)
-    return list(rows[: 2 * EVENTS_PER_PAGE + 1])[::-1]
+def _list_ids(payload: Any) -> list[int]:
+    return [pk for pk in payload[:MAX_JOBS] if type(pk) is int] if isinstance(payload, list) else []
+
+
+def _running_step(job: Job) -> str | None:
+    if job.state != "running":
+        return None
+    with suppress(BelayError):  # The page does not wait for the journal to have an owner.
+        name = find_running_step(get_running_storage().list_nodes(), job.pk, job.leased_by)
+        if name and not Step.objects.filter(job_id=job.pk, name__in=(name, FAILED + name)).exists():
+            return name
+    return None
+
+
+def get_running_storage() -> Storage:
+    """Return the storage backend, without starting an owner for a journal that has none."""
+    client = storage_for_client()
+    return client.outbox.running_owner if client.outbox else client.storage
 
 
 def _children(job_id: int) -> ChildSummary:
     children = Job.objects.children_of(job_id).order_by()
-    totals = {"count": Count("pk"), "spent": Sum("spent_usd_micros"), "first_at": Min("inserted_at")}
-    groups = list(children.values("state").annotate(**totals))
+    groups = list(children.values("state").annotate(count=Count("pk"), spent=Sum("spent_usd_micros")))
     if not groups:
         return ChildSummary()
-    columns = ("id", "kind", "state", "unique_key", "inserted_at", "finished_at")
     return ChildSummary(
         counts={group["state"]: group["count"] for group in groups},
         spent_usd_micros=sum(group["spent"] or 0 for group in groups),
-        first_at=min(group["first_at"] for group in groups),
-        sample=read_most_urgent(children, columns, MAX_CHILDREN),
+        sample=read_most_urgent(children, _JOB_COLUMNS, MAX_JOBS),
     )
 
 
-def _visible_steps(job_id: int) -> QuerySet[Step]:
-    return Step.objects.filter(*(~Q(name__startswith=prefix) for prefix in HIDDEN_STEPS), job_id=job_id)
+def _starts_with(prefixes: Sequence[str]) -> Q:
+    return Q(*(Q(name__startswith=prefix) for prefix in prefixes), _connector=Q.OR)
 
 
-def _steps(job_id: int, with_payloads: bool) -> Any:
-    """Return step rows, newest first. Internal steps are loaded even without the payload permission."""
+def _with_value(steps: QuerySet[Step], allowed: Q) -> Any:
+    content = Case(When(allowed, then=F("value")), default=None, output_field=BinaryField())
+    return steps.annotate(size=Length("value")).annotate(content=content)
+
+
+def _steps(job_id: int) -> Any:
+    """Return the visible step rows, newest first."""
+    steps = Step.objects.filter(job_id=job_id).exclude(_starts_with(HIDDEN_STEPS)).order_by("-seq", "-name")
+    rows = _with_value(steps, _starts_with((SLEEP, RETRY)) & Q(size__lte=MAX_BYTES))
+    return rows.values("seq", "name", "usd_micros", "tokens", "inserted_at", "content")
+
+
+def read_step_values(job_id: int, names: Sequence[str], *, with_payloads: bool) -> dict[str, dict[str, Any]]:
+    """Load the ``size`` and, if small, ``content`` of steps. Internal steps need no payload permission."""
     allowed = Q(size__lte=MAX_INTERNAL_BYTES, name__startswith="$")
     if with_payloads:
         allowed |= Q(size__lte=MAX_BYTES)
-    content = Case(When(allowed, then=F("value")), default=None, output_field=BinaryField())
-    return (
-        _visible_steps(job_id)
-        .order_by("-seq", "-name")
-        .annotate(size=Length("value"))
-        .annotate(content=content)
-        .values("seq", "name", "usd_micros", "tokens", "inserted_at", "size", "content")
-    )
+    rows = _with_value(Step.objects.filter(job_id=job_id, name__in=names), allowed)
+    return {row["name"]: row for row in rows.values("name", "size", "content")}
 
 
-def _events(job_id: int, with_payloads: bool) -> Any:
-    rows = Event.objects.filter(job_id=job_id).order_by("-seq")
-    return _with_payload(rows, with_payloads).values("seq", "inserted_at", "size", "content")
+def read_event_values(
+    job_id: int, numbers: Sequence[int], *, with_payloads: bool
+) -> dict[int, dict[str, Any]]:
+    """Load the ``size`` and, if small, ``content`` of events."""
+    rows = _with_payload(Event.objects.filter(job_id=job_id, seq__in=numbers), with_payloads)
+    return {row["seq"]: row for row in rows.values("seq", "size", "content")}
 
 
-def _between(events: Any, page: HistoryPage) -> Any:
-    if page.until is not None:
-        events = events.filter(inserted_at__lte=page.until)
-    return events if page.since is None else events.filter(inserted_at__gt=page.since)
+def _events(job_id: int, page: HistoryPage, before: int | None) -> list[Any]:
+    bounds = {"seq__lt": before, "inserted_at__gt": page.since, "inserted_at__lte": page.until}
+    events = Event.objects.filter(job_id=job_id, **{key: value for key, value in bounds.items() if value})
+    return list(events.order_by("-seq").values("seq", "inserted_at")[: EVENTS_PER_PAGE + 1])
 
 
 def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
@@ -234,13 +280,6 @@ def read_signal_rows(signals: QuerySet[Any], limit: int, *, with_payloads: bool)
     """Load up to ``limit`` signals with their ``size``, and their ``content`` if it is small."""
     rows = _with_payload(signals, with_payloads)
     return list(rows.values("scope", "name", "inserted_at", "size", "content")[:limit])
-
-
-def _approvals(job_id: int, names: Sequence[str]) -> frozenset[str]:
-    """Return the approval requests that steps or signals with these names belong to."""
-    requests = {REQUEST + get_request_id(name) for name in names}
-    found = Step.objects.filter(job_id=job_id, name__in=requests).values_list("name", flat=True)
-    return frozenset(name.removeprefix(REQUEST) for name in found)
 
 
 def get_request_id(name: str) -> str:
@@ -304,7 +343,8 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
         value = envelope.decode_or_opaque(value)
     if source == "step":
         value = plain_value(name, value)
-        value = form_data.to_plain(value) if _approvals(job_id, [name]) else value
+        if Step.objects.filter(job_id=job_id, name=REQUEST + get_request_id(name)).exists():
+            value = form_data.to_plain(value)
     return format_full_value(value.as_json() if isinstance(value, Opaque) else value)
 
 

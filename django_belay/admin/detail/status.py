@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
-from django_belay.admin.error_display import is_backing_off
+from django_belay.admin.error_display import get_last_error, is_backing_off
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
@@ -32,17 +33,24 @@ from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE, STATES
-from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError
-from django_belay.models import Job
+from django_belay.models import Job, Step
 from django_belay.records import reserved
-from django_belay.records.cleanup import Cancellation
+from django_belay.records.cleanup import COMPENSATING, Cancellation
 from django_belay.records.debounce import current_key, is_debounced, is_next, next_key
-from django_belay.records.divergences import read_divergences
+from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import MESSAGE_SIGNAL, RETRY
 
-from .queries import PAYLOADS, ChildSummary, HistoryPage, count_states, get_urgency, read_most_urgent
-from .step_display import describe_internal_step
+from .queries import (
+    PAYLOADS,
+    ChildSummary,
+    HistoryPage,
+    count_states,
+    get_running_storage,
+    get_urgency,
+    read_most_urgent,
+)
+from .step_display import get_until
 
 #: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
 MAX_NAME_LOOKUPS: Final = 200
@@ -102,11 +110,26 @@ class StatusSummary:
         if self.job.state not in STATES:
             return [_("Unknown state. It may have been set by another SDK.")]
         sentences = list(getattr(self, f"_{self.job.state}")())
-        if self.obstacle:
-            sentences.insert(1, self.obstacle)
+        sentences[1:1] = filter(None, (self._describe_step(), self.obstacle))
+        if self.history.markers and self.job.state in ("failed", "cancelled"):
+            sentences.append(_("Its work may have been undone, so it can be forked but not retried."))
         if getattr(self.job, "is_erased", False):
             sentences.append(_("The payload was erased, so the job cannot run again."))
         return sentences
+
+    def _describe_step(self) -> str:
+        """Name the step that is running or that failed, or else the last step that finished."""
+        error, is_running = get_last_error(self.job), self.job.state == "running"
+        names = (row["name"] for row in reversed(self.history.steps) if not self.history.back)
+        if name := self.history.running_step:
+            text = _("It is in step {name}.")
+        elif error and (name := next(reversed(failed_steps(self.job)), None)):  # type: ignore[arg-type]
+            text = _("The error was raised in step {name}.")
+        elif (error or is_running) and (name := next((one for one in names if not is_reserved(one)), None)):
+            text = _("The last step that finished is {name}.")
+        else:
+            return ""
+        return format_html(text, name=format_name(name))
 
     def _ready(self) -> Iterator[str]:
         due = self.job.ready_at or self.job.inserted_at
@@ -125,7 +148,7 @@ class StatusSummary:
         when = format_timestamp(due, self.now)
         for row in self.history.steps:
             name = row["name"]
-            until = name.startswith(RETRY) and describe_internal_step(name, row["content"], self.now).until
+            until = name.startswith(RETRY) and get_until(row)
             if until and abs(until - due) < timedelta(milliseconds=1):  # The journal stores milliseconds.
                 step = format_name(name.removeprefix(RETRY).rpartition(":")[0])
                 return format_html(_("Waiting until {when} to retry step {name}."), name=step, when=when)
@@ -244,7 +267,10 @@ class StatusSummary:
 
     def _succeeded(self) -> Iterator[str]:
         job = self.job
-        if not (duration := format_elapsed(job, self.now)):
+        duration = format_elapsed(job, self.now)
+        if job.has_continued:  # type: ignore[attr-defined]
+            text = _("Continued as a new job at {when}.")
+        elif not duration:
             text = _("Succeeded at {when}.")
         else:
             text = _("Succeeded at {when}, {duration} after it first started.")
@@ -292,9 +318,9 @@ def _format_usage(spent: int, budget: int | None, spent_text: str, budget_text: 
     }
 
 
-def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) -> list[tuple[str, str]]:
+def get_summary(job: Job, history: HistoryPage, now: datetime, urls: JobUrls) -> list[tuple[str, str]]:
     """Return (label, value) pairs that summarize the job, omitting fields that are not set."""
-    link = urls.link
+    link, children = urls.link, history.children
     attempts = _("%(attempt)s of %(max)s") % {"attempt": job.attempt, "max": job.max_attempts}
     rows: list[tuple[str, str]] = [
         (_("Queue"), link(job.queue, "queue_change", job.queue)),
@@ -311,17 +337,10 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
     match None if "meta" in job.get_deferred_fields() else job.meta:
         case {reserved.ORIGIN_KEY: {"job": int(origin)}}:
             rows.append((_("Forked from"), link(str(origin), "job_change", origin)))
-        case {reserved.PREVIOUS_KEY: {"job": int(previous)}}:
-            rows.append((_("Continuation of"), link(str(previous), "job_change", previous)))
     if cancellation := Cancellation.handled_by(job.kind, job.unique_key):
         rows.append((_("Cleanup of"), link(str(cancellation.job_id), "job_change", cancellation.job_id)))
-    elif job.state in ("cancelled", "failed") and job.started_at is not None:
-        abort = Cancellation.latest(job.pk, job.errors)
-        for pk in Job.objects.filter(unique_key__in=[abort.key, abort.abort_key]).values_list(
-            "pk", flat=True
-        ):
-            rows.append((_("Cleanup job"), link(str(pk), "job_change", pk)))
-    rows += [(_("Divergence"), sanitize(text)) for text in read_divergences(job.divergences)]  # type: ignore[attr-defined]
+    elif job.state != "succeeded" and job.started_at is not None:
+        rows += _describe_cleanup(job, history, urls)
     if job.state in INCOMPLETE and is_debounced(job.unique_key):
         is_waiting = is_next(job.unique_key)
         other = Job.objects.filter(unique_key=(current_key if is_waiting else next_key)(job.unique_key))
@@ -347,11 +366,24 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
     return rows
 
 
+def _describe_cleanup(job: Job, history: HistoryPage, urls: JobUrls) -> Iterator[tuple[str, str]]:
+    """Yield the job's cleanup jobs, and its compensations by whether they have run."""
+    abort, calls = Cancellation.latest(job.pk, job.errors), history.compensations
+    done = len(calls) if COMPENSATING in history.markers else 0  # Unless the cleanup job is still there.
+    cleanups = Job.objects.filter(unique_key__in=[abort.key, abort.abort_key]).only("state", "unique_key")
+    for one in cleanups if job.is_finished else ():
+        yield _("Cleanup job"), urls.job_link(one, str(one.pk))
+        if one.unique_key == abort.abort_key:
+            done = Step.objects.filter(job_id=one.pk).exclude(name__regex=r"^\$|/").count()
+    label = _("Pending compensations") if job.is_finished else _("Compensations if it fails or is cancelled")
+    for text, names in (label, calls[done:]), (_("Completed compensations"), calls[:done]):
+        counts = (f"{name} ×{count}" if count > 1 else name for name, count in Counter(names).items())
+        yield from [(text, sanitize(", ".join(counts)))] if names else ()
+
+
 def _find_turn_holder(job: Job) -> int | None:
     with suppress(BelayError):  # The page does not wait for the journal to have an owner.
-        client = storage_for_client()
-        storage = client.outbox.running_owner if client.outbox else client.storage
-        holder_id = storage.find_turn_holder(job.pk)
+        holder_id = get_running_storage().find_turn_holder(job.pk)
         return None if holder_id == job.pk else holder_id
     return None
 

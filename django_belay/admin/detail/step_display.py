@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -15,9 +17,9 @@ from django_belay._api.formatting import format_number
 from django_belay.admin.formatting import format_time, format_timestamp, parse_timestamp
 from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
-from django_belay.contract.names import CHILDREN_SIGNAL, sleep_step
-from django_belay.records.reserved import MESSAGE_SIGNAL
-from django_belay.records.step_history import plain_value
+from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
+from django_belay.records.reserved import MESSAGE_SIGNAL, SLEEP
+from django_belay.records.step_history import plain_value, unwrap
 
 NO_VALUE: Final = object()
 
@@ -30,18 +32,41 @@ class StepDescription:
         tone: The color of the timeline entry.
         value: The payload to display, or ``NO_VALUE``.
         error: A failure to display, in the format of a job's errors.
-        parks: Whether the job stopped running at this step, so that the next step belongs to a later run.
-        until: The end of a sleep or of a step's backoff.
-        spawned: The name of a spawn, whose child jobs are listed with this step.
     """
 
     text: str
     tone: str = "still"
     value: Any = NO_VALUE
     error: dict[str, Any] | None = None
-    parks: bool = False
-    until: datetime | None = None
-    spawned: str | None = None
+
+
+def get_until(row: dict[str, Any]) -> datetime | None:
+    """Return the end of a sleep or of a step's backoff, for a row of ``HistoryPage.steps``."""
+    if row["content"] is None or envelope.is_etf(bytes(row["content"])):
+        return None
+    value = unwrap(decode(row["content"]))
+    return parse_timestamp(value.get("until") if isinstance(value, dict) else value)
+
+
+def describe_series(series: str, names: Sequence[str]) -> tuple[str, str]:
+    """Return the label and the tone of a folded row of steps. ``series`` has ``*`` in place of each number."""
+    if len(stems := {re.sub("#[0-9]+", "", name) for name in names}) == 1:
+        series = stems.pop()
+    series = re.sub(r"#\*|:\*$", "", series)
+    kind, _colon, name = series.partition(":") if is_reserved(series) else ("", "", series)
+    labels = {
+        "": (_("Step {name}"), "run"),
+        "$sleep": (_("Sleep {name}"), "wait"),
+        "$spawn": (_("Spawn {name}"), "still"),
+        "$await": (_("Wait for signal {name}"), "wait"),
+        "$retry": (_("Retry of step {name}"), "bad"),
+        "$failed": (_("Step {name} failed and the job continued"), "bad"),
+        "$approval": (_("Requested approval {name}"), "wait"),
+        "$answer": (_("Answer to request {name}"), "still"),
+    }
+    waits = {MESSAGE_SIGNAL: _("Wait for a message"), CHILDREN_SIGNAL: _("Wait for child jobs")}
+    text, tone = labels.get(kind, (_("Internal step {name}"), "still"))
+    return waits.get(name) or format_html(text, name=format_name(name if kind in labels else series)), tone
 
 
 def describe_internal_step(name: str, data: bytes | None, now: datetime) -> StepDescription:
@@ -65,16 +90,13 @@ def _sleep(name: str, value: Any, now: datetime) -> StepDescription | None:
     else:
         template = _("Sleeping until {when}: {name}")
         text = format_html(template, when=format_timestamp(until, now), name=format_name(name))
-    return StepDescription(text=text, tone="wait", parks=True, until=until)
+    return StepDescription(text=text, tone="wait")
 
 
-def describe_unfinished_wait(name: str, description: StepDescription, now: datetime) -> StepDescription:
-    """Reword the description of a sleep that was due to end after the job finished."""
-    if description.until is None or not name.startswith(sleep_step("")):
-        return description
-    template, name = _("Stopped sleeping before {when}: {name}"), name.removeprefix(sleep_step(""))
-    text = format_html(template, when=format_time(description.until, now), name=format_name(name))
-    return StepDescription(text=text, parks=True)
+def describe_unfinished_sleep(name: str, until: datetime, now: datetime) -> StepDescription:
+    """Describe a sleep that was due to end after the job finished."""
+    template, name = _("Stopped sleeping before {when}: {name}"), name.removeprefix(SLEEP)
+    return StepDescription(text=format_html(template, when=format_time(until, now), name=format_name(name)))
 
 
 def _spawn(name: str, value: Any, now: datetime) -> StepDescription | None:
@@ -82,7 +104,7 @@ def _spawn(name: str, value: Any, now: datetime) -> StepDescription | None:
         return None
     text = ngettext("Spawned {count} child job: {name}", "Spawned {count} child jobs: {name}", len(value))
     text = format_html(text, count=format_number(len(value)), name=format_name(name))
-    return StepDescription(text=text, spawned=name)
+    return StepDescription(text=text)
 
 
 def _clear(name: str, value: Any, now: datetime) -> StepDescription | None:
@@ -98,7 +120,9 @@ def _await(name: str, value: Any, now: datetime) -> StepDescription | None:
     if name.startswith(MESSAGE_SIGNAL) and value.get("timeout") is True:
         return StepDescription(text=_("Timed out waiting for a message"), tone="wait")
     if name.startswith(MESSAGE_SIGNAL) and isinstance(value.get("payload"), dict):
-        return StepDescription(text=_("Received a message"), value=value["payload"].get("payload"))
+        return StepDescription(
+            text=_("Received a message"), tone="wait", value=value["payload"].get("payload")
+        )
     signal = format_name(name.rpartition(":")[0])
     if value.get("timeout") is True:
         text = format_html(_("Timed out waiting for signal {name}"), name=signal)
@@ -106,21 +130,21 @@ def _await(name: str, value: Any, now: datetime) -> StepDescription | None:
     if "payload" not in value:
         return None
     text = format_html(_("Resumed with signal {name}"), name=signal)
-    return StepDescription(text=text, value=value["payload"])
+    return StepDescription(text=text, tone="wait", value=value["payload"])
 
 
 def _park(signal: str, value: dict[str, Any], now: datetime) -> StepDescription:
     if signal == CHILDREN_SIGNAL:
-        return StepDescription(text=_("Started waiting for child jobs"), tone="wait", parks=True)
+        return StepDescription(text=_("Wait for child jobs"), tone="wait")
     if signal == MESSAGE_SIGNAL:
-        return StepDescription(text=_("Started waiting for a message"), tone="wait", parks=True)
+        return StepDescription(text=_("Wait for a message"), tone="wait")
     until = parse_timestamp(value.get("until"))
     if until is None:
-        text = format_html(_("Started waiting for signal {name}"), name=format_name(signal))
+        text = format_html(_("Wait for signal {name}"), name=format_name(signal))
     else:
-        template = _("Started waiting for signal {name} (timeout at {when})")
+        template = _("Wait for signal {name} (timeout at {when})")
         text = format_html(template, name=format_name(signal), when=format_time(until, now))
-    return StepDescription(text=text, tone="wait", parks=True)
+    return StepDescription(text=text, tone="wait")
 
 
 def _failed(name: str, value: Any, now: datetime) -> StepDescription | None:
@@ -143,7 +167,7 @@ def _retry(name: str, value: Any, now: datetime) -> StepDescription | None:
     text = format_html(
         template, number=sanitize(number), name=format_name(step), when=format_time(until, now)
     )
-    return StepDescription(text=text, tone="bad", error=value, parks=True, until=until)
+    return StepDescription(text=text, tone="bad", error=value)
 
 
 def _cost(name: str, value: Any, now: datetime) -> StepDescription:
@@ -167,7 +191,7 @@ def _patch(name: str, value: Any, now: datetime) -> StepDescription | None:
 def _approval(name: str, value: Any, now: datetime) -> StepDescription:
     text = format_html(_("Requested approval {name}"), name=format_name(name))
     prompt = value.get("prompt", value) if isinstance(value, dict) else value
-    return StepDescription(text=text, tone="wait", value=prompt, parks=True)
+    return StepDescription(text=text, tone="wait", value=prompt)
 
 
 def _answer(name: str, value: Any, now: datetime) -> StepDescription | None:

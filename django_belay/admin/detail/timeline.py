@@ -1,15 +1,16 @@
-"""The timeline of steps, events, signals, errors and admin actions on the job detail page."""
+"""The rows of the timeline on the job detail page: steps, waits, attempts, related jobs and what was sent."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
-from itertools import groupby
+from dataclasses import dataclass, field, replace
+from datetime import datetime
 from operator import itemgetter
 from typing import Any, Final
 
 from django.conf import settings
+from django.core.paginator import Paginator
 from django.template.defaultfilters import filesizeformat
 from django.utils import translation
 from django.utils.html import format_html
@@ -17,32 +18,33 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop, ngettext
 
 from django_belay._api.extension_jobs import find_extension
-from django_belay._api.formatting import DisplayCount, format_duration, format_number
+from django_belay._api.formatting import DisplayCount, format_duration
 from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
 from django_belay.admin.formatting import format_cost, format_time, format_tokens, parse_timestamp
 from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
-from django_belay.contract.names import (
-    CHILDREN_SIGNAL,
-    STEER_SIGNAL,
-    is_reserved,
-    job_scope,
-    spawn_key_prefix,
-)
+from django_belay.contract.names import CHILDREN_SIGNAL, STEER_SIGNAL, is_reserved, job_scope
 from django_belay.contract.settlement import DOOMED
-from django_belay.models import Job
 from django_belay.records.fork import failed_steps, get_point
-from django_belay.records.reserved import ANSWER, CANCEL_SIGNAL, REQUEST, SPAWN, STATE_SIGNAL
+from django_belay.records.reserved import ANSWER, CANCEL_SIGNAL, SLEEP, STATE_SIGNAL
 from django_belay.records.step_history import unwrap
 
 from .messages import read_replies, read_unread
-from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, get_request_id, read_events, signal_key
-from .step_display import NO_VALUE, StepDescription, describe_internal_step, describe_unfinished_wait
+from .queries import HistoryPage, get_request_id, read_event_values, read_step_values, signal_key
+from .status import format_state_counts
+from .step_display import (
+    NO_VALUE,
+    describe_internal_step,
+    describe_series,
+    describe_unfinished_sleep,
+    get_until,
+)
+from .waterfall import OTHER_STEPS, Span, draw, fold, measure, trace_steps
 
-#: This many consecutive events or more are collapsed into one entry.
-MIN_COLLAPSED: Final = 4
-#: Shorter gaps between entries are not labeled.
-MIN_GAP: Final = timedelta(minutes=1)
+#: The number of records on each page of an expanded row.
+PARTS_PER_PAGE: Final = 25
+#: Longer values are linked, so that the size of the page does not depend on them.
+MAX_INLINE_TEXT: Final = 2_000
 
 #: The admin log messages that the timeline recognizes.
 _RETRIED: Final = (gettext_noop("Retried."), "Retried through MCP.")
@@ -51,132 +53,214 @@ _ANSWERED: Final = (
     gettext_noop("Rejected request %(request)s of job %(job)s."),
 )
 
+#: The value of a record that was deleted while the page was being read.
+_GONE: Final = {"size": None, "content": None}
+
 Decode = Callable[[Any], Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimelineEntry:
-    """An entry in the timeline.
+    """A row of the timeline.
 
     Attributes:
         key: An identifier that is stable across refreshes.
-        at: The timestamp, or ``None`` if none was recorded.
-        position: For an entry without a timestamp, the time at which to list it.
-        tone: The color, one of ``good``, ``bad``, ``wait``, ``run`` and ``still``.
-        details: The formatted duration and cost.
+        tone: The color, one of ``good``, ``bad``, ``wait``, ``run`` and ``still``, or a job's state.
+        link: A link to the related job.
         trace: The traceback of an error.
-        jobs: Links to related child jobs.
         fork_point: The call from which a fork would run this entry again.
-        parts: The entries collapsed into this one.
-        time: The formatted timestamp.
-        gap: The formatted time since the previous entry, if at least ``MIN_GAP``.
+        bar: The SVG path of the row's bars.
+        count: The number of records that are folded into the row, and ``url`` expands or collapses it.
+        parts: One page of those records, if the row is expanded.
+        pages: The number of each page, with a URL unless it is the current page or an ellipsis.
     """
 
-    key: str
-    at: datetime | None
-    position: datetime | None = None
-    tone: str
     text: str
-    details: Sequence[str] = ()
+    key: str = ""
+    tone: str = "still"
+    link: str = ""
     payload: Payload | None = None
+    reply: Payload | None = None
     trace: str = ""
-    jobs: Sequence[str] = ()
     fork_point: str | None = None
-    parts: Sequence[TimelineEntry] = ()
     time: str = ""
-    gap: str = ""
+    duration: str = ""
+    details: Sequence[str] = ()
+    bar: str = ""
+    count: str = ""
+    url: str = ""
+    parts: Sequence[TimelineEntry] = ()
+    pages: Sequence[tuple[object, str]] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(kw_only=True)
 class Timeline:
-    """A builder for the timeline of one history page. Values and error messages need ``with_payloads``."""
+    """A builder for the timeline of one history page. Values and error messages need ``with_payloads``.
 
-    job: Job
+    ``query`` has the page's parameters. Its ``row`` and ``p`` select the records of the expanded row.
+    """
+
+    job: Any
     history: HistoryPage
     now: datetime
     with_payloads: bool
     urls: JobUrls
+    query: dict[str, Any]
+    _values: dict[Any, dict[str, Any]] = field(default_factory=dict)  # By step name or event number.
+    _replies: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def build(self) -> tuple[list[TimelineEntry], dict[str, Any]]:
-        """Return the entries and the pagination context for a page of steps.
+        """Return the rows, and the labels of the time axis with the links to other pages."""
+        job, history = self.job, self.history
+        start = history.since or job.started_at or job.inserted_at
+        end = max(start, history.until or job.finished_at or self.now)
+        rows = fold(self._trace(end))
+        expanded = next((row for row in rows if len(row) > 1 and _get_key(row) == self.query.get("row")), [])
+        page = Paginator(expanded, PARTS_PER_PAGE).get_page(self.query.get("p"))
+        self._load([*(row[-1] for row in rows if len(row) == 1 or row[0].kind == "event"), *page])
 
-        The entries are in time order. One without a timestamp or position follows the previous one of its type.
-        """
-        streams = (
-            self._start(), self._signals(), self._steps(), self._replies(), self._events(),
-            self._unlinked_children(), self._errors(), self._actions(), self._finish(),
-        )  # fmt: skip
-        dated: list[tuple[datetime, TimelineEntry]] = []
-        for stream in streams:
-            last = self.history.since or self.job.inserted_at
-            for entry in stream:
-                last = entry.at or entry.position or last
-                dated.append((last, entry))
-        dated.sort(key=lambda pair: pair[0])
-        return _add_times(_collapse_events(entry for _at, entry in dated), self.now), self._step_pages()
+        def describe(row: list[Span]) -> TimelineEntry:
+            entry = self._describe_folded(row) if len(row) > 1 else self._describe(row[0])
+            usd, tokens = map(sum, zip(*map(_get_cost, row), strict=True))
+            return replace(
+                entry,
+                duration=format_duration(measure(row)),
+                details=tuple(filter(None, (format_cost(usd), format_tokens(tokens)))),
+                bar=draw(row, start, end),
+            )
 
-    def build_events(self, before: int) -> tuple[list[TimelineEntry], dict[str, Any]]:
-        """Return the entries and the pagination context for the events-only page."""
-        rows = read_events(self.job.pk, before=before or None, with_payloads=self.with_payloads)
-        page = rows[-2 * EVENTS_PER_PAGE :]
-        older = self.urls.job(self.job.pk, events=page[0]["seq"]) if len(rows) > len(page) else None
-        pages = {"steps": self.urls.job(self.job.pk), "older_events": older}
-        return _add_times(map(self._event, page), self.now), pages
+        entries = list(map(describe, rows))
+        if expanded:
+            index, numbers = rows.index(expanded), page.paginator.get_elided_page_range(page.number)
+            links = [(n, self._url(p=n) if isinstance(n, int) and n != page.number else "") for n in numbers]
+            parts, url = [describe([span]) for span in page], self._url(row=None, p=None)
+            entries[index] = replace(entries[index], parts=parts, pages=links, url=url)
+        back = history.back
+        return entries, {
+            "axis": (format_time(start, self.now), f"+{format_duration(end - start)}"),
+            "older": history.before and self.urls.job(job.pk, back=back + 1),
+            "newer": back and self.urls.job(job.pk, back=back - 1 or None),
+            "older_events": history.older_events and self._url(events=history.events[0]["seq"], p=None),
+            "newer_events": "events" in self.query and self._url(events=None, p=None),
+        }
 
     def build_unread(self) -> tuple[str, list[TimelineEntry]]:
         """Return a heading and the entries for the messages that the job has not received."""
         rows, has_more = read_unread(self.job) if self.with_payloads else ((), False)
         heading = ngettext("%(count)s unread message", "%(count)s unread messages", len(rows))
-        entries = (self._signal(row, "", itemgetter("payload")) for row in rows)
-        return heading % {"count": DisplayCount(len(rows), has_more=has_more)}, _add_times(entries, self.now)
+        entries = [
+            TimelineEntry(
+                text="",
+                key=row["name"],
+                time=format_time(row["inserted_at"], self.now),
+                payload=self._signal_payload(row, itemgetter("payload")),
+            )
+            for row in rows
+        ]
+        return heading % {"count": DisplayCount(len(rows), has_more=has_more)}, entries
 
-    def _step_pages(self) -> dict[str, Any]:
-        total, back = self.history.total, self.history.back
-        last = total - back * STEPS_PER_PAGE
-        return {
-            "first": format_number(max(1, last - STEPS_PER_PAGE + 1)),
-            "last": format_number(last),
-            "total": format_number(total) if total > STEPS_PER_PAGE else None,
-            "older": self.urls.job(self.job.pk, back=back + 1) if self.history.before is not None else None,
-            "newer": self.urls.job(self.job.pk, back=back - 1 or None) if back else None,
-        }
+    def _url(self, **changes: Any) -> str:
+        return self.urls.job(self.job.pk, **self.query | changes)
 
-    def _start(self) -> Iterator[TimelineEntry]:
-        job = self.job
-        if self.history.covers(job.inserted_at) and self.history.before is None:
-            yield TimelineEntry(key="inserted", at=job.inserted_at, tone="still", text=_("Enqueued"))
-        if job.started_at is not None and self.history.covers(job.started_at):
-            waited = format_duration(job.started_at - job.inserted_at)
-            text = format_html(_("Started {duration} after being enqueued"), duration=waited)
-            yield TimelineEntry(key="started", at=job.started_at, tone="run", text=text)
+    def _trace(self, until: datetime) -> Iterator[Span]:
+        """Yield a span for everything that happened in the page's time range."""
+        job, history = self.job, self.history
+        since, dates = job.started_at or job.inserted_at, self._date_errors()
+        steps, working_since = trace_steps(history, since, [at for _at, at in dates if at], until)
+        yield from steps
+        others = [Span("queued", "", None, job.inserted_at, job.inserted_at, job.started_at or until)]
+        began: datetime | None = job.started_at
+        for index, (at, position) in enumerate(dates):
+            # An attempt's start is only stored for the first. Later ones are drawn from their first record.
+            since = position or since
+            others.append(Span("error", "", index, since, began if at else None, at))
+            if index or not began or since >= began:
+                began = next((span.start or span.at for span in steps if span.at > since), None)
+        if job.state == "running":
+            is_known = working_since and not any(at and at > working_since for _at, at in dates)
+            others.append(Span("running", "", None, until, working_since if is_known else None, until))
+        elif job.state == "succeeded":
+            others.append(Span("succeeded", "", None, until, began, until))
+        hidden = {CHILDREN_SIGNAL, STATE_SIGNAL, *history.approvals}
+        signals = [row for row in reversed(history.signals) if row["name"] not in hidden]
+        answers = self._find_answers(history.approvals)  # They are shown with their steps.
+        points: list[tuple[str, Any, datetime]] = [
+            *(("event", row, row["inserted_at"]) for row in history.events),
+            *(("signal", row, row["inserted_at"]) for row in signals),
+            *(("action", one, one.action_time) for one in reversed(history.actions) if one not in answers),
+        ]
+        others += (Span(kind, "", source, at or since, end=at) for kind, source, at in points)
+        for kind, jobs in ("child", history.children.sample), ("enqueued", history.enqueued):
+            for one in jobs:
+                at = one.inserted_at
+                others.append(Span(kind, one.kind, one, at, at, one.finished_at or self.now))
+        yield from (span for span in others if history.covers(span.at))
 
-    def _finish(self) -> Iterator[TimelineEntry]:
-        job = self.job
-        if job.finished_at is None or self.history.back:
-            return
-        labels = {
-            "succeeded": ("good", _("Succeeded")),
-            "failed": ("bad", _("Failed permanently")),
-            "cancelled": ("still", _("Cancelled")),
-        }
-        tone, text = labels.get(job.state, ("still", _("Finished")))
-        yield TimelineEntry(key="finished", at=job.finished_at, tone=tone, text=text)
+    def _load(self, spans: Sequence[Span]) -> None:
+        """Load the values of the records that are shown individually."""
+        names = [span.source["name"] for span in spans if span.kind == "step"]
+        numbers = [span.source["seq"] for span in spans if span.kind == "event"]
+        steps = read_step_values(self.job.pk, names, with_payloads=self.with_payloads)
+        self._values = {**steps, **read_event_values(self.job.pk, numbers, with_payloads=self.with_payloads)}
+        self._replies = read_replies(self.job, list(steps.values())) if self.with_payloads else {}
 
-    def _errors(self) -> Iterator[TimelineEntry]:
-        """Yield failed attempts and cancellations."""
-        errors, failed = get_errors(self.job), failed_steps(self.job)  # type: ignore[arg-type]
-        for index, (entry, (at, position)) in enumerate(zip(errors, self._date_errors(), strict=True), 1):
-            if self.history.covers(position):
-                yield TimelineEntry(
-                    key=f"error-{index}",
-                    at=at,
-                    position=position,
-                    tone="bad" if "error" in entry else "still",
-                    text=describe_error(entry),
-                    payload=get_error_message(entry) if self.with_payloads else None,
-                    trace=get_traceback(entry) if self.with_payloads else "",
-                    fork_point=next(reversed(failed), None) if index == len(errors) else None,
-                )
+    def _describe(self, span: Span) -> TimelineEntry:
+        entry: TimelineEntry = getattr(self, f"_{span.kind}")(span.source)
+        return replace(entry, time=format_time(span.end and span.at, self.now))
+
+    def _describe_folded(self, row: list[Span]) -> TimelineEntry:
+        kind, series, children = row[0].kind, row[0].series, self.history.children
+        if series == OTHER_STEPS and kind == "step":
+            entry = TimelineEntry(text=_("Other steps"), tone="run")
+        elif kind == "step":
+            text, tone = describe_series(series, [span.source["name"] for span in row])
+            entry = TimelineEntry(text=text, tone=tone)
+        elif kind in ("child", "enqueued"):
+            counts = format_state_counts(Counter(span.source.state for span in row))
+            entry = replace(self._describe(row[0]), link=format_html("{} {}", format_name(series), counts))
+        elif kind == "event":
+            entry = replace(self._describe(row[-1]), text=_("Events"))
+        else:
+            labels = {"error": _("Failed attempts"), "signal": _("Signals"), "action": _("Actions")}
+            entry = TimelineEntry(text=labels[kind], tone="bad" if kind == "error" else "wait")
+        has_more = {"child": children.total > len(children.sample), "event": self.history.older_events}
+        count = str(DisplayCount(len(row), has_more=has_more.get(kind, False)))
+        return replace(entry, count=count, url=self._url(row=_get_key(row), p=None))
+
+    def _queued(self, _source: None) -> TimelineEntry:
+        return TimelineEntry(key="queued", text=_("Queued"))
+
+    def _running(self, _source: None) -> TimelineEntry:
+        name = self.history.running_step
+        text = format_html(_("Running step {name}"), name=format_name(name)) if name else _("Running")
+        return TimelineEntry(key="running", text=text, tone="run")
+
+    def _succeeded(self, _source: None) -> TimelineEntry:
+        text = _("Continued as a new job") if self.job.has_continued else _("Succeeded")
+        return TimelineEntry(key="finished", text=text, tone="good")
+
+    def _child(self, job: Any) -> TimelineEntry:
+        link = self.urls.job_link(job, f"{job.kind} {job.pk}")
+        return TimelineEntry(key=f"job-{job.pk}", text=_("Child job"), tone=sanitize(job.state), link=link)
+
+    def _enqueued(self, job: Any) -> TimelineEntry:
+        return replace(self._child(job), text=_("Enqueued job"))
+
+    def _error(self, index: int) -> TimelineEntry:
+        """Describe a failed attempt or a cancellation."""
+        errors = get_errors(self.job)
+        entry, text = errors[index], describe_error(errors[index])
+        match entry:
+            case {"steps": [*_outer, str(name)]}:
+                text = format_html(_("{error} in step {name}"), error=text, name=format_name(name))
+        return TimelineEntry(
+            key=f"error-{index}",
+            tone="bad" if "error" in entry else "still",
+            text=text,
+            payload=get_error_message(entry) if self.with_payloads else None,
+            trace=get_traceback(entry) if self.with_payloads else "",
+            fork_point=next(reversed(failed_steps(self.job)), None) if entry is errors[-1] else None,
+        )
 
     def _date_errors(self) -> list[tuple[datetime | None, datetime | None]]:
         """Return the timestamp and the position of each error.
@@ -204,152 +288,86 @@ class Timeline:
 
     def _find_answers(self, ids: Iterable[str]) -> list[Any]:
         """Return the admin log entries for the answers to these approval requests."""
-        if self.job.is_erased:  # type: ignore[attr-defined]
+        if self.job.is_erased:
             return []  # The steps no longer say what the answers were.
         return [entry for pk in ids for entry in self._find_logged(_ANSWERED, request=pk, job=self.job.pk)]
 
-    def _steps(self) -> Iterator[TimelineEntry]:
-        """Yield the steps. A step has no duration if a wait or failure makes its start time unknown."""
-        before = self.history.before
-        working_since = self.job.started_at if before is None else before["inserted_at"]
-        if before is not None and is_reserved(before["name"]):
-            working_since = None
-        failures = [position for _at, position in self._date_errors() if position is not None]
-        for row in self.history.steps:
-            at = row["inserted_at"]
-            is_approval = get_request_id(row["name"]) in self.history.approvals
-            if is_approval and not row["name"].startswith((REQUEST, ANSWER)):
-                working_since = at  # The request and its answer have entries of their own.
-                continue
-            if is_reserved(row["name"]):
-                description = describe_internal_step(row["name"], row["content"], self.now)
-                if (
-                    (until := description.until)
-                    and (finished_at := self.job.finished_at)
-                    and finished_at < until
-                ):
-                    description = describe_unfinished_wait(row["name"], description, self.now)
-                yield self._internal_step(row, description)
-                working_since = description.until if description.parks else at
-                continue
-            is_known = working_since and at and working_since <= at
-            is_known = is_known and not any(working_since <= failure < at for failure in failures)
-            yield self._step(row, at - working_since if is_known else None)
-            working_since = at
-
-    def _internal_step(self, row: dict[str, Any], description: StepDescription) -> TimelineEntry:
-        url = self.urls.value(self.job.pk, "step", row["name"])
-        is_shown = self.with_payloads and description.value is not NO_VALUE
-        payload = build_payload(description.value, url=url) if is_shown else None
+    def _step(self, row: dict[str, Any]) -> TimelineEntry:
+        name = row["name"]
+        entry = TimelineEntry(text="", key=f"step-{row['seq']}", tone="run", fork_point=get_point(name))
+        stored, url = self._values.get(name, _GONE), self.urls.value(self.job.pk, "step", name)
+        if not is_reserved(name):
+            text: str = format_html(_("Step {name}"), name=format_name(name))
+            return replace(
+                entry, text=text, payload=self._payload(stored, url, lambda data: unwrap(decode(data)))
+            )
+        description = describe_internal_step(name, stored["content"], self.now)
+        until, finished_at = get_until(row), self.job.finished_at
+        if name.startswith(SLEEP) and until and finished_at and finished_at < until:
+            description = describe_unfinished_sleep(name, until, self.now)
+        payload = None
         if self.with_payloads and description.error:
             payload = get_error_message(description.error)
-        logged = self._find_answers([get_request_id(row["name"])]) if row["name"].startswith(ANSWER) else ()
-        return TimelineEntry(
-            key=f"step-{row['seq']}-{row['name']}",
-            at=row["inserted_at"],
-            tone=description.tone,
-            text=_attribute(logged[0], description.text) if logged else description.text,
-            details=tuple(filter(None, (format_cost(row["usd_micros"]), format_tokens(row["tokens"])))),
-            payload=payload,
-            jobs=self._spawned(description.spawned),
-            fork_point=get_point(row["name"]),
+        elif self.with_payloads and description.value is not NO_VALUE:
+            payload = _shorten(build_payload(description.value, url=url), url)
+        logged = self._find_answers([get_request_id(name)]) if name.startswith(ANSWER) else ()
+        text = _attribute(logged[0], description.text) if logged else description.text
+        reply = (
+            self._signal_payload(self._replies[name], itemgetter("reply")) if name in self._replies else None
         )
-
-    def _step(self, row: dict[str, Any], duration: timedelta | None) -> TimelineEntry:
-        details = (format_duration(duration), format_cost(row["usd_micros"]), format_tokens(row["tokens"]))
-        return TimelineEntry(
-            key=f"step-{row['seq']}-{row['name']}",
-            at=row["inserted_at"],
-            tone="run",
-            text=format_html(_("Step {name}"), name=format_name(row["name"])),
-            details=tuple(detail for detail in details if detail),
-            payload=self._payload(row, "step", row["name"], lambda data: unwrap(decode(data))),
-            fork_point=row["name"],
-        )
-
-    def _events(self) -> Iterator[TimelineEntry]:
-        events = self.history.events
-        if self.history.older_events:
-            url = self.urls.job(self.job.pk, events=events[0]["seq"])
-            text = format_html('<a href="{}">{}</a>', url, _("Earlier events"))
-            yield TimelineEntry(key="older-events", at=events[0]["inserted_at"], tone="still", text=text)
-        yield from map(self._event, events)
+        return replace(entry, text=text, tone=description.tone, payload=payload, reply=reply)
 
     def _event(self, row: dict[str, Any]) -> TimelineEntry:
-        number, at = str(row["seq"]), row["inserted_at"]
+        number, stored = str(row["seq"]), self._values.get(row["seq"], _GONE)
         text: str = format_html(_("Event {number}"), number=number)
-        payload = self._payload(row, "event", number)
+        payload = self._payload(stored, self.urls.value(self.job.pk, "event", number))
         extension = find_extension(self.job.kind)
-        if extension is not None and (description := extension.describe_event(row["content"])):
+        if extension is not None and (description := extension.describe_event(stored["content"])):
             text, payload = description, None
-        return TimelineEntry(key=f"event-{number}", at=at, tone="still", text=text, payload=payload)
+        return TimelineEntry(key=f"event-{number}", text=text, payload=payload)
 
-    def _signals(self) -> Iterator[TimelineEntry]:
-        hidden = {CHILDREN_SIGNAL, STATE_SIGNAL, *self.history.approvals}
-        for row in self.history.signals:
-            if row["name"] in hidden or not self.history.covers(row["inserted_at"]):
-                continue
-            name = format_name(row["name"])
-            if row["name"] == CANCEL_SIGNAL:
-                reason = get_error_message(row["content"]) if isinstance(row["content"], dict) else None
-                yield replace(self._signal(row, _("Cancellation requested")), payload=reason)
-                continue
-            if row["name"] == STEER_SIGNAL:
-                text: str = _("Received steering payload")
-            elif row["scope"] == job_scope(self.job.pk):
-                text = format_html(_("Received signal {name}"), name=name)
-            else:
-                template = _("Received signal {name} in scope {scope}")
-                text = format_html(template, name=name, scope=sanitize(row["scope"]))
-            yield self._signal(row, text)
-
-    def _replies(self) -> Iterator[TimelineEntry]:
-        for row in read_replies(self.job, self.history) if self.with_payloads else ():
-            yield self._signal(row, _("Replied to a message"), itemgetter("reply"))
-
-    def _signal(self, row: dict[str, Any], text: str, decode: Decode | None = None) -> TimelineEntry:
+    def _signal(self, row: dict[str, Any]) -> TimelineEntry:
+        name, payload = format_name(row["name"]), self._signal_payload(row)
+        if row["name"] == CANCEL_SIGNAL:
+            text: str = _("Cancellation requested")
+            payload = get_error_message(row["content"]) if isinstance(row["content"], dict) else None
+        elif row["name"] == STEER_SIGNAL:
+            text = _("Received steering payload")
+        elif row["scope"] == job_scope(self.job.pk):
+            text = format_html(_("Received signal {name}"), name=name)
+        else:
+            text = format_html(
+                _("Received signal {name} in scope {scope}"), name=name, scope=sanitize(row["scope"])
+            )
         return TimelineEntry(
-            key=f"signal-{row['scope']}-{row['name']}",
-            at=row["inserted_at"],
-            tone="wait",
-            text=text,
-            payload=self._payload(row, "signal", signal_key(row["scope"], row["name"]), decode),
+            key=sanitize(f"signal-{row['scope']}-{row['name']}"), tone="wait", text=text, payload=payload
         )
 
-    def _spawned(self, name: str | None) -> Sequence[str]:
-        if name is None:
-            return ()
-        stem = spawn_key_prefix(self.job.pk, name) + ":"
-        children = [
-            child for child in self.history.children.sample if (child.unique_key or "").startswith(stem)
-        ]
-        return [self.urls.job_link(child, str(child.pk)) for child in children]
+    def _action(self, entry: Any) -> TimelineEntry:
+        text = _attribute(entry, sanitize(entry.get_change_message()))
+        return TimelineEntry(key=f"action-{entry.pk}", tone="wait", text=text)
 
-    def _unlinked_children(self) -> Iterator[TimelineEntry]:
-        """Yield an entry for child jobs without a spawn step (from another SDK or an interrupted spawn)."""
-        children = self.history.children
-        stem = f"{SPAWN}{self.job.pk}:"
-        unlinked = [child for child in children.sample if not (child.unique_key or "").startswith(stem)]
-        if unlinked and self.history.covers(children.first_at):
-            text = ngettext("Enqueued {count} child job", "Enqueued {count} child jobs", children.total)
-            text = format_html(text, count=format_number(children.total))
-            links = [self.urls.job_link(child, f"{sanitize(child.kind)} {child.pk}") for child in unlinked]
-            yield TimelineEntry(key="children", at=children.first_at, tone="still", text=text, jobs=links)
+    def _signal_payload(self, row: dict[str, Any], decode: Decode | None = None) -> Payload | None:
+        url = self.urls.value(self.job.pk, "signal", signal_key(row["scope"], row["name"]))
+        return self._payload(row, url, decode)
 
-    def _actions(self) -> Iterator[TimelineEntry]:
-        """Yield the admin log entries, except those of answers, which are shown with their steps."""
-        answers = self._find_answers(self.history.approvals)
-        for entry in reversed(self.history.actions):
-            if self.history.covers(entry.action_time) and entry not in answers:
-                text = _attribute(entry, sanitize(entry.get_change_message()))
-                yield TimelineEntry(key=f"action-{entry.pk}", at=entry.action_time, tone="wait", text=text)
+    def _payload(self, row: dict[str, Any], url: str, decode: Decode | None = None) -> Payload | None:
+        payload = build_row_payload(row, url, decode) if self.with_payloads else None
+        return payload and _shorten(payload, url)
 
-    def _payload(
-        self, row: dict[str, Any], source: str, name: str, decode: Decode | None = None
-    ) -> Payload | None:
-        if not self.with_payloads:
-            return None
-        return build_row_payload(row, self.urls.value(self.job.pk, source, name), decode)
+
+def _shorten(payload: Payload, url: str) -> Payload:
+    return Payload(line=payload.line, url=url) if len(payload.text) > MAX_INLINE_TEXT else payload
+
+
+def _get_key(row: Sequence[Span]) -> str:
+    return f"{row[0].kind}:{row[0].series}"
+
+
+def _get_cost(span: Span) -> tuple[int, int]:
+    if span.kind in ("child", "enqueued"):
+        return span.source.spent_usd_micros or 0, span.source.spent_tokens or 0
+    return (span.source["usd_micros"] or 0, span.source["tokens"] or 0) if span.kind == "step" else (0, 0)
 
 
 def _attribute(entry: Any, text: str) -> str:
@@ -364,34 +382,3 @@ def build_row_payload(row: dict[str, Any], url: str, decode: Decode | None = Non
     if row["content"] is None:  # Too large to load with the page.
         return Payload(note=filesizeformat(row["size"]), url=url)
     return build_payload(decode(row["content"]) if decode else row["content"], url=url)
-
-
-def _add_times(items: Iterable[TimelineEntry], now: datetime) -> list[TimelineEntry]:
-    """Return the entries with ``time`` and ``gap`` filled in."""
-    result: list[TimelineEntry] = []
-    last: datetime | None = None
-    for entry in items:
-        gap = entry.at - last if entry.at and last else timedelta(0)
-        result.append(
-            replace(
-                entry,
-                time=format_time(entry.at, now),
-                gap=format_duration(gap) if gap >= MIN_GAP else "",
-                parts=_add_times(entry.parts, now),
-            )
-        )
-        last = entry.at or last
-    return result
-
-
-def _collapse_events(items: Iterable[TimelineEntry]) -> Iterator[TimelineEntry]:
-    """Collapse each long run of consecutive events into one entry that shows the latest event."""
-    for is_event, run in groupby(items, key=lambda entry: entry.key.startswith("event-")):
-        group = list(run)
-        if not is_event or len(group) < MIN_COLLAPSED:
-            yield from group
-            continue
-        last = group[-1]
-        text = ngettext("{count} event", "{count} events", len(group))
-        text = format_html(text, count=format_number(len(group)))
-        yield replace(last, key=f"events-{group[0].key}", text=text, parts=tuple(group[:-1]))

@@ -17,13 +17,14 @@ from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
-from django_belay._api import control, legacy
+from django_belay._api import legacy
+from django_belay._api.formatting import format_number
 from django_belay._compat.django import redirect_for_missing_object
 from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
-from django_belay.admin.error_display import summarize_last_error
+from django_belay.admin.error_display import get_cause, get_last_error
 from django_belay.admin.formatting import get_now, job_badge, tone_badge
 from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
@@ -32,13 +33,29 @@ from django_belay.admin.urls import JobUrls, parse_digits
 from django_belay.contract.names import job_scope
 from django_belay.exceptions import BelayError
 from django_belay.models import Job, Signal, retrying_condition
+from django_belay.records.divergences import read_divergences
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import CONTINUED
-from django_belay.records.reserved import DIVERGED, STATE_SIGNAL, Place, Trait, select
+from django_belay.records.reserved import (
+    DIVERGED,
+    ENQUEUED_JOBS,
+    FIRST_KEY,
+    STATE_SIGNAL,
+    Place,
+    Trait,
+    select,
+)
 
 from .buttons import JobButtons
 from .limits import describe_obstacle
-from .queries import PAYLOADS, HistoryPage, load_payload_text, read_history_page, signal_key
+from .queries import (
+    PAYLOADS,
+    HistoryPage,
+    get_running_storage,
+    load_payload_text,
+    read_history_page,
+    signal_key,
+)
 from .status import StatusSummary, get_columns, get_summary, read_dependencies
 from .timeline import Timeline, build_row_payload
 
@@ -46,7 +63,6 @@ from .timeline import Timeline, build_row_payload
 MAX_RESULT_BYTES: Final = 65_536
 #: Refresh interval for the page of an unfinished job.
 REFRESH_S: Final = 3
-_STATUS_CONTEXT: Final = ("current", "badge", "status", "last_error", "leading_buttons", "other_buttons")
 
 
 class JobDetailAdmin(JobListAdmin):
@@ -129,65 +145,76 @@ class JobDetailAdmin(JobListAdmin):
         except (IncorrectLookupParameters, SuspiciousOperation):  # The URL was edited by hand.
             return self.get_queryset(request)
 
-    def _context(self, request: HttpRequest, job: Job) -> dict[str, Any]:
+    def _context(self, request: HttpRequest, job: Any) -> dict[str, Any]:
         with_payloads = has_perm(request, "view_job_payload")
         viewable = frozenset(
             model for model in ("job", "queue", "cron") if has_perm(request, f"view_{model}")
         )
         urls = JobUrls(request.GET.get("_changelist_filters", ""), viewable)
         now = get_now()
-        back, before = (parse_digits(request.GET.get(name, ""), max_digits=9) for name in ("back", "events"))
-        history = read_history_page(job, back=back or 0, with_payloads=with_payloads)
+        numbers = {
+            name: parse_digits(request.GET.get(name, ""), max_digits=9) for name in ("back", "events", "p")
+        }
+        query = {name: value for name, value in {**numbers, "row": request.GET.get("row")}.items() if value}
+        back, before = numbers["back"] or 0, numbers["events"]
+        history = read_history_page(job, back=back, events_before=before, with_payloads=with_payloads)
         dependencies = read_dependencies(job)
         status = StatusSummary(
             job=job, history=history, now=now, obstacle=describe_obstacle(job, now), dependencies=dependencies
         )
-        timeline = Timeline(job=job, history=history, now=now, with_payloads=with_payloads, urls=urls)
-        entries, pages = timeline.build() if before is None else timeline.build_events(before)
-        is_newest = before is None and not history.back
-        buttons = JobButtons(request=request, job=job, now=now, has_steps=bool(history.total))
-        leading, other = buttons.build()
-        context: dict[str, Any] = {
+        timeline = Timeline(
+            job=job, history=history, now=now, with_payloads=with_payloads, urls=urls, query=query
+        )
+        entries, pages = timeline.build()
+        links, latest_id = _link_continuations(job, urls)
+        leading, other = JobButtons(
+            request=request, job=job, now=now, history=history, latest_id=latest_id
+        ).build()
+        cause = get_cause(error, with_payloads=with_payloads) if (error := get_last_error(job)) else None
+        progress, published = _published(job, history, urls) if with_payloads else (None, None)
+        return {
             "job": job,
             "current": job,
-            "badge": job_badge(job),
+            "badge": tone_badge("good", pgettext("job state", "continued"))
+            if job.has_continued
+            else job_badge(job),
             "status": status.get_messages(),
             "dependencies": [
                 urls.job_link(member, member.wf_name or member.kind) for member in dependencies.pending
             ],
-            "last_error": summarize_last_error(job, with_payloads=with_payloads),
+            "cause": cause,
+            "last_error": cause and cause.message,
+            "progress": progress,
+            "divergences": list(map(sanitize, read_divergences(job.divergences))),
             "leading_buttons": leading,
             "other_buttons": other,
-            "can_fork": ACTIONS["fork"].is_allowed(request) and not job.is_erased,  # type: ignore[attr-defined]
-            "summary": get_summary(job, history.children, now, urls),
+            "can_fork": ACTIONS["fork"].is_allowed(request) and not job.is_erased,
+            "summary": get_summary(job, history, now, urls) + links,
             "with_payloads": with_payloads,
-            "payloads": _payloads(job, history, urls) if with_payloads else (),
+            "payloads": _payloads(job, published, urls) if with_payloads else (),
             "unread": timeline.build_unread(),
             "entries": entries,
             "pages": pages,
             "columns": list(get_columns(job)),
-            "follow_url": urls.job(job.pk, "job_progress") if is_newest and not job.is_finished else "",
+            "follow_url": "" if back or job.is_finished else urls.job(job.pk, "job_progress", **query),
             "follow_s": REFRESH_S,
         }
-        if not job.has_continued:  # type: ignore[attr-defined]
-            return context
-        # The history and payloads are this row's, but the status and the actions are those of the job.
-        if (latest := _load_latest(job, with_payloads)) is None:
-            return context | {"badge": tone_badge("wait", pgettext("job state", "continued")), "status": ()}
-        current = self._context(request, latest)
-        context["summary"].append(
-            (_("Latest continuation"), urls.link(str(latest.pk), "job_change", latest.pk))
-        )
-        context["follow_url"] = (
-            urls.job(job.pk, "job_progress") if is_newest and not latest.is_finished else ""
-        )
-        return context | {name: current[name] for name in _STATUS_CONTEXT}
 
 
-def _load_latest(job: Job, with_payloads: bool) -> Job | None:
-    with suppress(BelayError):  # The continuation is gone or the storage backend is unavailable.
-        return _load_job(control.get_latest(job.pk).id, with_payloads)
-    return None
+def _link_continuations(job: Any, urls: JobUrls) -> tuple[list[tuple[str, str]], int | None]:
+    """Return links to the previous, next and latest jobs of a series, and the ID of a later, latest one."""
+    ids: list[int] = []
+    if job.has_continued or job.is_continuation:
+        with suppress(BelayError):  # The storage backend is unavailable.
+            ids = get_running_storage().list_links(job.pk)
+    earlier, later = [pk for pk in ids if pk < job.pk], [pk for pk in ids if pk > job.pk]
+    links: list[tuple[str, str]] = [
+        (_("Continuation of"), urls.link(str(pk), "job_change", pk)) for pk in earlier[-1:]
+    ]
+    links += [(_("Next continuation"), urls.link(str(pk), "job_change", pk)) for pk in later[:-1][:1]]
+    for latest in Job.objects.filter(pk__in=later[-1:]).only("state"):
+        return [*links, (_("Latest continuation"), urls.job_link(latest, str(latest.pk)))], latest.pk
+    return links, None
 
 
 def _load_job(job_id: int, with_payloads: bool) -> Job | None:
@@ -200,6 +227,8 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
         is_erased=Q(input=ERASED),
         has_continued=Q(result=CONTINUED),
         divergences=Signal.objects.filter(scope=job_scope(job_id), name=DIVERGED).values("payload"),
+        enqueued_ids=Signal.objects.filter(scope=job_scope(job_id), name=ENQUEUED_JOBS).values("payload"),
+        is_continuation=Q(meta__has_key=FIRST_KEY),
         is_retrying=retrying_condition(),
         needs_approval=Q(has_request, ~Q(ready_at__lte=get_now()), state="awaiting"),
     )
@@ -213,18 +242,11 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     return job
 
 
-def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, Payload]]:
+def _payloads(job: Any, published: Payload | None, urls: JobUrls) -> list[tuple[str, Payload]]:
     payloads = []
     row = {"size": job.result_size, "content": job.result_content}
-    published = None
-    if job.has_continued:
-        with suppress(BelayError):  # The continuation is gone or the storage backend is unavailable.
-            if (value := control.get_published(job.pk)) is not None:
-                published = build_payload(value, url=urls.job(control.resolve_id(job.pk)))
-    else:
-        published = _published(job, history, urls)
-        if result := build_row_payload(row, urls.value(job.pk, "result"), decode):
-            payloads.append((_("Result"), result))
+    if not job.has_continued and (result := build_row_payload(row, urls.value(job.pk, "result"), decode)):
+        payloads.append((_("Result"), result))
     if published:
         payloads.append((_("Published value"), published))
     url = urls.value(job.pk, "input")
@@ -242,11 +264,22 @@ def _payloads(job: Any, history: HistoryPage, urls: JobUrls) -> list[tuple[str, 
     return payloads
 
 
-def _published(job: Any, history: HistoryPage, urls: JobUrls) -> Payload | None:
-    """Return the value that the job published or inherited."""
-    for row in history.signals:
-        if (row["scope"], row["name"]) == (job_scope(job.pk), STATE_SIGNAL):
-            return build_row_payload(row, urls.value(job.pk, "signal", signal_key(row["scope"], row["name"])))
-    if isinstance(job.meta, dict) and STATE_SIGNAL in job.meta:
-        return build_payload(job.meta[STATE_SIGNAL], url=urls.value(job.pk, "meta"))
-    return None
+def _published(job: Any, history: HistoryPage, urls: JobUrls) -> tuple[dict[str, str] | None, Payload | None]:
+    """Return the progress in the value that the job published or inherited, and the rest of that value."""
+    own = (row for row in history.signals if (row["scope"], row["name"]) == (job_scope(job.pk), STATE_SIGNAL))
+    if row := next(own, None):
+        value, url = row["content"], urls.value(job.pk, "signal", signal_key(row["scope"], row["name"]))
+        if value is None:
+            return None, build_row_payload(row, url)
+    elif isinstance(job.meta, dict) and STATE_SIGNAL in job.meta:
+        value, url = job.meta[STATE_SIGNAL], urls.value(job.pk, "meta")
+    else:
+        return None, None
+    match value:
+        case {"done": int() | float() as done, "total": int() | float() as total, **rest} if (
+            0 <= done <= total < 1e18 and total
+        ):
+            numbers = {"done": done, "total": total, "percent": int(100 * done / total)}
+            progress = {key: format_number(n, places=0 if n == int(n) else 1) for key, n in numbers.items()}
+            return progress, build_payload(rest, url=url) if rest else None
+    return None, build_payload(value, url=url)

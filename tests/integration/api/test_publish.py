@@ -188,8 +188,8 @@ def test_admin_shows_the_value_across_continuations(admin_client):
 
     first, viewer = run(count), user_with("view_job")
     wait_for_index()
-    for job_id in (first.id, client.find(first.id).id):
+    for job_id, number in (first.id, 0), (client.find(first.id).id, 1):
         url = reverse("admin:belay_job_change", args=[job_id])
         text = admin_client.get(url).content.decode()
-        assert "&lt;b&gt;1" in text.partition("Published value")[2].partition("Input")[0]
+        assert f"&lt;b&gt;{number}" in text.partition("Published value")[2].partition("Input")[0]
         assert "&lt;b&gt;" not in viewer.get(url).content.decode()

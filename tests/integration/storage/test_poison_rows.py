@@ -201,7 +201,10 @@ def test_overview_sums_costs_beyond_bigint(poison: Plant, admin_client: Client) 
 def test_admin_truncates_long_error_and_dependency_lists(admin_client: Client) -> None:
     errors = json.dumps([{"error": f"boom-{number}.", "attempt": number} for number in range(1_000)])
     failed = insert_job(state="failed", errors=errors, finished_at=timezone.now())
-    page = admin_client.get(reverse("admin:belay_job_change", args=[failed])).content.decode()
+    url = reverse("admin:belay_job_change", args=[failed])
+    page = "".join(
+        admin_client.get(url, {"row": "error:", "p": number}).content.decode() for number in (1, 2)
+    )
     assert [f"boom-{number}." in page for number in (0, 1, 951, 952, 999)] == [True, False, False, True, True]
     assert "Errors omitted: 951" in page
     insert_job(state="held", workflow_id="w", wf_name="a", wf_deps=[f"gone-{n}." for n in range(2_000)])

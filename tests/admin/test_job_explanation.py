@@ -1,0 +1,226 @@
+"""The job page says where a job is and why, offers what can help, and folds long histories."""
+
+from __future__ import annotations
+
+import re
+from hashlib import md5
+
+import pytest
+from django.db import connections, router
+from django.test.utils import CaptureQueriesContext
+
+from django_belay import client, conf, job, step
+from django_belay.admin.error_display import get_cause
+from django_belay.contract import envelope
+from django_belay.engine.liveness import list_running_steps
+from django_belay.engine.run import current_run
+from django_belay.models import Job
+from django_belay.storage.base import NewStep, NodeRow
+from django_belay.testing import drain
+from tests.admin.test_detail import in_order, read
+from tests.admin.test_repair import buttons, calls, fork_points, job_page, research, start
+from tests.admin.test_timeline import read_timeline
+from tests.app import jobs, timeline_jobs
+from tests.integration.manual_worker import claim, storage
+
+pytestmark = pytest.mark.django_db
+
+
+def test_failure_names_its_step_and_line(admin_client, viewer):
+    job_id = start(timeline_jobs.import_rows, "bad row for https://shop:hunter2@bank.invalid")
+    text = read(admin_client, job_id)
+    assert in_order(
+        text.partition("Traceback")[0],
+        "The error was raised in step write#100", "49 of 50 (98%)", "ValueError: bad row",
+        "timeline_jobs:", " in write", "timeline_jobs.py", "raise ValueError(message)",
+    )  # fmt: skip
+    assert 'Published value {"file": "rows.csv"}' in text
+    assert text.count("hunter2") == 1  # In the input.
+    hidden = read(viewer, job_id)
+    assert "raised in step write#100" in hidden
+    assert not [payload for payload in ("bad row", "timeline_jobs.py", "49 of 50") if payload in hidden]
+
+    timeline = read_timeline(admin_client, job_id)
+    assert in_order(
+        timeline, "Step read ×50", "$0.50", "Step write ×49", "Attempt 1 failed in step write#100"
+    )
+    assert fork_points(admin_client, job_id) == ["write%23100"]
+    expanded = read_timeline(admin_client, job_id, row="step:write#*", p=2)
+    assert in_order(expanded, 'Step write#52 "row 26"', "Fork from here", 'Step write#98 "row 49"')
+    assert "write#50 " not in expanded
+
+
+@pytest.mark.parametrize(
+    ("trace", "expected"),
+    [
+        ('  | File "a.py", line 7, in f\n    |     x = 1\n    |     ^^^', ("a.py", "x = 1")),
+        ('  File "a.py", line 7, in f\n  File "b.py", line 1, in g\n    y = 2', ("a.py", "")),
+        ('  File "a.py", line 7, in f\nKeyError: 1', ("a.py", "")),
+        ('…ine 7, in f\n    x = 1\n  File "b.py", line 1, in g\n    y = 2', ("", "")),
+    ],
+)
+def test_source_line_is_that_of_the_location(trace, expected):
+    cause = get_cause({"error": "x", "location": "a:7 in f", "traceback": trace}, with_payloads=True)
+    assert (cause.location, cause.file, cause.source) == ("a:7 in f", *expected)
+
+
+@pytest.mark.parametrize(
+    "value", [{"done": 3, "total": 0}, {"done": 0, "total": 0}, {"done": "3", "total": 4}, [3, 4]]
+)
+def test_other_published_values_are_not_drawn(admin_client, belay_clock, value):
+    job_id = jobs.echo.enqueue(1).id
+    storage().write_signal(f"job:{job_id}", "$state", value, now=belay_clock.now())
+    page = job_page(admin_client, job_id).content.decode()
+    assert "Published value" in page
+    assert "<progress" not in page
+
+
+@job(kind="explained.timed")
+def timed(ctx) -> None:
+    for number in range(4):
+        work(number)
+        ctx.sleep(f"nap-{number}", 60)
+
+
+@step
+def work(number: int) -> None:
+    for seconds in 2, 3:
+        part(seconds)
+
+
+@step
+def part(seconds: int) -> None:
+    conf.clock().advance(seconds)  # type: ignore[attr-defined]
+
+
+def test_durations_exclude_waits_and_include_nested_steps(admin_client, belay_clock):
+    job_id = timed.enqueue().id
+    drain(with_scheduled=True)
+    text = read_timeline(admin_client, job_id)
+    assert in_order(
+        text, "+4 min 20 s", "Step work/part ×8 20.0 s", "Step work ×4 20.0 s", "Sleep nap-* ×4 4 min"
+    )
+    [sleeps] = [row for row in job_page(admin_client, job_id).context["entries"] if "Sleep" in row.text]
+    assert re.findall(r"M(\d+) 0H(\d+)", sleeps.bar) == [
+        ("4", "50"),
+        ("54", "99"),
+        ("103", "149"),
+        ("153", "199"),
+    ]
+
+
+def test_page_does_not_grow_with_distinct_names_or_values(admin_client, belay_clock):
+    job_id, value, measured = jobs.echo.enqueue(1).id, envelope.encode("x" * 8_000), []
+    for numbers in range(50), range(50, 200):
+        for number in numbers:
+            name = md5(b"%d" % number).hexdigest()
+            storage().put_step(job_id, NewStep(name=name, value=value), now=belay_clock.now())
+        job_page(admin_client, job_id)
+        with CaptureQueriesContext(connections[router.db_for_read(Job)]) as queries:
+            size = len(job_page(admin_client, job_id).content)
+        measured.append((len(queries), size // 100_000))
+    assert measured == [(measured[0][0], 0)] * 2
+    text = read_timeline(admin_client, job_id, row="step:$other")
+    assert in_order(text, "Other steps ×160", md5(b"0").hexdigest(), "Show full value", name)
+
+
+reports: list[dict[str, str]] = []
+
+
+@job(kind="explained.report")
+def report(ctx) -> None:
+    def note() -> None:
+        reports.append(list_running_steps([current_run.get()]))
+
+    ctx.step("upload", note)
+    note()
+
+
+def test_run_reports_the_step_that_it_is_in():
+    reports.clear()
+    start(report)
+    assert [list(steps.values()) for steps in reports] == [["upload"], []]
+
+
+def test_running_step_is_named_until_it_is_recorded(viewer, belay_clock):
+    jobs.echo.enqueue(1)
+    [row], now = claim(), belay_clock.now()
+    for leased_by, is_named in ("an earlier run", False), (row.leased_by, True):
+        facts = {"steps": {f"{row.id} {leased_by}": "upload"}}
+        storage().heartbeat(
+            NodeRow(incarnation="w:1", node="w", started_at=now, beat_at=now, claimed_at=now, facts=facts)
+        )
+        assert ("It is in step upload" in read(viewer, row.id)) == is_named
+    storage().put_step(row.id, NewStep(name="upload", value=b"1"), now=now)
+    assert "The last step that finished is upload" in read(viewer, row.id)
+
+
+@job(kind="explained.sender")
+def sender(ctx, has_steps: bool) -> None:
+    if has_steps:
+        ctx.step("notify", lambda: jobs.echo.enqueue("in a step").id)
+        ctx.sleep("pause", 60)
+    jobs.plain.enqueue(1)
+
+
+@pytest.mark.parametrize("has_steps", [True, False])
+def test_job_with_steps_links_the_jobs_that_it_enqueued(viewer, belay_clock, has_steps):
+    job_id = sender.enqueue(has_steps).id
+    drain(with_scheduled=True)
+    others = sorted(handle.id for handle in client.list_jobs() if handle.id != job_id)
+    linked = re.findall(r"Enqueued job \S+ (\d+) succeeded", read(viewer, job_id))
+    assert list(map(int, linked)) == (others if has_steps else [])
+
+
+@step
+def release(seat: int) -> None:
+    pass
+
+
+@job(kind="explained.booking")
+def booking(ctx) -> None:
+    for seat in 1, 2, 3:
+        undo = ctx.on_abort(release, seat)
+    undo.withdraw()
+    ctx.step("reserve", int)
+    ctx.wait_signal("paid")
+
+
+def test_compensations(admin_client):
+    job_id = start(booking)
+    assert "Compensations if it fails or is cancelled release ×2" in read(admin_client, job_id)
+    client.cancel(job_id)
+    assert "Pending compensations release ×2" in read(admin_client, job_id)
+    assert buttons(admin_client, job_id)[0] == ["Retry"]
+    drain()
+    assert in_order(read(admin_client, job_id), "Cleanup job", "succeeded Completed compensations release ×2")
+    leading, other = buttons(admin_client, job_id)
+    assert (leading, "Retry" in other) == (["Fork"], False)
+
+
+@job(kind="explained.changing", max_attempts=1)
+def changing(ctx) -> None:
+    release(len(reports))
+    reports.append({})
+    ctx.wait_signal("go")
+
+
+def test_step_mismatch_leads_to_a_fork(admin_client):
+    job_id = start(changing)
+    client.signal(job_id, "go", None)
+    drain()
+    leading, other = buttons(admin_client, job_id)
+    assert (leading, "Retry" in other) == (["Fork", "Dismiss"], True)
+
+
+@job(kind="explained.mapper", max_attempts=1)
+def mapper(ctx) -> None:
+    ctx.map_children("each", research, [{"topics": [topic]} for topic in ("a", "b", "c", "fail")])
+
+
+def test_failed_children_are_folded_and_lead(admin_client):
+    calls.clear()
+    job_id = start(mapper)
+    calls.clear()
+    assert buttons(admin_client, job_id)[0] == ["Open child jobs"]
+    assert "Child job repair.research 1 failed 3 succeeded ×4" in read(admin_client, job_id)
