@@ -347,7 +347,7 @@ def report_long_jobs(browser: Any) -> None:
         wait_for_index()
         for suffix, query in (
             ("", ""),
-            (", expanded", "row=step:read%23*" if label == "alternating" else "row=step:$other"),
+            (", expanded", "row=step:read%23*" if label == "alternating" else "row=step:%230"),
         ):
             page = measure(browser, f"/admin/belay/job/{job_id}/change/", query)
             print_line(f"{LONG_HISTORY:,} {label} steps{suffix}", page, f", {len(page.text) // 1000} KB")

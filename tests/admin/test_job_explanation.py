@@ -120,7 +120,7 @@ def test_page_does_not_grow_with_distinct_names_or_values(admin_client, belay_cl
             size = len(job_page(admin_client, job_id).content)
         measured.append((len(queries), size // 100_000))
     assert measured == [(measured[0][0], 0)] * 2
-    text = read_timeline(admin_client, job_id, row="step:$other")
+    text = read_timeline(admin_client, job_id, row="step:#0")
     assert in_order(text, "Other steps ×160", md5(b"0").hexdigest(), "Show full value", name)
 
 

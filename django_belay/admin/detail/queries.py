@@ -6,6 +6,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import reduce
+from operator import or_
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
@@ -230,7 +232,7 @@ def _children(job_id: int) -> ChildSummary:
 
 
 def _starts_with(prefixes: Sequence[str]) -> Q:
-    return Q(*(Q(name__startswith=prefix) for prefix in prefixes), _connector=Q.OR)
+    return reduce(or_, (Q(name__startswith=prefix) for prefix in prefixes))
 
 
 def _with_value(steps: QuerySet[Step], allowed: Q) -> Any:

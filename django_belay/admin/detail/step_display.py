@@ -53,16 +53,16 @@ def describe_series(series: str, names: Sequence[str]) -> tuple[str, str]:
     if len(stems := {re.sub("#[0-9]+", "", name) for name in names}) == 1:
         series = stems.pop()
     series = re.sub(r"#\*|:\*$", "", series)
-    kind, _colon, name = series.partition(":") if is_reserved(series) else ("", "", series)
+    kind, _colon, name = series[1:].partition(":") if is_reserved(series) else ("", "", series)
     labels = {
         "": (_("Step {name}"), "run"),
-        "$sleep": (_("Sleep {name}"), "wait"),
-        "$spawn": (_("Spawn {name}"), "still"),
-        "$await": (_("Wait for signal {name}"), "wait"),
-        "$retry": (_("Retry of step {name}"), "bad"),
-        "$failed": (_("Step {name} failed and the job continued"), "bad"),
-        "$approval": (_("Requested approval {name}"), "wait"),
-        "$answer": (_("Answer to request {name}"), "still"),
+        "sleep": (_("Sleep {name}"), "wait"),
+        "spawn": (_("Spawn {name}"), "still"),
+        "await": (_("Wait for signal {name}"), "wait"),
+        "retry": (_("Retry of step {name}"), "bad"),
+        "failed": (_("Step {name} failed and the job continued"), "bad"),
+        "approval": (_("Requested approval {name}"), "wait"),
+        "answer": (_("Answer to request {name}"), "still"),
     }
     waits = {MESSAGE_SIGNAL: _("Wait for a message"), CHILDREN_SIGNAL: _("Wait for child jobs")}
     text, tone = labels.get(kind, (_("Internal step {name}"), "still"))

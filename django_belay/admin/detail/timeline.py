@@ -210,7 +210,7 @@ class Timeline:
 
     def _describe_folded(self, row: list[Span]) -> TimelineEntry:
         kind, series, children = row[0].kind, row[0].series, self.history.children
-        if series == OTHER_STEPS and kind == "step":
+        if (kind, series) == ("step", OTHER_STEPS):
             entry = TimelineEntry(text=_("Other steps"), tone="run")
         elif kind == "step":
             text, tone = describe_series(series, [span.source["name"] for span in row])

@@ -22,7 +22,7 @@ from .step_display import get_until
 MIN_FOLDED: Final = 4
 #: The steps of any earlier series share one row, so that the page stays small.
 MAX_STEP_SERIES: Final = 40
-OTHER_STEPS: Final = "$other"
+OTHER_STEPS: Final = "#0"  # No other series has a digit.
 #: The number of units that the time axis is divided into.
 WIDTH: Final = 200
 
