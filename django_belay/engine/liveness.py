@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Final, Literal, TypeAlias
 
-from django_belay.engine.run import Run
+from django_belay.contract.job import Lease
 from django_belay.storage.base import NodeRow
 
 #: Spans several heartbeats. A killed worker cannot mark its rows as stopped, so their age counts too.
@@ -25,10 +25,9 @@ def hash_kind(kind: str) -> int:
     return zlib.crc32(kind.encode(errors="replace"))
 
 
-def list_running_steps(runs: Iterable[Run]) -> dict[str, str]:
+def list_running_steps(runs: Iterable[tuple[Lease, list[str]]]) -> dict[str, str]:
     """Return the ``steps`` of a heartbeat: the latest unfinished step of each run, by job ID and lease holder."""
-    steps = ((run.lease, list(run.running_steps)) for run in runs)
-    named = [(f"{lease.job_id} {lease.leased_by}", names[-1]) for lease, names in steps if names]
+    named = [(f"{lease.job_id} {lease.leased_by}", names[-1]) for lease, names in runs if names]
     return dict(named[:MAX_REPORTED_STEPS])
 
 

@@ -130,7 +130,8 @@ reports: list[dict[str, str]] = []
 @job(kind="explained.report")
 def report(ctx) -> None:
     def note() -> None:
-        reports.append(list_running_steps([current_run.get()]))
+        run = current_run.get()
+        reports.append(list_running_steps([(run.lease, list(run.running_steps))]))
 
     ctx.step("upload", note)
     note()

@@ -247,12 +247,14 @@ def _steps(job_id: int) -> Any:
     return rows.values("seq", "name", "usd_micros", "tokens", "inserted_at", "content")
 
 
-def read_step_values(job_id: int, names: Sequence[str], *, with_payloads: bool) -> dict[str, dict[str, Any]]:
+def read_step_values(
+    job_id: int, numbers: Sequence[int], *, with_payloads: bool
+) -> dict[str, dict[str, Any]]:
     """Load the ``size`` and, if small, ``content`` of steps. Internal steps need no payload permission."""
     allowed = Q(size__lte=MAX_INTERNAL_BYTES, name__startswith="$")
     if with_payloads:
         allowed |= Q(size__lte=MAX_BYTES)
-    rows = _with_value(Step.objects.filter(job_id=job_id, name__in=names), allowed)
+    rows = _with_value(Step.objects.filter(job_id=job_id, seq__in=numbers), allowed)
     return {row["name"]: row for row in rows.values("name", "size", "content")}
 
 

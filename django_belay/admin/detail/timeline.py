@@ -198,10 +198,12 @@ class Timeline:
 
     def _load(self, spans: Sequence[Span]) -> None:
         """Load the values of the records that are shown individually."""
-        names = [span.source["name"] for span in spans if span.kind == "step"]
-        numbers = [span.source["seq"] for span in spans if span.kind == "event"]
-        steps = read_step_values(self.job.pk, names, with_payloads=self.with_payloads)
-        self._values = {**steps, **read_event_values(self.job.pk, numbers, with_payloads=self.with_payloads)}
+        numbers = {
+            kind: [one.source["seq"] for one in spans if one.kind == kind] for kind in ("step", "event")
+        }
+        steps = read_step_values(self.job.pk, numbers["step"], with_payloads=self.with_payloads)
+        events = read_event_values(self.job.pk, numbers["event"], with_payloads=self.with_payloads)
+        self._values = {**steps, **events}
         self._replies = read_replies(self.job, list(steps.values())) if self.with_payloads else {}
 
     def _describe(self, span: Span) -> TimelineEntry:

@@ -231,7 +231,9 @@ class WorkerProcess:
                 "stuck": self.watchdog.stuck,
                 "blocked": self.executor.event_loop.blocked_s() > max_blocked_s,
                 "ran": self.slots.finished,
-                "steps": list_running_steps(self.executor.active()),
+                "steps": list_running_steps(
+                    (run.lease, list(run.running_steps)) for run in self.executor.active()
+                ),
                 "pending": self.acks.pending,
                 "idle": self.producer.is_idle,
             }
