@@ -86,4 +86,5 @@ class Events:
     def record_fault(self, label: str, start: float, times: int = 1) -> None:
         """Record an event that has hit all workers from the Unix time ``start`` until now."""
         self.record(label, times)
-        self.faults.append(Fault(label, start, time.time()))
+        if times:
+            self.faults.append(Fault(label, start, time.time()))

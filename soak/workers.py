@@ -95,6 +95,7 @@ class WorkerPool:
         self._groups = {group: worker for group, worker in self._groups.items() if _group_exists(group)}
         for group, fault in list(self._stopping.items()):
             if fault.start <= time.time():
+                # After a pause of the driver, a worker that is gone may have exited before or after this.
                 self.faults.append(self._stopping.pop(group))
             elif group not in self._groups:
                 del self._stopping[group]

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from itertools import pairwise
 from typing import Final, NamedTuple
 
 from .rows import CRASH, Effect, Fault, Snapshot
 
+#: The kinds whose runs can record another effect while a step is unfinished.
+CONCURRENT_KINDS: Final = ("Soak.AsyncRace",)
 UNEXPLAINED: Final = "None"
 #: How long other threads may still claim jobs after a job has announced that it kills their process.
 CRASH_S: Final = 0.5
@@ -23,17 +24,36 @@ class Repeat(NamedTuple):
 
 
 def find_repeats(snapshot: Snapshot) -> Iterator[Repeat]:
-    executions = defaultdict(list)
-    for effect in snapshot.effects:
-        if effect.body is not None:
-            executions[effect.job_id, effect.body].append(effect)
-    for effects in executions.values():
-        # A run that lost its lease may record its effect after the next run does.
-        for first, second in pairwise(sorted(effects, key=lambda effect: effect.claimed_at)):
-            causes = (fault for fault in snapshot.faults if _explains(fault, first, second))
-            yield Repeat(
-                first, second, min(causes, key=lambda fault: (-fault.end, fault.start), default=None)
-            )
+    by_job = defaultdict(list)
+    # A run that lost its lease may record its effect after the next run does.
+    for effect in sorted(snapshot.effects, key=lambda effect: (effect.claimed_at, effect.started_at)):
+        by_job[effect.job_id].append(effect)
+    for job_id, effects in by_job.items():
+        is_concurrent = job_id in snapshot.jobs and snapshot.jobs[job_id].kind in CONCURRENT_KINDS
+        latest: dict[str | None, int] = {}
+        for index, effect in enumerate(effects):
+            if effect.body is not None and effect.body in latest:
+                first, *later = effects[latest[effect.body] : index + 1]
+                yield Repeat(first, effect, _find_fault(snapshot.faults, first, later, is_concurrent))
+            latest[effect.body] = index
+
+
+def _find_fault(faults: list[Fault], first: Effect, later: list[Effect], is_concurrent: bool) -> Fault | None:
+    """Return a fault that hit an execution's worker between the job's claim and its next run.
+
+    No fault explains a repeat in the same run, or of a step that its run had already moved past. Of several
+    faults, the one that ended last counts, and a kill never ends.
+    """
+    next_run = next((effect for effect in later if effect.claimed_at != first.claimed_at), None)
+    if next_run is None or (next_run is not later[0] and not is_concurrent):
+        return None
+    causes = (
+        fault
+        for fault in faults
+        if fault.workers is None or first.worker is None or first.worker in fault.workers
+        if first.claimed_at <= fault.end and fault.start <= next_run.started_at
+    )
+    return min(causes, key=lambda fault: (-fault.end, fault.start), default=None)
 
 
 def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
@@ -44,22 +64,16 @@ def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
             yield Fault("Worker process killed by a job", start, start + CRASH_S, workers)
 
 
-def _explains(fault: Fault, first: Effect, second: Effect) -> bool:
-    """Return whether a fault hit the first execution's worker between that job's claim and the repeat."""
-    has_hit = fault.workers is None or first.worker is None or first.worker in fault.workers
-    return has_hit and first.claimed_at <= fault.end and fault.start <= second.started_at
-
-
 def check_repeats(snapshot: Snapshot) -> tuple[int, list[str]]:
     """Check that a fault explains every repeat."""
     return len(snapshot.effects), [
-        f"job {first.job_id} repeated {first.body!r} in attempt {second.attempt}, although no fault hit "
-        f"worker {first.worker}, which ran it in attempt {first.attempt}"
+        f"job {first.job_id} repeated {first.body!r} in attempt {second.attempt}, although no fault "
+        f"interrupted it in attempt {first.attempt} on worker {first.worker}"
         for first, second, fault in find_repeats(snapshot)
         if fault is None
     ]
 
 
 def count_repeats(snapshot: Snapshot) -> Counter[str]:
-    """Count the repeats by their fault. Of several, the one that ended last counts, and a kill never ends."""
+    """Count the repeats by their fault."""
     return Counter(fault.label if fault else UNEXPLAINED for _, _, fault in find_repeats(snapshot))

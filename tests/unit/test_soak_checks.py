@@ -135,7 +135,7 @@ def test_step_that_ran_twice_can_exceed_the_budget() -> None:
     last = next(step for step in snapshot.steps if step.name == "b3")
     snapshot.steps.remove(last)
     assert [result.name for result in run_checks(snapshot) if not result.passed] == ["spend"]
-    snapshot.effects.extend(Effect(last.job_id, "b2", attempt) for attempt in (1, 2))
+    snapshot.effects.extend(Effect(last.job_id, "b2", attempt, claimed_at=attempt) for attempt in (1, 2))
     snapshot.faults.append(Fault("killed", 0, math.inf))
     assert all(result.passed for result in run_checks(snapshot))
 
@@ -169,9 +169,25 @@ def test_crash_explains_only_the_jobs_of_the_process_that_died(claimed_at: float
     assert count_repeats(snapshot) == {label: 1}
 
 
+@pytest.mark.parametrize(
+    "effects",
+    [
+        [("s1", 10), ("s1", 10)],
+        [("s1", 10), ("s2", 10), ("s1", 40)],
+        [("s1", 10), ("s2", 20), ("s1", 40)],
+    ],
+    ids=["same run", "the run had moved on", "the next run came before the fault"],
+)
+def test_kill_does_not_explain_every_later_repeat(effects: list[tuple[str, float]]) -> None:
+    killed_at = 30 if effects[1][1] == 20 else 10
+    snapshot = replace(valid_snapshot(), faults=[Fault("killed", killed_at, math.inf)])
+    snapshot.effects.extend(Effect(1, name, 1, "a", at, at + n) for n, (name, at) in enumerate(effects))
+    assert count_repeats(snapshot) == {UNEXPLAINED: 1}
+
+
 def test_missing_job_does_not_crash_other_checks() -> None:
     snapshot = valid_snapshot()
-    snapshot.effects.extend([replace(effect, attempt=2) for effect in snapshot.effects])
+    snapshot.effects.extend([replace(effect, attempt=2, claimed_at=1) for effect in snapshot.effects])
     snapshot.faults.append(Fault("killed", 0, math.inf))
     remove("Soak.Step")(snapshot)
     assert [result.name for result in run_checks(snapshot) if not result.passed] == ["lost-jobs"]

@@ -66,7 +66,7 @@ def add_feature_jobs(snapshot: Snapshot) -> Snapshot:
 def add_effect(kind: str, name: str, *, index: int = 0, attempt: int = 1) -> Callable[[Snapshot], object]:
     def apply(snapshot: Snapshot) -> None:
         job = [job for job in snapshot.jobs.values() if job.kind == kind][index]
-        snapshot.effects.append(Effect(job.id, name, attempt))
+        snapshot.effects.append(Effect(job.id, name, attempt, claimed_at=1))
 
     return apply
 
@@ -119,7 +119,7 @@ def test_valid_data_passes_the_checks_of_both_workloads() -> None:
         ("long-steps", add_effect("Soak.Loop", "round 8 100 run-6 new")),
         ("long-steps", add_effect("Soak.Loop", "round 8 100 run-7 new")),
         ("long-steps", add_effect("Soak.Conversation", "round 5 200 run-7 new", attempt=2)),
-        ("long-steps", rename_rounds(lambda name: name.replace("round 2", "round 1"))),
+        ("long-steps", rename_rounds(lambda name: name.replace("round 2", "round 11"))),
         ("wait-in-place", rename_rounds(lambda name: name.replace("stayed", "new"))),
     ],
 )
