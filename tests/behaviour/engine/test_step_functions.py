@@ -280,6 +280,34 @@ def test_patch_applies_only_to_jobs_that_have_not_passed_it(driver, is_old, resu
     assert driver.deploy(job).finish() == result
 
 
+@pytest.mark.parametrize("old", ["@step", "ctx.step"])
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_old_code_that_skips_a_patched_wait_is_reported(driver, old, is_strict):
+    """In a rolling deployment, an old worker can resume a job that a new one has parked."""
+    charges = []
+    charge = step(name="charge")(lambda: charges.append(1))
+
+    def new(ctx):
+        if patched("approval"):
+            ctx.wait_signal("approved")
+        charge()
+
+    driver.deploy(new).run()
+    driver.signal("approved", False)
+    job = (lambda ctx: charge()) if old == "@step" else (lambda ctx: ctx.step("charge", int))
+    row = driver.deploy(job, strict_replay=is_strict).run()
+    assert "after patched('approval')" in str(row.errors if is_strict else driver.divergences)
+    assert charges == ([1] if old == "@step" and not is_strict else [])
+
+
+def test_patch_marker_before_a_wait_can_be_removed(driver):
+    charge = step(name="charge")(lambda: 1)
+    driver.deploy(lambda ctx: (patched("approval"), ctx.wait_signal("approved"), charge())).run()
+    driver.signal("approved", True)
+    assert driver.deploy(lambda ctx: (ctx.wait_signal("approved"), charge())).finish() == [True, 1]
+    assert driver.divergences == []
+
+
 def test_patch_marker_can_be_removed(driver):
     driver.deploy(lambda ctx: patched("extra") and original(ctx)).run()
     assert driver.deploy(original).finish() == ["a", "b"]

@@ -166,3 +166,16 @@ def test_job_resumes_whose_pool_shared_the_numbering_of_version_1(driver):
     driver.record({f"{NOW}now-0#1": {HEADER_MARKER: {}, "value": time}})
     driver.deploy(lambda ctx: ctx.snooze(1)).run()
     assert driver.deploy(job).finish() == 2001
+
+
+def test_skipped_step_of_a_pool_is_reported_if_no_thread_waits(driver):
+    def job(ctx):
+        if not driver.names:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(step(name="resize")(lambda: 1)).result()
+        ctx.sleep("first", 1)
+        ctx.sleep("second", 1)
+
+    driver.deploy(job).run()
+    driver.run()
+    assert "resize" in str(driver.divergences)

@@ -90,6 +90,7 @@ class Calls:
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that the job has moved past, so that a retry cannot help.
         handled: The latest exception whose handler has called a step or spawn.
+        waiting_pools: The prefixes of the calls in pool threads that can wait, which stops the other threads.
         background: The prefixes of the calls in the tasks that were still running when the job returned.
         early_insert: A model that the job has inserted outside its steps, and the recorded call that was still ahead.
         begun: A number that grows with each durable call.
@@ -116,6 +117,7 @@ class Calls:
         self.handled: handlers.Handled | None = None
         self.begun = 0
         self.early_insert: tuple[str, str] | None = None
+        self.waiting_pools: set[str] = set()
         self.background: tuple[str, ...] = ()
         self.effects: SideEffects | None = None
         self.is_polling = False

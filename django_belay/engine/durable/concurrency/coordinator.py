@@ -261,7 +261,7 @@ class Coordinator:
         self._note_progress()
 
     def _start(self, creators: Sequence[asyncio.Task[Any]]) -> None:
-        self._calls.steps.is_concurrent = True
+        self._calls.steps.has_tasks = True
         self._timeouts.creators.update(creators)
         self._changed.set()
         if self._task is None:

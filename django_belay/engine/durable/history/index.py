@@ -18,6 +18,7 @@ from django_belay.records.reserved import (
     FAILED,
     MESSAGE_SIGNAL,
     NESTED,
+    PATCH,
     SPAWN_INPUT,
     STARTED,
     WOKE,
@@ -147,6 +148,20 @@ class History:
         ]
         names = {name for step in finished for name in self._nested[step] if name != FAILED + step}
         return names | {f"{name}:until" for name in names}
+
+    @cached_property
+    def patched_calls(self) -> list[tuple[str, str]]:
+        """Each ``patched()`` marker outside steps that chose the new code, with the call that followed it."""
+        found: list[tuple[str, str]] = []
+        markers: list[str] = []
+        for name in filter(self.steps.__contains__, self._loaded):
+            if name.startswith(PATCH):
+                header = read_header(step := self.steps[name])
+                markers += [name] if read_value(step) and not (header and header.parents) else []
+            elif markers and (not is_reserved(name) or name.startswith(_CALLS)):
+                found += ((marker, without_until(name)) for marker in markers)
+                markers = []
+        return found
 
     def list_upcoming(self, count: int | None = None) -> list[str]:
         return self._sequence[self.position : count and self.position + count]

@@ -32,11 +32,11 @@ class StepRecords:
     Attributes:
         is_read_only: Whether this is a replay, whose lookups never block on storage.
         defers_cancel: Whether a status check only sets ``is_cancel_requested``, because the job has cleanup code.
-        is_concurrent: Whether the run has several tasks, which must observe the records in their stored order.
+        has_tasks: Whether the run has several tasks, which must observe the records in their stored order.
         write_lock: Held while a step is written, so that ``history`` has the same order as the storage.
     """
 
-    is_read_only = is_cancel_requested = defers_cancel = is_concurrent = False
+    is_read_only = is_cancel_requested = defers_cancel = has_tasks = False
 
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         self._run = run
@@ -158,7 +158,7 @@ class StepRecords:
 
     def _restart_if_overtaken(self, name: str, written: StepWritten) -> None:
         """Start a concurrent run again if an attempt that lost its lease made this record, at an unknown position."""
-        if self.is_concurrent and not written.inserted and name not in self.history.steps:
+        if self.has_tasks and not written.inserted and name not in self.history.steps:
             self._raise_if_stopped(written.status)
             raise Snooze(self._services.clock.now())
 
