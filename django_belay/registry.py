@@ -29,7 +29,7 @@ class Unique:
     """The ``unique`` option. While a key is in use, enqueueing with it returns the existing job (§5.2).
 
     Attributes:
-        key: A string, or a callable that receives the job's arguments that it names and returns one. The
+        key: A string, or a callable that takes any of the job's arguments by name and returns one. The
             default, ``True``, derives the key from the job's kind and arguments.
         within: Allow one job per time window of this length, even if that job has finished.
         scope: ``"incomplete"`` frees the key when the job finishes. ``"always"`` keeps it until the job is
@@ -47,7 +47,7 @@ class Debounce:
 
     Attributes:
         delay: How long after the last call the job starts, in seconds or as a ``timedelta``.
-        key: A string, or a callable that receives the job's arguments that it names and returns one. The
+        key: A string, or a callable that takes any of the job's arguments by name and returns one. The
             default, ``True``, derives the key from the arguments. Each kind has its own keys.
         max_delay: How long after the first call further calls stop postponing the job.
     """

@@ -135,6 +135,8 @@ def insert_many(
         elif saved and effects.saved.get(names[0]) not in (None, saved):
             saved_models.hold(attempt, names[0], description, repeat)
         results = [Inserted(job_id=pk, state=state, duplicate=duplicate) for pk, state, duplicate, _ in found]
+        if attempt.run.job.errors:  # A run that was killed did not list them.
+            effects.note_enqueued([one.job_id for one in results])
         return Insertion(results, workflow_id=found[0][3])
 
     client = storage_for_client()

@@ -115,7 +115,9 @@ def state_badge(state: str) -> SafeString:
 
 
 def job_badge(job: Any) -> SafeString:
-    """Render the state of a job that may have the annotation ``is_retrying``."""
+    """Render the state of a job that may have the annotations ``is_retrying`` and ``has_continued``."""
+    if getattr(job, "has_continued", False):
+        return tone_badge("still", pgettext("job state", "continued"))
     if getattr(job, "is_retrying", False):
         return tone_badge("wait", pgettext("job state", "retrying"))
     return state_badge(job.state)

@@ -162,7 +162,9 @@ def read_queues(workers: Sequence[Worker], counts: Sequence[QueueStats], now: da
     for worker in workers:
         if worker.status == "working":
             for name, limit in worker.limits.items():
-                slots[name] = slots.get(name, 0) + min(limit, worker.running.get(name, 0) + worker.unused)
+                is_known = "running_by_queue" in worker.stats  # Earlier releases don't report it.
+                room = worker.running.get(name, 0) + worker.unused if is_known else limit
+                slots[name] = slots.get(name, 0) + min(limit, room)
     return [
         QueueMetrics(
             name=name,

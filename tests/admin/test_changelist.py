@@ -430,7 +430,7 @@ def test_continued_job(get_list: GetList, belay_clock: Any) -> None:
     drain()
     rows = get_rows(get_list())
     assert [(row.split()[1], row.partition("ago ")[2]) for row in rows] == [
-        ("continued", "12.0 s for this part"),
-        ("continued", "11.0 s for this part"),
-        ("succeeded", "10.0 s for this part"),
+        ("continued", "12.0 s for this continuation"),
+        ("continued", "11.0 s for this continuation"),
+        ("succeeded", "10.0 s for this continuation"),
     ]

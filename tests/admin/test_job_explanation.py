@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import re
+from datetime import timedelta
 from hashlib import md5
+from unittest import mock
 
 import pytest
 from django.db import connections, router
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 
 from django_belay import client, conf, job, step
 from django_belay.admin.error_display import get_cause
 from django_belay.contract import envelope
+from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.liveness import list_running_steps
 from django_belay.engine.run import current_run
 from django_belay.models import Job
@@ -173,6 +177,22 @@ def test_job_with_steps_links_the_jobs_that_it_enqueued(viewer, belay_clock, has
     assert list(map(int, linked)) == (others if has_steps else [])
 
 
+@job(kind="explained.interrupted", backoff=[1])
+def interrupted(ctx) -> None:
+    jobs.plain.enqueue(1)
+    ctx.step("record the enqueue", int)
+    if ctx.attempt == 1:
+        raise LookupError
+
+
+def test_retry_links_the_jobs_that_a_killed_run_did_not_list(viewer, belay_clock):
+    job_id = interrupted.enqueue().id
+    with mock.patch.object(SideEffects, "save_enqueued"):
+        drain()
+    drain(with_scheduled=True)
+    assert read(viewer, job_id).count("Enqueued job") == 1
+
+
 @step
 def release(seat: int) -> None:
     pass
@@ -197,6 +217,8 @@ def test_compensations(admin_client):
     assert in_order(read(admin_client, job_id), "Cleanup job", "succeeded Completed compensations release ×2")
     leading, other = buttons(admin_client, job_id)
     assert (leading, "Retry" in other) == (["Fork"], False)
+    storage().prune_jobs({"succeeded": timedelta(0)}, now=timezone.now() + timedelta(days=1))
+    assert "Compensations release ×2" in read(admin_client, job_id)
 
 
 @job(kind="explained.changing", max_attempts=1)

@@ -17,7 +17,7 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.text import capfirst
-from django.utils.translation import gettext, pgettext, pgettext_lazy
+from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_belay._api.extension_jobs import format_attempts
@@ -248,8 +248,6 @@ class JobListAdmin(BelayModelAdmin):
     def standing(self, job: Job) -> SafeString:
         if getattr(job, "dismissed", None):
             return tone_badge("still", gettext("dismissed"))
-        if getattr(job, "has_continued", False):
-            return tone_badge("still", pgettext("job state", "continued"))
         return job_badge(job)
 
     @admin.display(description=_("kind and queue"))
@@ -286,7 +284,9 @@ def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
         if duration := format_elapsed(job, now):
             is_part = getattr(job, "has_continued", False) or getattr(job, "is_continuation", False)
             note = (
-                gettext("%(duration)s for this part") if is_part else gettext("%(duration)s start to finish")
+                gettext("%(duration)s for this continuation")
+                if is_part
+                else gettext("%(duration)s start to finish")
             )
             note %= {"duration": duration}
         return format_relative(job.finished_at, now), job.finished_at, note

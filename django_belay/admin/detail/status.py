@@ -369,13 +369,15 @@ def get_summary(job: Job, history: HistoryPage, now: datetime, urls: JobUrls) ->
 def _describe_cleanup(job: Job, history: HistoryPage, urls: JobUrls) -> Iterator[tuple[str, str]]:
     """Yield the job's cleanup jobs, and its compensations by whether they have run."""
     abort, calls = Cancellation.latest(job.pk, job.errors), history.compensations
-    done = len(calls) if COMPENSATING in history.markers else 0  # Unless the cleanup job is still there.
+    done = None if COMPENSATING in history.markers else 0  # Only the cleanup job knows how far it got.
     cleanups = Job.objects.filter(unique_key__in=[abort.key, abort.abort_key]).only("state", "unique_key")
     for one in cleanups if job.is_finished else ():
         yield _("Cleanup job"), urls.job_link(one, str(one.pk))
         if one.unique_key == abort.abort_key:
             done = Step.objects.filter(job_id=one.pk).exclude(name__regex=r"^\$|/").count()
     label = _("Pending compensations") if job.is_finished else _("Compensations if it fails or is cancelled")
+    if done is None:
+        label, done = _("Compensations"), 0
     for text, names in (label, calls[done:]), (_("Completed compensations"), calls[:done]):
         counts = (f"{name} ×{count}" if count > 1 else name for name, count in Counter(names).items())
         yield from [(text, sanitize(", ".join(counts)))] if names else ()

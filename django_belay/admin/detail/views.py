@@ -15,7 +15,6 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
-from django.utils.translation import pgettext
 
 from django_belay._api import legacy
 from django_belay._api.formatting import format_number
@@ -25,7 +24,7 @@ from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import get_cause, get_last_error
-from django_belay.admin.formatting import get_now, job_badge, tone_badge
+from django_belay.admin.formatting import get_now, job_badge
 from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
@@ -174,16 +173,13 @@ class JobDetailAdmin(JobListAdmin):
         progress, published = _published(job, history, urls) if with_payloads else (None, None)
         return {
             "job": job,
-            "current": job,
-            "badge": tone_badge("good", pgettext("job state", "continued"))
-            if job.has_continued
-            else job_badge(job),
+            "badge": job_badge(job),
             "status": status.get_messages(),
             "dependencies": [
                 urls.job_link(member, member.wf_name or member.kind) for member in dependencies.pending
             ],
             "cause": cause,
-            "last_error": cause and cause.message,
+            "last_error": cause and cause.message,  # For templates that override the page.
             "progress": progress,
             "divergences": list(map(sanitize, read_divergences(job.divergences))),
             "leading_buttons": leading,

@@ -244,7 +244,7 @@ class SideEffects:
         storage, scope = services.storage, job_scope(self._run.job.id)
         with self._run.uninterrupted(), suppress(StorageError), services.gate:
             stored = None if self._run.is_first else storage.find_signal([scope], ENQUEUED_JOBS)
-            ids = [*(stored.payload if stored else ()), *self.enqueued][:MAX_ENQUEUED]
+            ids = list(dict.fromkeys([*(stored.payload if stored else ()), *self.enqueued]))[:MAX_ENQUEUED]
             storage.write_signal(scope, ENQUEUED_JOBS, ids, now=services.clock.now())
 
     def record_snooze(self) -> None:
