@@ -7,8 +7,10 @@ is stored as ``{"$call": header, "value": value}``, where the header says which 
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Final
 
 from django_belay.contract import envelope
@@ -17,6 +19,9 @@ from django_belay.records.reserved import AWAIT, CLEAR, FAILED, HEADER_MARKER, N
 from django_belay.utils.masking import mask_secrets
 
 _HEADER_START: Final = b'{"%b":{' % HEADER_MARKER.encode()
+_DURATION: Final = re.compile(re.escape(_HEADER_START) + rb'"ms":([0-9]{1,12}),')
+#: The number of bytes at the start of a value that ``read_duration()`` needs.
+DURATION_BYTES: Final = 32
 _MAX_PATH_LENGTH: Final = 255
 #: The version of the matching rules. The headers of version 1 do not state it.
 VERSION: Final = 2
@@ -36,6 +41,7 @@ class Header:
         effects: What the step did to each argument that it changed or read from.
         observed: For a record that was written after the job observed its outcome: the name of the record that
             preceded the outcome, and a number that orders the outcomes after that record.
+        duration_ms: How long the step's function ran. It is stored first, to be read without the value.
         version: The version of the matching rules that wrote the record.
     """
 
@@ -46,11 +52,13 @@ class Header:
     hashes: Mapping[str, list[str]] | None = None
     effects: Mapping[str, Mapping[str, Any]] | None = None
     observed: tuple[str, int] | None = None
+    duration_ms: int | None = None
     version: int = VERSION
 
     def wrap(self, value: Any) -> dict[str, Any]:
         """Return the data to store for ``value``."""
-        fields: dict[str, Any] = {"v": self.version}
+        fields: dict[str, Any] = {} if self.duration_ms is None else {"ms": self.duration_ms}
+        fields["v"] = self.version
         if self.parents:
             fields["in"] = list(self.parents)
         if self.call:
@@ -99,6 +107,12 @@ def read_header(step: Step) -> Header | None:
         observed=tuple(fields["after"]) if "after" in fields else None,
         version=fields.get("v", 1),
     )
+
+
+def read_duration(start: bytes) -> timedelta | None:
+    """Return how long a ``@step`` call ran, from the start of its stored value. Earlier releases don't store that."""
+    match = _DURATION.match(start)
+    return timedelta(milliseconds=int(match[1])) if match else None
 
 
 def described_steps(step: Step) -> Iterator[str]:

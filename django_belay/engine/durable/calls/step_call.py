@@ -137,11 +137,12 @@ class StepCall:
 
     def _perform(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
+            started_at = self._attempt.services.clock.now()
             try:
                 value = function()
             finally:
                 self._note_effects()
-            self._has_returned = True
+            self._note_return(started_at)
             frame.unawaited.check()
             return value
 
@@ -185,11 +186,12 @@ class StepCall:
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         async def body() -> Any:
+            started_at = self._attempt.services.clock.now()
             try:
                 value = await function()
             finally:
                 self._note_effects()
-            self._has_returned = True
+            self._note_return(started_at)
             frame.unawaited.check()
             return value
 
@@ -271,6 +273,11 @@ class StepCall:
         """Return the parameters for which both calls have a hash of this part, and a different one."""
         before, now = recorded.hashes or {}, self._header.hashes or {}
         return [key for key in now if key in before and before[key][part] != now[key][part]]
+
+    def _note_return(self, started_at: datetime) -> None:
+        self._has_returned = True
+        duration = self._attempt.services.clock.now() - started_at
+        self._header.duration_ms = max(int(duration.total_seconds() * 1000), 0)
 
     def _note_effects(self) -> None:
         if self._objects:
