@@ -25,6 +25,9 @@ _ENGINE_ERRORS: Final[dict[str, Callable[[], str]]] = {
     "cancelled": lambda: _("Job cancelled"),
 }
 
+#: The errors that a retry repeats until the job's code matches its step history again.
+MISMATCHES: Final = ("StepMismatch", "ReplayDiverged", "SpawnChanged")
+
 #: The engine's frames at the start of a traceback, if a frame of other code follows them.
 _ENGINE_FRAMES: Final = re.compile(
     r'(?<=\(most recent call last\):\n)(?>(?:  File "(?:[^"\n]*/)?django_belay/.*\n(?:    .*\n)*)+)(?=  File )'
@@ -100,6 +103,11 @@ def get_last_error(job: Job) -> dict[str, Any]:
     """Return the last error if the job failed, was cancelled or is waiting to be retried, or else ``{}``."""
     errors = get_errors(job)
     return errors[-1] if errors and (is_backing_off(job) or job.state in ("failed", "cancelled")) else {}
+
+
+def has_error(job: Any, *classes: str) -> bool:
+    """Return whether the last error of a model instance or a row is one of these exceptions of django_belay."""
+    return get_last_error(job).get("type") in [f"django_belay.exceptions.{name}" for name in classes]
 
 
 def get_cause(entry: dict[str, Any], *, with_payloads: bool) -> Cause:

@@ -51,6 +51,11 @@ class Payload:
     note: str = ""
     url: str = ""
 
+    @property
+    def is_short(self) -> bool:
+        """Whether the full text leaves room on the screen for what follows it."""
+        return len(self.text) <= 500 and self.text.count("\n") < 12
+
 
 def decode(data: bytes | memoryview | None) -> Any:
     """Decode a stored value. Return an ``Opaque`` if it is undecodable or exceeds the decoding limits."""

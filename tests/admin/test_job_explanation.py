@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from datetime import timedelta
 from hashlib import md5
@@ -16,11 +17,12 @@ from django_belay import client, conf, job, step
 from django_belay.admin.error_display import get_cause
 from django_belay.contract import envelope
 from django_belay.engine.durable.calls.side_effects import SideEffects
-from django_belay.engine.liveness import list_running_steps
+from django_belay.engine.liveness import hash_kind, list_running_steps
 from django_belay.engine.run import current_run
 from django_belay.models import Job
 from django_belay.storage.base import NewStep, NodeRow
 from django_belay.testing import drain
+from tests.admin.helpers import act, run_action
 from tests.admin.test_detail import in_order, read
 from tests.admin.test_repair import buttons, calls, fork_points, job_page, research, start
 from tests.admin.test_timeline import read_timeline
@@ -111,6 +113,98 @@ def test_durations_exclude_waits_and_include_nested_steps(admin_client, belay_cl
         ("103", "149"),
         ("153", "199"),
     ]
+
+
+@step
+async def download(number: int) -> None:
+    started.append(number)
+    while len(started) < 3:
+        await asyncio.sleep(0)
+    if number == 0:
+        conf.clock().advance(3)  # type: ignore[attr-defined]
+        started.append(-1)
+    while -1 not in started:
+        await asyncio.sleep(0)
+
+
+started: list[int] = []
+
+
+@job(kind="explained.concurrent")
+async def concurrent(ctx) -> None:
+    await asyncio.gather(*map(download, range(3)))
+    await ctx.step("untimed", conf.clock().advance, 7)  # type: ignore[attr-defined]
+
+
+def test_concurrent_steps_show_their_own_durations_and_others_are_marked(admin_client, belay_clock):
+    started.clear()
+    job_id = start(concurrent)
+    entries = job_page(admin_client, job_id).context["entries"]
+    durations = [entry.duration.replace("\xa0", " ") for entry in entries if "Step" in entry.text]
+    assert durations == ["3.0 s", "3.0 s", "3.0 s", "≈ 7.0 s"]
+    assert "≈ marks the time between two records" in read(admin_client, job_id)
+
+
+@step(max_attempts=2, backoff=[3600])
+def flaky() -> None:
+    raise LookupError
+
+
+@job(kind="explained.waiting")
+def waiting(ctx, wait: str) -> None:
+    {
+        "sleep": lambda: ctx.sleep("nap", 3600),
+        "backoff": flaky,
+        "child": lambda: ctx.call(jobs.echo.using(run_after=timedelta(hours=1)), 1),
+        "snooze": lambda: ctx.snooze(3600),
+        "signals": lambda: ctx.first(a=lambda: ctx.wait_signal("a"), b=lambda: ctx.wait_signal("b")),
+    }[wait]()
+
+
+@pytest.mark.parametrize("wait", ["sleep", "backoff", "child", "snooze"])
+def test_run_now_is_offered_and_performed_only_if_it_ends_the_wait(admin_client, wait):
+    job_id = start(waiting, wait)
+    due = client.get_row(job_id).ready_at
+    assert any("Run now" in labels for labels in buttons(admin_client, job_id)) == (wait == "snooze")
+    run_action(admin_client, "run_now", job_id)
+    assert (client.get_row(job_id).ready_at != due) == (wait == "snooze")
+
+
+def test_race_of_signals_leads_with_a_signal(admin_client):
+    assert buttons(admin_client, start(waiting, "signals"))[0] == ["Send signal", "Cancel"]
+
+
+def test_job_whose_children_were_cancelled_leads_to_them(admin_client):
+    job_id = start(waiting, "child", max_attempts=1)
+    client.get(job_id).cancel(tree=True)
+    assert buttons(admin_client, job_id)[0] == ["Open child jobs"]
+    client.retry(job_id)
+    drain()
+    assert (client.get_row(job_id).state, buttons(admin_client, job_id)[0]) == ("failed", ["Open child jobs"])
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_job_of_a_kind_that_no_worker_knows_says_so(viewer, belay_clock, is_known):
+    handle, now = jobs.echo.enqueue(1), belay_clock.now()
+    facts = {"queues": {handle.job.queue: 1}, "kinds": [hash_kind(handle.job.kind if is_known else "other")]}
+    storage().heartbeat(
+        NodeRow(incarnation="w:1", node="w", started_at=now, beat_at=now, claimed_at=now, facts=facts)
+    )
+    assert ("knows this kind of job" in read(viewer, handle.id)) != is_known
+
+
+@job(kind="explained.failing", backoff=[1])
+def failing(ctx) -> None:
+    if ctx.attempt > 4:
+        ctx.wait_signal("never")
+    raise LookupError
+
+
+def test_cancellation_is_not_a_failed_attempt(admin_client, belay_clock):
+    job_id = failing.enqueue().id
+    drain(with_scheduled=True)
+    client.cancel(job_id)
+    assert "Failed attempts ×4" in read_timeline(admin_client, job_id)
 
 
 def test_page_does_not_grow_with_distinct_names_or_values(admin_client, belay_clock):
@@ -234,6 +328,8 @@ def test_step_mismatch_leads_to_a_fork(admin_client):
     drain()
     leading, other = buttons(admin_client, job_id)
     assert (leading, "Retry" in other) == (["Fork", "Dismiss"], True)
+    field = act(admin_client, "fork", ids=[job_id]).context["form"].fields["step"]
+    assert (field.required, dict(field.choices)[""]) == (True, "---------")
 
 
 @job(kind="explained.mapper", max_attempts=1)

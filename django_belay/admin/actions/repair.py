@@ -9,8 +9,9 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from django import forms
+from django.db.models import F, Q
 from django.http import Http404
-from django.utils.html import format_html
+from django.utils.html import escape, format_html
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
@@ -18,6 +19,8 @@ from django_belay import approvals, client
 from django_belay._api.fork import insert_fork, prepare_fork
 from django_belay._api.formatting import format_number
 from django_belay.admin.approval_query import can_answer
+from django_belay.admin.detail.step_display import is_due_at
+from django_belay.admin.error_display import MISMATCHES, has_error
 from django_belay.admin.formatting import format_dollars, format_tokens
 from django_belay.admin.job_query import IdRange
 from django_belay.admin.payload import sanitize
@@ -25,11 +28,15 @@ from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job as JobRow
+from django_belay.contract.job import Step as StepRow
 from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
-from django_belay.exceptions import BelayError, JobNotFound
+from django_belay.contract.names import CHILDREN_SIGNAL
+from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
 from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
+from django_belay.models import Job, Step
 from django_belay.parsing import parse_integer, parse_money
-from django_belay.records.fork import list_points
+from django_belay.records.fork import cut_history, list_points
+from django_belay.records.reserved import RETRY, SLEEP
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
@@ -39,6 +46,8 @@ from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm, ActionParams
 
 #: Maximum number of workflows that the confirmation page searches for cancelled dependents.
 MAX_WORKFLOWS: Final = 20
+#: The number of a job's latest sleeps and backoffs that are searched for the one that it waits for.
+MAX_TIMERS: Final = 100
 
 
 class RunNowForm(ActionForm):
@@ -153,15 +162,32 @@ class ForkForm(_BudgetForm):
         self.initial["step"] = unquote(self.request.POST.get("step", ""))
         if not can_answer(self.request):
             points = self._omit_decided(points, count_undecided(steps))
-        self.fields["step"].choices = [  # type: ignore[attr-defined]
-            (name, sanitize(name) or _("After the last recorded step")) for name in points
-        ]
+        choices = {name: sanitize(name) or _("After the last recorded step") for name in points}
+        if "" in points and (advice := self._advise(steps)):
+            choices[""], self.fields["step"].help_text, self.fields["step"].required = (
+                "---------",
+                advice,
+                True,
+            )
+        self.fields["step"].choices = list(choices.items())  # type: ignore[attr-defined]
         if self.job.budget_usd_micros is not None:
             self.initial["usd"] = format_amount(to_dollars(self.job.budget_usd_micros))
         self.initial["tokens"] = self.job.budget_tokens
         for name in self.fields.keys() - {"step"}:
             self.fields[name].required = False
             self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
+
+    def _advise(self, steps: Sequence[StepRow]) -> str:
+        """Explain which step to choose, if a fork cannot continue after the last recorded one."""
+        if has_error(self.job, *MISMATCHES):
+            return gettext(
+                "The code no longer matches the recorded steps. Choose the step that the error names."
+            )
+        try:
+            cut_history(self.job, steps, None)
+        except InvalidInput as error:
+            return escape(sanitize(str(error)))
+        return ""
 
     def _omit_decided(self, points: dict[str, int], undecided: int) -> dict[str, int]:
         """Return the points from which a fork reuses no approval's decision, and explain any omissions."""
@@ -202,10 +228,23 @@ def _to_budget(params: ActionParams) -> Budget | None:
     return None if budget == Budget() else budget
 
 
+def would_wait_again(job: Any) -> bool:
+    """Return whether a job waits for child jobs or for a recorded time, which making it due does not change."""
+    if job.state != "ready" or job.ready_at is None or job.started_at is None:
+        return bool(job.state == "awaiting" and job.await_name == CHILDREN_SIGNAL)
+    timers = Step.objects.filter(Q(name__startswith=SLEEP) | Q(name__startswith=RETRY), job_id=job.id)
+    rows = timers.order_by("-seq").values(content=F("value"))[:MAX_TIMERS]
+    return any(is_due_at(row, job.ready_at) for row in rows)
+
+
 def run_now(job_id: int, params: ActionParams) -> object:
     """Make a job due. That would decide a pending approval, by making it time out."""
     if not params.get("can_answer") and approvals.pending(job_id):
         reason = gettext("Making an approval request time out requires permission to answer approvals.")
+        return Controlled(job_id=job_id, state=None, reason=reason)
+    job = Job.objects.filter(pk=job_id).only("state", "ready_at", "started_at", "await_name").first()
+    if job is not None and would_wait_again(job):
+        reason = gettext("A sleep, a step’s backoff and a wait for child jobs cannot be skipped.")
         return Controlled(job_id=job_id, state=None, reason=reason)
     return client.reschedule(job_id, timedelta(0))
 

@@ -5,28 +5,27 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from datetime import datetime
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
 
 from django_belay.admin.actions.definitions import ACTIONS
+from django_belay.admin.actions.repair import would_wait_again
 from django_belay.admin.approval_query import can_answer
 from django_belay.admin.base import has_perm
-from django_belay.admin.error_display import get_last_error
+from django_belay.admin.error_display import MISMATCHES, get_last_error, has_error
 from django_belay.admin.urls import page_url
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import RunStatus
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope
+from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.settlement import DOOMED
 from django_belay.models import Job
 from django_belay.records.fork import failed_steps
 from django_belay.records.shared_budget import get_ancestors, shares_budget
 
 from .queries import HistoryPage
-
-#: The errors that a retry repeats until the job's code matches its step history again.
-_MISMATCHES: Final = ("StepMismatch", "ReplayDiverged", "SpawnChanged")
 
 
 class Button(NamedTuple):
@@ -74,7 +73,7 @@ class JobButtons:
             return False
         if name == "run_now":
             is_due = job.state == "ready" and (job.ready_at is None or job.ready_at <= self.now)
-            return can_answer(self.request) if job.needs_approval else not is_due
+            return can_answer(self.request) if job.needs_approval else not (is_due or would_wait_again(job))
         can_retry = job.state in Retry.states and not self.history.markers
         if name == "retry_budget":
             has_budget = job.budget_usd_micros is not None or job.budget_tokens is not None
@@ -89,7 +88,7 @@ class JobButtons:
         job = self.job
         if job.needs_approval:
             return ()
-        if job.state != "succeeded" and self._has_error(*_MISMATCHES):
+        if job.state != "succeeded" and has_error(job, *MISMATCHES):
             return ("fork", "dismiss", "cancel")
         if job.state in Retry.states:
             if self.history.markers:
@@ -97,22 +96,23 @@ class JobButtons:
             return ("retry_budget",) if _is_over_budget(job) else ("retry", "dismiss")
         if job.state == "awaiting":
             names = set(self.history.awaited) - self.history.approvals
-            if job.await_scope == job_scope(job.pk) and not all(map(is_reserved, names)):
+            is_own = job.await_name == ANY_SIGNAL or job.await_scope == job_scope(job.pk)
+            if is_own and not all(map(is_reserved, names)):
                 return ("signal", "cancel")
             return (
                 ("cancel_tree",) if CHILDREN_SIGNAL in names and self.offers("cancel_tree") else ("cancel",)
             )
         return {"ready": ("run_now", "cancel"), "paused": ("unfreeze", "cancel")}.get(job.state, ("cancel",))
 
-    def _has_error(self, *classes: str) -> bool:
-        return get_last_error(self.job).get("type") in [f"django_belay.exceptions.{name}" for name in classes]
-
     def _other_pages(self) -> list[Button]:
         """Return a button for a job that needs an approval, or an action on another job or its workflow."""
         job, last_error = self.job, get_last_error(self.job)
         if self.latest_id is not None:
             return [Button(_("Open latest continuation"), url=page_url("job_change", self.latest_id))]
-        if self._has_error("ChildrenFailed") and self.history.children.counts.keys() & Retry.states:
+        needs_children = job.state == "cancelled" or has_error(
+            job, "ChildrenFailed", "JobFailed", "JobCancelled"
+        )
+        if needs_children and self.history.children.counts.keys() & Retry.states:
             return [Button(_("Open child jobs"), url=page_url("job_tree", job.pk))]
         if job.needs_approval and has_perm(self.request, "view_job_payload"):
             return [Button(_("Review approval request"), url=page_url("approval_changelist", job=job.pk))]

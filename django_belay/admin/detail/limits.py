@@ -1,4 +1,4 @@
-"""Why a queue does not let a job start."""
+"""Why a queue or its workers do not let a job start."""
 
 from __future__ import annotations
 
@@ -11,10 +11,14 @@ from django_belay import client, conf, queues
 from django_belay.admin.payload import format_name
 from django_belay.contract.admission import Limits
 from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
+from django_belay.engine.liveness import get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.models import Job
+from django_belay.problems.metrics import Worker
 from django_belay.problems.rates import is_exhausted, read_units_spent
 from django_belay.registry import registry
+
+from .queries import get_running_storage
 
 
 def describe_obstacle(job: Job, now: datetime) -> str:
@@ -26,6 +30,8 @@ def describe_obstacle(job: Job, now: datetime) -> str:
         info, name = queues.get(job.queue), format_name(job.queue)
         if info.is_paused:
             return _("The queue is paused, so no jobs will start.")
+        if _is_unknown(job, now):
+            return format_html(_("No running worker of queue {queue} knows this kind of job."), queue=name)
         if is_due and _is_at_concurrency_limit(job, info.effective, now):
             return format_html(_("Queue {queue} has reached its concurrency limit."), queue=name)
         if is_due and _is_at_rate_limit(job, info.effective.limits):
@@ -33,6 +39,13 @@ def describe_obstacle(job: Job, now: datetime) -> str:
     except BelayError:  # The queue name is invalid or the storage backend is unavailable.
         pass
     return ""
+
+
+def _is_unknown(job: Job, now: datetime) -> bool:
+    nodes = get_running_storage().list_nodes()
+    workers = (Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes)
+    serving = [worker for worker in workers if worker.status != "gone" and job.queue in worker.limits]
+    return bool(serving) and not any(worker.may_know(job.kind) for worker in serving)
 
 
 def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> bool:

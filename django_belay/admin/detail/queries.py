@@ -14,11 +14,12 @@ from urllib.parse import quote, unquote
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.options import get_content_type_for_model
 from django.db.models import BinaryField, Case, Count, F, Q, QuerySet, Sum, TextField, Value, When
-from django.db.models.functions import Cast, Length
+from django.db.models.functions import Cast, Length, Substr
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
 
 from django_belay._api import form_data, legacy
+from django_belay.admin.formatting import get_now
 from django_belay.admin.history import entries_since
 from django_belay.admin.payload import MAX_BYTES, format_full_value
 from django_belay.admin.urls import parse_digits
@@ -45,7 +46,7 @@ from django_belay.records.reserved import (
     STATE_SIGNAL,
     WAIT_LIST,
 )
-from django_belay.records.step_history import plain_value, without_until
+from django_belay.records.step_history import DURATION_BYTES, plain_value, without_until
 from django_belay.storage.base import Storage
 
 #: The columns of a job that require the permission ``view_job_payload``.
@@ -123,7 +124,7 @@ class HistoryPage:
     """A page of a job's steps, with the related events, signals, admin actions and child jobs.
 
     Attributes:
-        steps: Step rows. Only sleeps and backoffs have their value, as ``content``.
+        steps: Step rows. Only sleeps and backoffs have their value, as ``content``. ``head`` is a value's start.
         before: The step preceding this page, or ``None`` on the earliest page.
         back: The number of later pages.
         events: The latest events in this page's time range. ``older_events`` is true if there are more.
@@ -204,7 +205,7 @@ def _list_ids(payload: Any) -> list[int]:
 
 
 def _running_step(job: Job) -> str | None:
-    if job.state != "running":
+    if job.state != "running" or job.lease_until is None or job.lease_until <= get_now():
         return None
     with suppress(BelayError):  # The page does not wait for the journal to have an owner.
         name = find_running_step(get_running_storage().list_nodes(), job.pk, job.leased_by)
@@ -244,7 +245,8 @@ def _steps(job_id: int) -> Any:
     """Return the visible step rows, newest first."""
     steps = Step.objects.filter(job_id=job_id).exclude(_starts_with(HIDDEN_STEPS)).order_by("-seq", "-name")
     rows = _with_value(steps, _starts_with((SLEEP, RETRY)) & Q(size__lte=MAX_BYTES))
-    return rows.values("seq", "name", "usd_micros", "tokens", "inserted_at", "content")
+    head = Substr("value", 1, DURATION_BYTES, output_field=BinaryField())
+    return rows.values("seq", "name", "usd_micros", "tokens", "inserted_at", "content", head=head)
 
 
 def read_step_values(

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Final
 
 from django.utils.html import format_html, format_html_join
@@ -50,7 +50,7 @@ from .queries import (
     get_urgency,
     read_most_urgent,
 )
-from .step_display import get_until
+from .step_display import is_due_at
 
 #: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
 MAX_NAME_LOOKUPS: Final = 200
@@ -148,8 +148,7 @@ class StatusSummary:
         when = format_timestamp(due, self.now)
         for row in self.history.steps:
             name = row["name"]
-            until = name.startswith(RETRY) and get_until(row)
-            if until and abs(until - due) < timedelta(milliseconds=1):  # The journal stores milliseconds.
+            if name.startswith(RETRY) and is_due_at(row, due):
                 step = format_name(name.removeprefix(RETRY).rpartition(":")[0])
                 return format_html(_("Waiting until {when} to retry step {name}."), name=step, when=when)
         if is_backing_off(self.job):
@@ -251,7 +250,9 @@ class StatusSummary:
             yield format_html(text, number=job.attempt, worker=worker)
         else:
             when = "?" if job.lease_until is None else format_timestamp(job.lease_until, self.now)
-            text = _("The lease held by worker {worker} expired at {when}. The sweeper will reclaim the job.")
+            text = _(
+                "The lease held by worker {worker} expired at {when}. Any running worker will reclaim the job."
+            )
             yield format_html(text, worker=worker, when=when)
         if job.cancel_requested:
             yield _(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 from django.utils.html import format_html
@@ -46,6 +46,12 @@ def get_until(row: dict[str, Any]) -> datetime | None:
         return None
     value = unwrap(decode(row["content"]))
     return parse_timestamp(value.get("until") if isinstance(value, dict) else value)
+
+
+def is_due_at(row: dict[str, Any], due: datetime) -> bool:
+    """Return whether a sleep or a backoff ends at ``due``, which the journal stores in milliseconds."""
+    until = get_until(row)
+    return until is not None and abs(until - due) < timedelta(milliseconds=1)
 
 
 def describe_series(series: str, names: Sequence[str]) -> tuple[str, str]:

@@ -122,9 +122,10 @@ class Timeline:
         def describe(row: list[Span]) -> TimelineEntry:
             entry = self._describe_folded(row) if len(row) > 1 else self._describe(row[0])
             usd, tokens = map(sum, zip(*map(_get_cost, row), strict=True))
+            duration = format_duration(measure(row))
             return replace(
                 entry,
-                duration=format_duration(measure(row)),
+                duration=f"≈\xa0{duration}" if duration and any(one.is_estimate for one in row) else duration,
                 details=tuple(filter(None, (format_cost(usd), format_tokens(tokens)))),
                 bar=draw(row, start, end),
             )
@@ -138,6 +139,7 @@ class Timeline:
         back = history.back
         return entries, {
             "axis": (format_time(start, self.now), f"+{format_duration(end - start)}"),
+            "has_estimates": any(entry.duration.startswith("≈") for entry in entries),
             "older": history.before and self.urls.job(job.pk, back=back + 1),
             "newer": back and self.urls.job(job.pk, back=back - 1 or None),
             "older_events": history.older_events and self._url(events=history.events[0]["seq"], p=None),
@@ -170,10 +172,12 @@ class Timeline:
         yield from steps
         others = [Span("queued", "", None, job.inserted_at, job.inserted_at, job.started_at or until)]
         began: datetime | None = job.started_at
+        errors = get_errors(job)
         for index, (at, position) in enumerate(dates):
             # An attempt's start is only stored for the first. Later ones are drawn from their first record.
             since = position or since
-            others.append(Span("error", "", index, since, began if at else None, at))
+            series = "" if "error" in errors[index] else "cancelled"
+            others.append(Span("error", series, index, since, began if at else None, at))
             if index or not began or since >= began:
                 began = next((span.start or span.at for span in steps if span.at > since), None)
         if job.state == "running":
@@ -220,6 +224,8 @@ class Timeline:
         elif kind in ("child", "enqueued"):
             counts = format_state_counts(Counter(span.source.state for span in row))
             entry = replace(self._describe(row[0]), link=format_html("{} {}", format_name(series), counts))
+        elif (kind, series) == ("error", "cancelled"):
+            entry = self._describe(row[-1])
         elif kind == "event":
             entry = replace(self._describe(row[-1]), text=_("Events"))
         else:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from django_belay.contract.names import is_reserved
 from django_belay.records.reserved import ANSWER, AWAIT, CHILDREN_WAIT, REQUEST
-from django_belay.records.step_history import without_until
+from django_belay.records.step_history import read_duration, without_until
 
 from .queries import HistoryPage, get_request_id
 from .step_display import get_until
@@ -39,6 +39,7 @@ class Span:
         at: The time at which to list the span.
         start: When it began, or ``None`` if that was not recorded.
         end: When it ended, or ``None`` if that was not recorded.
+        is_estimate: Whether one of those times is that of a neighboring record.
     """
 
     kind: str
@@ -47,6 +48,7 @@ class Span:
     at: datetime
     start: datetime | None = None
     end: datetime | None = None
+    is_estimate: bool = False
 
 
 def trace_steps(
@@ -54,7 +56,7 @@ def trace_steps(
 ) -> tuple[list[Span], datetime | None]:
     """Return the spans of a page's steps and waits, and when the job began the work that follows them.
 
-    Only a step's end is stored, so it starts where the job's previous activity ended. That is unknown after a
+    A step without a stored duration starts where the job's previous activity ended. That is unknown after a
     wait without a recorded end, and after any of ``stops``, the times at which attempts failed.
     """
     spans: list[Span] = []
@@ -70,10 +72,14 @@ def trace_steps(
         is_internal, call = is_reserved(name), without_until(name)
         span = Span("step", _NUMBER.sub("*", call), row, at, end=at)
         path = name.partition(":")[2] if is_internal else name
+        duration = None if is_internal else read_duration(bytes(row["head"] or b""))
+        start = working_since if duration is None else at - duration
         while path := path.rpartition("/")[0]:
-            starts.setdefault(path, working_since)
+            starts.setdefault(path, start)
         if not is_internal:
-            span.start, working_since, last_work = starts.get(name, working_since), at, at
+            # A step that waited inside began in an earlier run, before the part that it timed.
+            span.start = min(filter(None, (starts.get(name), start)), default=None)
+            span.is_estimate, working_since, last_work = duration is None, at, at
         elif wakes_at := get_until(row):
             span.start, span.end, working_since = at, min(wakes_at, until), wakes_at
         elif name.startswith(REQUEST) or call != name:
@@ -92,6 +98,7 @@ def trace_steps(
         # A wait for child jobs has no outcome, and neither has one that lost a race.
         if wait.source["name"].startswith(CHILDREN_WAIT):
             wait.end = max((at for at in child_ends if wait.at <= at <= after.at), default=after.at)
+            wait.is_estimate = wait.end not in child_ends
         elif wait.at < last_work and without_until(wait.source["name"]) in waits:
             wait.start, wait.end = None, wait.at
     return spans, working_since
