@@ -137,9 +137,8 @@ def checkout(ctx: JobContext, wake_at: list[float]) -> list[int]:
     reserved_by = record(ctx.id, "reserve")
     ctx.sleep("before", datetime.fromtimestamp(wake_at[0], UTC))
     if RELEASE > 1 and patched("screening"):
-        record(
-            ctx.id, "hold"
-        )  # An old worker that resumes the job fails at this step, and leaves it to a new one.
+        # An old worker that resumes the job fails at this step, and leaves the job to a new one.
+        record(ctx.id, "hold")
         ctx.call(screening, ctx.id)
     charged_by = record(ctx.id, "charge")
     ctx.sleep("after", datetime.fromtimestamp(wake_at[1], UTC))

@@ -328,8 +328,9 @@ def test_step_mismatch_leads_to_a_fork(admin_client):
     drain()
     leading, other = buttons(admin_client, job_id)
     assert (leading, "Retry" in other) == (["Fork", "Dismiss"], True)
-    field = act(admin_client, "fork", ids=[job_id]).context["form"].fields["step"]
-    assert (field.required, dict(field.choices)[""]) == (True, "---------")
+    form = act(admin_client, "fork", ids=[job_id]).context["form"]
+    assert dict(form.fields["step"].choices)[form.initial["step"]] == "---------"
+    assert "the step that the error names" in form.fields["step"].help_text
 
 
 @job(kind="explained.mapper", max_attempts=1)

@@ -274,7 +274,10 @@ _ALL: Final = (
         perform=lambda ids, params: _for_each(ids, lambda job_id: repair.run_now(job_id, params)),
         log_message=lambda params: gettext("Rescheduled to run now."),
         form=repair.RunNowForm,
-        note=_("A job with a pending approval is skipped unless you may answer approvals."),
+        note=_(
+            "A job in a sleep, a step’s backoff or a wait for child jobs is skipped. So is one with a pending "
+            "approval, unless you may answer approvals."
+        ),
     ),
     _CANCEL,
     replace(

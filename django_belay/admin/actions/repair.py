@@ -48,6 +48,8 @@ from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm, ActionParams
 MAX_WORKFLOWS: Final = 20
 #: The number of a job's latest sleeps and backoffs that are searched for the one that it waits for.
 MAX_TIMERS: Final = 100
+#: The value of the fork point's blank choice. The empty value stands for the end of the history.
+_UNCHOSEN: Final = "-"
 
 
 class RunNowForm(ActionForm):
@@ -163,12 +165,10 @@ class ForkForm(_BudgetForm):
         if not can_answer(self.request):
             points = self._omit_decided(points, count_undecided(steps))
         choices = {name: sanitize(name) or _("After the last recorded step") for name in points}
-        if "" in points and (advice := self._advise(steps)):
-            choices[""], self.fields["step"].help_text, self.fields["step"].required = (
-                "---------",
-                advice,
-                True,
-            )
+        if not self.initial["step"] and (advice := self._advise(steps)):
+            choices = {_UNCHOSEN: "---------", **choices}
+            self.initial["step"] = _UNCHOSEN
+            self.fields["step"].help_text = advice
         self.fields["step"].choices = list(choices.items())  # type: ignore[attr-defined]
         if self.job.budget_usd_micros is not None:
             self.initial["usd"] = format_amount(to_dollars(self.job.budget_usd_micros))
@@ -177,8 +177,13 @@ class ForkForm(_BudgetForm):
             self.fields[name].required = False
             self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
 
+    def clean_step(self) -> str:
+        if self.cleaned_data["step"] == _UNCHOSEN:
+            raise forms.ValidationError(self.fields["step"].error_messages["required"])
+        return str(self.cleaned_data["step"])
+
     def _advise(self, steps: Sequence[StepRow]) -> str:
-        """Explain which step to choose, if a fork cannot continue after the last recorded one."""
+        """Explain which step to choose, if a fork after the last recorded one would fail."""
         if has_error(self.job, *MISMATCHES):
             return gettext(
                 "The code no longer matches the recorded steps. Choose the step that the error names."

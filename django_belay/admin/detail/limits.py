@@ -8,6 +8,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
 from django_belay import client, conf, queues
+from django_belay._api.elixir import find_elixir_queues
 from django_belay.admin.payload import format_name
 from django_belay.contract.admission import Limits
 from django_belay.contract.queue_opts import MAX_LIMIT, QueueOpts
@@ -45,7 +46,9 @@ def _is_unknown(job: Job, now: datetime) -> bool:
     nodes = get_running_storage().list_nodes()
     workers = (Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes)
     serving = [worker for worker in workers if worker.status != "gone" and job.queue in worker.limits]
-    return bool(serving) and not any(worker.may_know(job.kind) for worker in serving)
+    if not serving or any(worker.may_know(job.kind) for worker in serving):
+        return False
+    return job.queue not in find_elixir_queues()  # Elixir nodes send no heartbeats.
 
 
 def _is_at_concurrency_limit(job: Job, options: QueueOpts, now: datetime) -> bool:

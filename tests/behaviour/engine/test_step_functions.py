@@ -280,24 +280,19 @@ def test_patch_applies_only_to_jobs_that_have_not_passed_it(driver, is_old, resu
     assert driver.deploy(job).finish() == result
 
 
-@pytest.mark.parametrize("old", ["@step", "ctx.step"])
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_old_code_that_skips_a_patched_wait_is_reported(driver, old, is_strict):
+@pytest.mark.parametrize("parks", [False, True])
+def test_old_code_that_skips_a_patched_wait_is_reported(driver, parks):
     """In a rolling deployment, an old worker can resume a job that a new one has parked."""
-    charges = []
-    charge = step(name="charge")(lambda: charges.append(1))
 
-    def new(ctx):
-        if patched("approval"):
-            ctx.wait_signal("approved")
-        charge()
+    def old(ctx):
+        ctx.step("charge", int)
+        if parks:
+            ctx.wait_signal("shipped")
 
-    driver.deploy(new).run()
+    driver.deploy(lambda ctx: (patched("approval") and ctx.wait_signal("approved"), old(ctx))).run()
     driver.signal("approved", False)
-    job = (lambda ctx: charge()) if old == "@step" else (lambda ctx: ctx.step("charge", int))
-    row = driver.deploy(job, strict_replay=is_strict).run()
-    assert "after patched('approval')" in str(row.errors if is_strict else driver.divergences)
-    assert charges == ([1] if old == "@step" and not is_strict else [])
+    driver.deploy(old).run()
+    assert "without reaching '$await:approved:1'" in str(driver.divergences)
 
 
 def test_patch_marker_before_a_wait_can_be_removed(driver):

@@ -179,3 +179,30 @@ def test_skipped_step_of_a_pool_is_reported_if_no_thread_waits(driver):
     driver.deploy(job).run()
     driver.run()
     assert "resize" in str(driver.divergences)
+
+
+def test_sleep_in_one_thread_may_keep_another_from_its_recorded_step(driver):
+    resize, runs = step(name="resize")(lambda: 1), itertools.count()
+
+    def job(ctx):
+        is_first, has_stopped = next(runs) == 0, threading.Event()
+
+        def work():
+            assert is_first or has_stopped.wait(10)
+            resize()
+
+        def nap():
+            try:
+                if is_first:
+                    worker.result()
+                ctx.sleep("first", 1)
+                ctx.sleep("second", 1)
+            finally:
+                has_stopped.set()
+
+        with ThreadPoolExecutor(2) as pool:
+            worker = pool.submit(work)
+            pool.submit(nap).result()
+
+    driver.deploy(job).finish()
+    assert driver.divergences == []

@@ -9,7 +9,7 @@ from django_belay.contract.job import Job
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.records.fork import failed_steps
-from django_belay.records.reserved import AWAIT, CHILDREN_WAIT, PATCH
+from django_belay.records.reserved import AWAIT, CHILDREN_WAIT
 from django_belay.records.step_history import Header, without_until
 
 if TYPE_CHECKING:
@@ -30,20 +30,9 @@ def check_new_call(calls: Calls, call: str) -> None:
         calls.diverge(f"It made {call} that its earlier runs did not make before {later!r}.", CURE)
 
 
-def check_patches(calls: Calls) -> None:
-    """Report a run that has gone past code which an earlier run began under ``patched()``, as older code would."""
-    used = calls.history.used
-    for marker, call in calls.history.patched_calls:
-        if marker not in used and call not in used:
-            calls.diverge(
-                f"It skipped {call!r}, which an earlier run reached after patched({marker.removeprefix(PATCH)!r}).",
-                "Stop the workers that have the old code before you start those with the new.",
-            )
-
-
 def check_park(calls: Calls) -> None:
     """Report a run that waits at a point that an earlier run got past."""
-    if call := calls.history.find_unreached(ignored=tuple(calls.waiting_pools)):
+    if call := calls.history.find_unreached() or calls.history.find_skipped_patch():
         calls.diverge(f"It started to wait without reaching {call!r}, which an earlier run reached.", CURE)
 
 
@@ -52,11 +41,11 @@ def check_return(calls: Calls, job: Job) -> None:
     if calls.background:  # Those tasks may not have replayed their calls, and a wait does not name its task.
         call = calls.history.find_unreached(ignored=(*calls.background, AWAIT))
     else:
-        call = calls.history.find_unreached() or _find_skipped_wait(calls)
+        call = (
+            calls.history.find_unreached() or _find_skipped_wait(calls) or calls.history.find_skipped_patch()
+        )
     if call := call or _find_skipped_retry(calls, job):
         calls.diverge(f"It returned without reaching {call!r}, which an earlier run reached.", CURE)
-    elif not calls.background:
-        check_patches(calls)
 
 
 def _find_skipped_wait(calls: Calls) -> str | None:

@@ -104,9 +104,6 @@ class StepCall:
             self._check_history()
         if self._run.job.errors and position not in history.calls:
             path_checks.check_retried_call(calls, self._run.job, self._header)
-        is_new = name not in history.steps and FAILED + name not in history.steps
-        if is_new and not (outer.parents or path_checks.is_concurrent(calls)):
-            path_checks.check_patches(calls)
         calls.note_reached(name)
 
     def get_waited_s(self) -> float:

@@ -24,7 +24,6 @@ from django_belay.engine.run import Run, active_run, current_run
 from django_belay.records.step_history import join_path
 
 _Task: TypeAlias = tuple[Attempt, Frame]
-_THREAD = "thread-"
 
 # This becomes the current attempt and frame at the call's first numbered call, such as a @step.
 _pool_task: ContextVar[_Task | None] = ContextVar("belay_pool_task", default=None)
@@ -58,10 +57,8 @@ def join_submitter() -> Attempt | None:
 
 def joined(attempt: Attempt) -> Attempt:
     """Return ``attempt``, after making a pool thread number its own calls. Version 1 of the rules did not."""
-    if (task := _pool_task.get()) and task[1].outer and not attempt.root.is_legacy:
-        attempt.calls.waiting_pools.add(join_path(task[1].outer.path, _THREAD))
-        if current_attempt.get() is None:
-            join_submitter()
+    if current_attempt.get() is None and not attempt.root.is_legacy:
+        join_submitter()
     return attempt
 
 
@@ -74,7 +71,7 @@ def _create_task(function: Any) -> _Task | None:
     if (submitter := (attempt, find_frame(attempt.calls.frame)) if attempt else _pool_task.get()) is None:
         return None
     attempt, outer = submitter
-    name = f"{_THREAD}{getattr(function, '__name__', 'call')}"
+    name = f"thread-{getattr(function, '__name__', 'call')}"
     return attempt, Frame(
         outer=outer,
         path=join_path(outer.path, f"{name}[{outer.count(name)}]"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from functools import cached_property
+from itertools import pairwise
 
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
@@ -149,20 +150,6 @@ class History:
         names = {name for step in finished for name in self._nested[step] if name != FAILED + step}
         return names | {f"{name}:until" for name in names}
 
-    @cached_property
-    def patched_calls(self) -> list[tuple[str, str]]:
-        """Each ``patched()`` marker outside steps that chose the new code, with the call that followed it."""
-        found: list[tuple[str, str]] = []
-        markers: list[str] = []
-        for name in filter(self.steps.__contains__, self._loaded):
-            if name.startswith(PATCH):
-                header = read_header(step := self.steps[name])
-                markers += [name] if read_value(step) and not (header and header.parents) else []
-            elif markers and (not is_reserved(name) or name.startswith(_CALLS)):
-                found += ((marker, without_until(name)) for marker in markers)
-                markers = []
-        return found
-
     def list_upcoming(self, count: int | None = None) -> list[str]:
         return self._sequence[self.position : count and self.position + count]
 
@@ -198,6 +185,16 @@ class History:
             is_included = parent is None or name in self._nested.get(parent, ())
             if is_included and not call.startswith(ignored) and not self._is_reached(name, call):
                 return call
+        return None
+
+    def find_skipped_patch(self) -> str | None:
+        """Return a signal wait that ``patched()`` led an earlier run to, if this run has reached neither."""
+        names = (name for name in self._loaded if not name.startswith(RUN_DEPENDENT))
+        for marker, name in pairwise(names):
+            if marker.startswith(PATCH) and name.startswith(AWAIT):
+                is_skipped = marker not in self.used and without_until(name) not in self.used
+                if is_skipped and read_value(self.steps[marker]):
+                    return without_until(name)
         return None
 
     def _is_reached(self, name: str, call: str) -> bool:
