@@ -106,7 +106,8 @@ UPDATE belay_jobs AS j
    SET state = 'running', attempt = attempt + 1, lease_until = %(until)s, leased_by = %(lease)s,
        started_at = COALESCE(started_at, %(now)s)
   FROM picked WHERE j.id = picked.id
-RETURNING j.id, kind, input, attempt, max_attempts, leased_by, workflow_id, wf_name, parent_id, cancel_requested
+RETURNING j.id, kind, input, attempt, max_attempts, leased_by, workflow_id, wf_name, parent_id, cancel_requested,
+          lease_until
 """
 _ACK = """
 UPDATE belay_jobs
