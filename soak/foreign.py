@@ -461,7 +461,7 @@ def exit_on_hang() -> None:
             database.busy_since and time.monotonic() - database.busy_since > HANG_TIMEOUT_S
             for database in Database.all
         ):
-            os._exit(1)
+            os._exit(os.EX_TEMPFAIL)
 
 
 def main() -> None:

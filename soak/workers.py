@@ -56,6 +56,7 @@ class WorkerPool:
         self._stopping: dict[int, Fault] = {}
         self._outdated: list[tuple[float, subprocess.Popen[bytes]]] = []
         self.faults: list[Fault] = []
+        self._polled_at = time.time()
         self.starts = 0
         for number in range(count):
             self._processes.append(self._start(number))
@@ -86,10 +87,15 @@ class WorkerPool:
 
     def restart_exited(self) -> None:
         """Continue a deployment, and replace the workers that have exited."""
+        polled_at, self._polled_at = self._polled_at, time.time()
         while self._outdated and self._outdated[0][0] <= time.time():
             self._terminate(self._outdated.pop(0)[1])
         for number, process in enumerate(self._processes):
             if process.poll() is not None:
+                if process.returncode == os.EX_TEMPFAIL:
+                    self.faults.append(
+                        self._make_fault("Worker gave up on a connection", process.pid, polled_at)
+                    )
                 self._processes[number] = self._start(number)
         # Forget empty process groups, because an unrelated process may reuse their IDs.
         self._groups = {group: worker for group, worker in self._groups.items() if _group_exists(group)}

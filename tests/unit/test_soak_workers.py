@@ -45,6 +45,17 @@ def test_sigterm_is_a_fault_only_if_the_grace_period_ends(
         workers.kill_all()
 
 
+@pytest.mark.parametrize(("status", "is_fault"), [(75, True), (1, False)])
+def test_only_a_deliberate_exit_is_a_fault(tmp_path: Path, status: int, is_fault: bool) -> None:
+    workers = WorkerPool(
+        f"sh -c 'exit {status}'", 1, environment={}, logs=tmp_path, rng=random.Random(1), skew_s=0
+    )
+    while workers.starts < 2:
+        workers.restart_exited()
+    assert [fault.workers for fault in workers.faults] == ([{"1"}] if is_fault else [])
+    workers.kill_all()
+
+
 def test_semicolons_separate_worker_commands() -> None:
     """Each worker needs its own command, because killing a shared wrapper would leave a worker running."""
     assert split_commands("mix run worker.exs") == [["mix", "run", "worker.exs"]]
