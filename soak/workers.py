@@ -118,7 +118,8 @@ class WorkerPool:
     def kill(self) -> str:
         """Send SIGKILL to a random worker or only to its supervisor, and return the event's label."""
         process = self._rng.choice(self._processes)
-        if self._rng.random() >= 0.4:
+        # Another SDK's worker may have no supervisor.
+        if self._rng.random() >= 0.4 or "soak.worker" not in process.args:  # type: ignore[operator]
             self._kill_group(process.pid)
             return "Whole worker killed"
         self.note_stop(process.pid)
@@ -144,7 +145,9 @@ class WorkerPool:
         return "Worker restarted with SIGTERM"
 
     def _terminate(self, process: subprocess.Popen[bytes]) -> None:
-        if process.poll() is None:
+        if (
+            process.poll() is None and process.pid not in self._stopping
+        ):  # A second signal would act like a kill.
             self.note_stop(process.pid)
             process.terminate()
 

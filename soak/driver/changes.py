@@ -77,7 +77,7 @@ def _debounce(snapshot: Snapshot) -> Findings:
     for editor in of_kind(snapshot, "Soak.Editor"):
         ids = dict.fromkeys(effect.job_id for effect in keys[str(editor.id)])
         versions = [read_value(snapshot.jobs[job_id].result) for job_id in ids]
-        merged += len(versions) < EDITS
+        merged += len(versions) < 2 * EDITS
         if versions[-1:] != [EDITS]:
             violations.append(f"job {editor.id} made {EDITS} versions, but {versions} were indexed")
     return merged, violations

@@ -35,10 +35,11 @@ def reindex(ctx: JobContext, editor: int) -> int:
 
 @keyed_job(kind="Soak.Editor")
 def editor(ctx: JobContext, pauses: list[float]) -> int:
-    """Publish a new version after each pause, and ask for it to be indexed."""
+    """Publish a new version after each pause, and ask twice for it to be indexed."""
 
     def request() -> None:
-        reindex.enqueue(ctx.id)
+        for _ in range(2):
+            reindex.enqueue(ctx.id)
 
     for version, pause in enumerate(pauses, start=1):
         ctx.sleep("pause", pause)

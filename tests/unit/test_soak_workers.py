@@ -56,6 +56,14 @@ def test_only_a_deliberate_exit_is_a_fault(tmp_path: Path, status: int, is_fault
     workers.kill_all()
 
 
+def test_every_kill_of_a_worker_without_a_supervisor_is_a_fault(tmp_path: Path) -> None:
+    workers = WorkerPool("sleep 60", 1, environment={}, logs=tmp_path, rng=random.Random(1), skew_s=0)
+    try:
+        assert {workers.kill() for _ in range(20)} == {"Whole worker killed"}
+    finally:
+        workers.kill_all()
+
+
 def test_semicolons_separate_worker_commands() -> None:
     """Each worker needs its own command, because killing a shared wrapper would leave a worker running."""
     assert split_commands("mix run worker.exs") == [["mix", "run", "worker.exs"]]
