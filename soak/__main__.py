@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from soak.driver import changes, checks, features
-from soak.driver.repeats import list_crashes
+from soak.driver.repeats import list_crashes, list_timeouts
 from soak.driver.rows import NewJob, Snapshot, save_evidence
 from soak.driver.waves import SIGNAL, make_wave, signal_payload
 from soak.plan import OUTAGE_S, Events, Plan
@@ -198,6 +198,11 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument(
         "--outage", type=float, default=OUTAGE_S, help="the seconds that a request may take (default: 1)"
     )
+    parser.add_argument(
+        "--allow-timeouts",
+        action="store_true",
+        help="let a job's timeout explain a repeat, for a busy machine",
+    )
     parser.add_argument("--seed", type=int, help="the random seed for jobs and faults (default: a new seed)")
     parser.add_argument("--report", type=Path, help="save the report to this Markdown file")
     parser.add_argument(
@@ -232,6 +237,8 @@ def main(argv: list[str] | None = None) -> int:
             soak.events.record("Worker did not exit after SIGTERM", workers.stop())
             snapshot = backend.driver.load()
             snapshot.faults.extend([*soak.events.faults, *workers.faults, *list_crashes(snapshot.effects)])
+            if options.allow_timeouts:
+                snapshot.faults.extend(list_timeouts(snapshot))
             standard, extended = features.split(snapshot)
             results = [*checks.run_checks(standard), *backend.run_final_checks()]
             if plan.feature_wave_s:

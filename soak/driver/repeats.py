@@ -64,6 +64,24 @@ def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
             yield Fault("Worker process killed by a job", start, start + CRASH_S, workers)
 
 
+def list_timeouts(snapshot: Snapshot) -> Iterator[Fault]:
+    """Yield a fault for each attempt that timed out. A cleanup job's effects have the ID of the job that it undoes."""
+    attempts = {
+        (
+            int(str(job.unique_key).split(":")[1]) if job.kind.startswith("$cleanup:") else job.id,
+            error["attempt"],
+        )
+        for job in snapshot.jobs.values()
+        for error in job.errors
+        if error.get("type") == "django_belay.exceptions.Timeout"
+    }
+    for effect in snapshot.effects:
+        if (effect.job_id, effect.attempt) in attempts:
+            yield Fault(
+                "Job timed out", effect.claimed_at, effect.claimed_at, frozenset({str(effect.worker)})
+            )
+
+
 def check_repeats(snapshot: Snapshot) -> tuple[int, list[str]]:
     """Check that a fault explains every repeat."""
     return len(snapshot.effects), [

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from soak.driver.checks import LEASE_EXPIRED, run_checks
-from soak.driver.repeats import UNEXPLAINED, count_repeats, list_crashes
+from soak.driver.repeats import UNEXPLAINED, count_repeats, list_crashes, list_timeouts
 from soak.driver.rows import CRASH, Effect, Fault, Job, LedgerEntry, NewJob, Snapshot, Step
 from soak.driver.waves import CRON_KIND, make_wave
 
@@ -183,6 +183,15 @@ def test_kill_does_not_explain_every_later_repeat(effects: list[tuple[str, float
     snapshot = replace(valid_snapshot(), faults=[Fault("killed", killed_at, math.inf)])
     snapshot.effects.extend(Effect(1, name, 1, "a", at, at + n) for n, (name, at) in enumerate(effects))
     assert count_repeats(snapshot) == {UNEXPLAINED: 1}
+
+
+@pytest.mark.parametrize(("attempt", "label"), [(1, "Job timed out"), (2, UNEXPLAINED)])
+def test_timeout_can_explain_a_repeat_of_its_own_attempt(attempt: int, label: str) -> None:
+    snapshot = valid_snapshot()
+    change("Soak.Step", errors=[{"attempt": attempt, "type": "django_belay.exceptions.Timeout"}])(snapshot)
+    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s1", 3, "a", 40, 41)])
+    snapshot.faults.extend(list_timeouts(snapshot))
+    assert count_repeats(snapshot) == {label: 1}
 
 
 def test_missing_job_does_not_crash_other_checks() -> None:
