@@ -284,9 +284,12 @@ class Run:
         for resource in resources:
             with suppress(RuntimeError):  # No thread is available; stop_resources() runs later.
                 threading.Thread(
-                    target=call_hook, args=(resource.stop,), name="belay-stop", daemon=True
+                    target=self._stop_resource, args=(resource,), name="belay-stop", daemon=True
                 ).start()
         return True
+
+    def _stop_resource(self, resource: Resource) -> None:
+        call_hook(resource.stop)
 
     def read_cancel_reason(self, storage: Storage) -> None:
         signal = storage.find_signal([job_scope(self.job.id)], CANCEL_SIGNAL)

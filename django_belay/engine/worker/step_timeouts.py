@@ -14,7 +14,7 @@ from typing import Any
 
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.loop import Loop
-from django_belay.engine.run import Interruption, Run
+from django_belay.engine.run import Interruption, Resource, Run
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
 from django_belay.exceptions import StepTimeout, Timeout
 
@@ -22,13 +22,14 @@ from django_belay.exceptions import StepTimeout, Timeout
 class _StepRun(Run):
     """An attempt of a step, in the thread that called it. ``outer`` runs the job or an enclosing step."""
 
-    __slots__ = ("_earlier_error", "_get_waited_s", "_is_cleaning_up", "_outer")
+    __slots__ = ("_earlier_error", "_get_waited_s", "_is_cleaning_up", "_outer", "_stop_lock")
 
     def __init__(self, outer: Run, get_waited_s: Callable[[], float]) -> None:
         super().__init__(outer.job, outer.definition, claimed_at=outer.claimed_at)
         self._outer, self._get_waited_s = outer, get_waited_s
         self.on_stuck = outer.on_stuck
         self._earlier_error, self._is_cleaning_up = sys.exception(), False
+        self._stop_lock = threading.Lock()
 
     @property
     def waited_s(self) -> float:
@@ -45,6 +46,16 @@ class _StepRun(Run):
 
     def interrupt(self, reason: Interruption) -> bool:
         return self._is_cleaning_up or super().interrupt(reason)
+
+    def _stop_resource(self, resource: Resource) -> None:
+        """Stop a resource unless the step has ended, because the job then uses it for its next query."""
+        with self._stop_lock:
+            if not self.has_ended:
+                super()._stop_resource(resource)
+
+    def stop_resources(self) -> None:
+        with self._stop_lock:
+            super().stop_resources()
 
     def abandon(self) -> bool:
         """Give up the job's attempt, which cannot continue without this thread."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from contextlib import suppress
 
@@ -10,6 +11,7 @@ import pytest
 from asgiref.sync import sync_to_async
 
 from django_belay import current_async_context, current_context, current_step, step
+from django_belay.engine.run import Resource, active_run
 from django_belay.exceptions import ConfigurationError, StepTimeout
 
 
@@ -82,6 +84,38 @@ def test_timeout_waits_for_a_storage_call_to_finish(driver, monkeypatch):
     monkeypatch.setattr(type(driver.store), "append_event", slow_append)
     assert "timeout of 0.2 s" in driver.deploy(lambda: report()).run().errors[0]["error"]
     assert finished == [1]
+
+
+def test_late_request_to_stop_a_step_does_not_stop_the_query_that_follows(driver):
+    events, is_late, has_continued = [], threading.Event(), threading.Event()
+
+    class Query(Resource):
+        def stop(self):
+            if threading.current_thread().name == "belay-stop":
+                is_late.set()
+                has_continued.wait(0.3)
+            events.append("stop")
+
+    @step(timeout=0.05)
+    def query() -> None:
+        for timed in active_run().list_timed_steps():
+            timed.resources["query"] = Query()
+        try:
+            hang()
+        finally:
+            is_late.wait(10)
+
+    def job():
+        with suppress(StepTimeout):
+            query()
+        events.append("continue")
+        has_continued.set()
+        for thread in threading.enumerate():
+            if thread.name == "belay-stop":
+                thread.join()
+
+    driver.deploy(job).finish()
+    assert events[-2:] == ["stop", "continue"]
 
 
 def test_finished_step_does_not_interrupt_the_job_later(driver):
