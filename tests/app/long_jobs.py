@@ -34,6 +34,8 @@ def resume(ctx) -> None:
     for number in range(MIN_RECORDS):
         work(number)
     ctx.sleep("resume", 0.05)
+    if not current_attempt.get().calls.history.loaded:  # Recording the sleep took longer than the sleep.
+        ctx.snooze(0)
 
 
 def pause(ctx) -> None:
