@@ -19,11 +19,11 @@ from django_belay import approvals, client
 from django_belay._api.fork import insert_fork, prepare_fork
 from django_belay._api.formatting import format_number
 from django_belay.admin.approval_query import can_answer
-from django_belay.admin.detail.step_display import is_due_at
 from django_belay.admin.error_display import MISMATCHES, has_error
 from django_belay.admin.formatting import format_dollars, format_tokens
 from django_belay.admin.job_query import IdRange
 from django_belay.admin.payload import sanitize
+from django_belay.admin.timers import is_due_at
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.actions import Retry

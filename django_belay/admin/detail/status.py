@@ -29,6 +29,7 @@ from django_belay.admin.formatting import (
     state_badge,
 )
 from django_belay.admin.payload import format_name, sanitize
+from django_belay.admin.timers import is_due_at
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, job_scope, sleep_step
 from django_belay.contract.outcome import ANY_SIGNAL
@@ -50,7 +51,6 @@ from .queries import (
     get_urgency,
     read_most_urgent,
 )
-from .step_display import is_due_at
 
 #: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
 MAX_NAME_LOOKUPS: Final = 200

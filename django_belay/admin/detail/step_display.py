@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Final
 
 from django.utils.html import format_html
@@ -19,7 +19,7 @@ from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
 from django_belay.records.reserved import MESSAGE_SIGNAL, SLEEP
-from django_belay.records.step_history import plain_value, unwrap
+from django_belay.records.step_history import plain_value
 
 NO_VALUE: Final = object()
 
@@ -38,20 +38,6 @@ class StepDescription:
     tone: str = "still"
     value: Any = NO_VALUE
     error: dict[str, Any] | None = None
-
-
-def get_until(row: dict[str, Any]) -> datetime | None:
-    """Return the end of a sleep or of a step's backoff, for a row of ``HistoryPage.steps``."""
-    if row["content"] is None or envelope.is_etf(bytes(row["content"])):
-        return None
-    value = unwrap(decode(row["content"]))
-    return parse_timestamp(value.get("until") if isinstance(value, dict) else value)
-
-
-def is_due_at(row: dict[str, Any], due: datetime) -> bool:
-    """Return whether a sleep or a backoff ends at ``due``, which the journal stores in milliseconds."""
-    until = get_until(row)
-    return until is not None and abs(until - due) < timedelta(milliseconds=1)
 
 
 def describe_series(series: str, names: Sequence[str]) -> tuple[str, str]:

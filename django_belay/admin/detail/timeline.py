@@ -22,6 +22,7 @@ from django_belay._api.formatting import DisplayCount, format_duration
 from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
 from django_belay.admin.formatting import format_cost, format_time, format_tokens, parse_timestamp
 from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
+from django_belay.admin.timers import get_until
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, STEER_SIGNAL, is_reserved, job_scope
 from django_belay.contract.settlement import DOOMED
@@ -37,7 +38,6 @@ from .step_display import (
     describe_internal_step,
     describe_series,
     describe_unfinished_sleep,
-    get_until,
 )
 from .waterfall import OTHER_STEPS, Span, draw, fold, measure, trace_steps
 

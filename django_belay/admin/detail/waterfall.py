@@ -11,12 +11,12 @@ from itertools import pairwise
 from math import inf
 from typing import Any, Final
 
+from django_belay.admin.timers import get_until
 from django_belay.contract.names import is_reserved
 from django_belay.records.reserved import ANSWER, AWAIT, CHILDREN_WAIT, REQUEST
 from django_belay.records.step_history import read_duration, without_until
 
 from .queries import HistoryPage, get_request_id
-from .step_display import get_until
 
 #: This many records of a series or more share a row.
 MIN_FOLDED: Final = 4
