@@ -145,9 +145,8 @@ class WorkerPool:
         return "Worker restarted with SIGTERM"
 
     def _terminate(self, process: subprocess.Popen[bytes]) -> None:
-        if (
-            process.poll() is None and process.pid not in self._stopping
-        ):  # A second signal would act like a kill.
+        # A second signal would act like a kill.
+        if process.poll() is None and process.pid not in self._stopping:
             self.note_stop(process.pid)
             process.terminate()
 

@@ -10,7 +10,7 @@ from .rows import CRASH, Effect, Fault, Snapshot
 
 #: The kinds whose runs can record another effect while a step is unfinished.
 CONCURRENT_KINDS: Final = ("Soak.AsyncRace",)
-UNEXPLAINED: Final = "None"
+UNEXPLAINED: Final = "No fault"
 #: How long other threads may still claim jobs after a job has announced that it kills their process.
 CRASH_S: Final = 0.5
 
