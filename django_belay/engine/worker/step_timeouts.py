@@ -22,14 +22,14 @@ from django_belay.exceptions import StepTimeout, Timeout
 class _StepRun(Run):
     """An attempt of a step, in the thread that called it. ``outer`` runs the job or an enclosing step."""
 
-    __slots__ = ("_earlier_error", "_get_waited_s", "_is_cleaning_up", "_outer", "_stop_lock")
+    __slots__ = ("_earlier_error", "_get_waited_s", "_is_cleaning_up", "_outer", "_stop_locks")
 
     def __init__(self, outer: Run, get_waited_s: Callable[[], float]) -> None:
         super().__init__(outer.job, outer.definition, claimed_at=outer.claimed_at)
         self._outer, self._get_waited_s = outer, get_waited_s
         self.on_stuck = outer.on_stuck
         self._earlier_error, self._is_cleaning_up = sys.exception(), False
-        self._stop_lock = threading.Lock()
+        self._stop_locks: dict[int, threading.Lock] = {}
 
     @property
     def waited_s(self) -> float:
@@ -48,14 +48,16 @@ class _StepRun(Run):
         return self._is_cleaning_up or super().interrupt(reason)
 
     def _stop_resource(self, resource: Resource) -> None:
-        """Stop a resource unless the step has ended, because the job then uses it for its next query."""
-        with self._stop_lock:
+        """Stop a resource, unless the step has ended and the job may be using it again."""
+        with self._stop_locks.setdefault(id(resource), threading.Lock()):
             if not self.has_ended:
                 super()._stop_resource(resource)
 
     def stop_resources(self) -> None:
-        with self._stop_lock:
-            super().stop_resources()
+        for lock in list(self._stop_locks.values()):
+            with lock:  # Wait for the request that is in progress.
+                pass
+        super().stop_resources()
 
     def abandon(self) -> bool:
         """Give up the job's attempt, which cannot continue without this thread."""
@@ -78,7 +80,7 @@ def call_with_timeout(
                 outer.timed_steps[thread_id] = step
                 _get_watchdog(os.getpid(), grace_s).add(step, seconds)
             step.begin()
-            return function()
+            value = function()
         finally:
             step.end()
     except (Timeout, Exception) as error:  # A cancelled query raises an error of its own.
@@ -89,6 +91,10 @@ def call_with_timeout(
         # Close the step's cursors. SQLite keeps interrupting statements for as long as one has unread rows.
         traceback.clear_frames(error.__traceback__)
         raise _timeout_error(seconds) from error
+    else:
+        if step.is_interrupted:  # The function has handled its timeout.
+            step.stop_resources()
+        return value
     finally:
         outer.timed_steps.pop(thread_id, None)
 

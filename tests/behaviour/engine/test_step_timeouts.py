@@ -12,7 +12,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay import current_async_context, current_context, current_step, step
 from django_belay.engine.run import Resource, active_run
-from django_belay.exceptions import ConfigurationError, StepTimeout
+from django_belay.exceptions import ConfigurationError, StepTimeout, Timeout
 
 
 def hang():
@@ -212,3 +212,33 @@ def test_steps_in_finally_run_after_the_timeout_of_a_synchronous_step(driver, mo
             return "timed out"
 
     assert (driver.deploy(job).finish(), released) == ("timed out", ["machine", "disk"])
+
+
+def test_step_that_handles_its_timeout_has_stopped_everything_when_it_returns(driver):
+    """A slow resource must not keep the other from being stopped, or the step would never leave its query."""
+    events, is_cancelled = [], threading.Event()
+
+    class Program(Resource):
+        def stop(self):
+            events.append(is_cancelled.wait(5))
+            time.sleep(0.1)
+            events.append("killed")
+
+    class Query(Resource):
+        def stop(self):
+            is_cancelled.set()
+
+    @step(timeout=0.2)
+    def convert() -> str:
+        for timed in active_run().list_timed_steps():
+            timed.resources.update(program=Program(), query=Query())
+        with suppress(Timeout):
+            hang()
+        is_cancelled.wait(10)
+        return "partial"
+
+    assert driver.deploy(lambda: [convert(), events[:1], events[-1:]]).finish() == [
+        "partial",
+        [True],
+        ["killed"],
+    ]
