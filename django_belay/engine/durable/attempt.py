@@ -404,7 +404,8 @@ class Attempt:
             with self.run.engine():
                 frame = find_frame(self.calls.frame)
                 if frame.is_task or not is_caller(frame) or not in_place.wait(self, waits):
-                    self.calls.is_parked_by_thread |= get_caller() is not self.root.owner
+                    if get_caller() is not self.root.owner:
+                        self.calls.has_threads = True
                     self._suspend(waits)
         return first
 

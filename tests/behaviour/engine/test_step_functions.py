@@ -280,8 +280,9 @@ def test_patch_applies_only_to_jobs_that_have_not_passed_it(driver, is_old, resu
     assert driver.deploy(job).finish() == result
 
 
+@pytest.mark.parametrize("notifies", [False, True])
 @pytest.mark.parametrize("parks", [False, True])
-def test_old_code_that_skips_a_patched_wait_is_reported(driver, parks):
+def test_old_code_that_skips_a_patched_wait_is_reported(driver, parks, notifies):
     """In a rolling deployment, an old worker can resume a job that a new one has parked."""
 
     def old(ctx):
@@ -289,10 +290,17 @@ def test_old_code_that_skips_a_patched_wait_is_reported(driver, parks):
         if parks:
             ctx.wait_signal("shipped")
 
-    driver.deploy(lambda ctx: (patched("approval") and ctx.wait_signal("approved"), old(ctx))).run()
+    def new(ctx):
+        if patched("approval"):
+            if notifies:
+                ctx.step("notify", int)
+            ctx.wait_signal("approved")
+        old(ctx)
+
+    driver.deploy(new).run()
     driver.signal("approved", False)
     driver.deploy(old).run()
-    assert "without reaching '$await:approved:1'" in str(driver.divergences)
+    assert "after patched('approval'). Stop the workers" in str(driver.divergences)
 
 
 def test_patch_marker_before_a_wait_can_be_removed(driver):

@@ -181,7 +181,8 @@ def test_skipped_step_of_a_pool_is_reported_if_no_thread_waits(driver):
     assert "resize" in str(driver.divergences)
 
 
-def test_sleep_in_one_thread_may_keep_another_from_its_recorded_step(driver):
+@pytest.mark.parametrize("naps_in_pool", [True, False])
+def test_sleep_in_one_thread_may_keep_another_from_its_recorded_step(driver, naps_in_pool):
     resize, runs = step(name="resize")(lambda: 1), itertools.count()
 
     def job(ctx):
@@ -202,7 +203,7 @@ def test_sleep_in_one_thread_may_keep_another_from_its_recorded_step(driver):
 
         with ThreadPoolExecutor(2) as pool:
             worker = pool.submit(work)
-            pool.submit(nap).result()
+            pool.submit(nap).result() if naps_in_pool else nap()
 
     driver.deploy(job).finish()
     assert driver.divergences == []

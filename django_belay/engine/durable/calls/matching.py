@@ -90,7 +90,7 @@ class Calls:
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that the job has moved past, so that a retry cannot help.
         handled: The latest exception whose handler has called a step or spawn.
-        is_parked_by_thread: Whether a wait in a thread of the job has stopped the others, wherever they were.
+        has_threads: Whether the run has several threads. A wait in one stops the others before their next call.
         background: The prefixes of the calls in the tasks that were still running when the job returned.
         early_insert: A model that the job has inserted outside its steps, and the recorded call that was still ahead.
         begun: A number that grows with each durable call.
@@ -117,7 +117,7 @@ class Calls:
         self.handled: handlers.Handled | None = None
         self.begun = 0
         self.early_insert: tuple[str, str] | None = None
-        self.is_parked_by_thread = False
+        self.has_threads = False
         self.background: tuple[str, ...] = ()
         self.effects: SideEffects | None = None
         self.is_polling = False
@@ -190,7 +190,7 @@ class Calls:
 
     def _end_suspended(self, error: Park | Snooze, is_parking: bool) -> None:
         path_checks.check_transaction(self)  # That of a middleware is still open.
-        if is_parking and not (self.cleanup.is_requested or self.is_parked_by_thread):
+        if is_parking and not (self.cleanup.is_requested or self.has_threads):
             path_checks.check_park(self)
         if self.effects and isinstance(error, Snooze) and (self.is_polling or error is not self.stop):
             self.effects.record_snooze()

@@ -32,8 +32,10 @@ def check_new_call(calls: Calls, call: str) -> None:
 
 def check_park(calls: Calls) -> None:
     """Report a run that waits at a point that an earlier run got past."""
-    if call := calls.history.find_unreached() or calls.history.find_skipped_patch():
+    if call := calls.history.find_unreached():
         calls.diverge(f"It started to wait without reaching {call!r}, which an earlier run reached.", CURE)
+    else:
+        _check_patches(calls)
 
 
 def check_return(calls: Calls, job: Job) -> None:
@@ -41,11 +43,21 @@ def check_return(calls: Calls, job: Job) -> None:
     if calls.background:  # Those tasks may not have replayed their calls, and a wait does not name its task.
         call = calls.history.find_unreached(ignored=(*calls.background, AWAIT))
     else:
-        call = (
-            calls.history.find_unreached() or _find_skipped_wait(calls) or calls.history.find_skipped_patch()
-        )
+        call = calls.history.find_unreached() or _find_skipped_wait(calls)
     if call := call or _find_skipped_retry(calls, job):
         calls.diverge(f"It returned without reaching {call!r}, which an earlier run reached.", CURE)
+    elif not calls.background:
+        _check_patches(calls)
+
+
+def _check_patches(calls: Calls) -> None:
+    """Report a run that has skipped a wait guarded by ``patched()``, as older code would."""
+    if skipped := calls.history.find_skipped_patch():
+        patch, wait = skipped
+        calls.diverge(
+            f"It skipped {wait!r}, which an earlier run reached after patched({patch!r}).",
+            "Stop the workers that have the old code before you start those with the new code.",
+        )
 
 
 def _find_skipped_wait(calls: Calls) -> str | None:

@@ -71,6 +71,7 @@ def _create_task(function: Any) -> _Task | None:
     if (submitter := (attempt, find_frame(attempt.calls.frame)) if attempt else _pool_task.get()) is None:
         return None
     attempt, outer = submitter
+    attempt.calls.has_threads = True
     name = f"thread-{getattr(function, '__name__', 'call')}"
     return attempt, Frame(
         outer=outer,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from functools import cached_property
-from itertools import pairwise
 
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
@@ -187,14 +186,16 @@ class History:
                 return call
         return None
 
-    def find_skipped_patch(self) -> str | None:
-        """Return a signal wait that ``patched()`` led an earlier run to, if this run has reached neither."""
-        names = (name for name in self._loaded if not name.startswith(RUN_DEPENDENT))
-        for marker, name in pairwise(names):
-            if marker.startswith(PATCH) and name.startswith(AWAIT):
-                is_skipped = marker not in self.used and without_until(name) not in self.used
-                if is_skipped and read_value(self.steps[marker]):
-                    return without_until(name)
+    def find_skipped_patch(self) -> tuple[str, str] | None:
+        """Return a patch's name and the next signal wait, if this run skipped both and the calls between them."""
+        patch = None
+        for name in self._loaded:
+            if without_until(name) in self.used and not name.startswith(RUN_DEPENDENT):
+                patch = None
+            elif name.startswith(PATCH) and read_value(self.steps[name]):
+                patch = name.removeprefix(PATCH)
+            elif patch and name.startswith(AWAIT) and not name.startswith(CHILDREN_WAIT):
+                return patch, without_until(name)
         return None
 
     def _is_reached(self, name: str, call: str) -> bool:
