@@ -1,4 +1,4 @@
-"""When a job's recorded sleeps and step backoffs end."""
+"""Read the end times of recorded sleeps and step backoffs."""
 
 from __future__ import annotations
 

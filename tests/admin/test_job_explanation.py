@@ -22,7 +22,7 @@ from django_belay.engine.run import current_run
 from django_belay.models import Job
 from django_belay.storage.base import NewStep, NodeRow
 from django_belay.testing import drain
-from tests.admin.helpers import act, run_action
+from tests.admin.helpers import act, run_action, signed_state
 from tests.admin.test_detail import in_order, read
 from tests.admin.test_repair import buttons, calls, fork_points, job_page, research, start
 from tests.admin.test_timeline import read_timeline
@@ -328,9 +328,13 @@ def test_step_mismatch_leads_to_a_fork(admin_client):
     drain()
     leading, other = buttons(admin_client, job_id)
     assert (leading, "Retry" in other) == (["Fork", "Dismiss"], True)
-    form = act(admin_client, "fork", ids=[job_id]).context["form"]
+    page = act(admin_client, "fork", ids=[job_id])
+    form = page.context["form"]
     assert dict(form.fields["step"].choices)[form.initial["step"]] == "---------"
     assert "the step that the error names" in form.fields["step"].help_text
+    form = act(admin_client, "fork", run=signed_state(page), step=form.initial["step"]).context["form"]
+    assert form.errors["step"] == ["This field is required."]
+    assert dict(form.fields["step"].choices)[form["step"].value()] == "---------"
 
 
 @job(kind="explained.mapper", max_attempts=1)

@@ -275,8 +275,8 @@ _ALL: Final = (
         log_message=lambda params: gettext("Rescheduled to run now."),
         form=repair.RunNowForm,
         note=_(
-            "A job in a sleep, a step’s backoff or a wait for child jobs is skipped. So is one with a pending "
-            "approval, unless you may answer approvals."
+            "Jobs that are sleeping, waiting to retry a step or waiting for child jobs are skipped. Jobs with a "
+            "pending approval are also skipped, unless you have permission to answer approvals."
         ),
     ),
     _CANCEL,

@@ -165,7 +165,7 @@ class ForkForm(_BudgetForm):
         if not can_answer(self.request):
             points = self._omit_decided(points, count_undecided(steps))
         choices = {name: sanitize(name) or _("After the last recorded step") for name in points}
-        if not self.initial["step"] and (advice := self._advise(steps)):
+        if self.initial["step"] in ("", _UNCHOSEN) and (advice := self._advise(steps)):
             choices = {_UNCHOSEN: "---------", **choices}
             self.initial["step"] = _UNCHOSEN
             self.fields["step"].help_text = advice
