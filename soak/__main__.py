@@ -26,7 +26,7 @@ from soak.driver.rows import NewJob, Snapshot, save_evidence
 from soak.driver.waves import SIGNAL, make_wave, signal_payload
 from soak.plan import OUTAGE_S, Events, Plan
 from soak.report import Run, format_report
-from soak.workers import WorkerPool, split_commands
+from soak.workers import WorkerPool, is_own_worker, split_commands
 
 #: How long to wait for unfinished jobs after the faults stop.
 DRAIN_TIMEOUT_S = 180.0
@@ -217,7 +217,7 @@ def main(argv: list[str] | None = None) -> int:
     rng = random.Random(seed)
     plan = replace(Plan.for_duration(options.minutes, options.workers, options.load), outage_s=options.outage)
     command = os.environ.get("SOAK_WORKER", DEFAULT_WORKER)
-    has_own_worker = any("soak.worker" in words for words in split_commands(command)[: plan.workers])
+    has_own_worker = any(map(is_own_worker, split_commands(command)[: plan.workers]))
     if options.storage == "failover" or not has_own_worker:  # A failover loses records that the checks need.
         plan = replace(plan, feature_wave_s=0)
     print(f"Starting a {plan.minutes:g}-minute soak test on {options.storage} with seed {seed}.", flush=True)
@@ -253,7 +253,8 @@ def main(argv: list[str] | None = None) -> int:
             plan=plan,
             command=(
                 f"python -m soak --minutes {plan.minutes:g} --load {options.load:g} "
-                f"--storage {options.storage} --seed {seed}"
+                f"--storage {options.storage} --workers {plan.workers} --outage {options.outage:g} "
+                f"--seed {seed}{' --allow-timeouts' if options.allow_timeouts else ''}"
             ),
             started_at=started_at,
             elapsed_s=time.monotonic() - start,

@@ -117,9 +117,10 @@ class WorkerPool:
 
     def kill(self) -> str:
         """Send SIGKILL to a random worker or only to its supervisor, and return the event's label."""
-        process = self._rng.choice(self._processes)
+        number = self._rng.randrange(len(self._processes))
+        process = self._processes[number]
         # Another SDK's worker may have no supervisor.
-        if self._rng.random() >= 0.4 or "soak.worker" not in process.args:  # type: ignore[operator]
+        if self._rng.random() >= 0.4 or not is_own_worker(self._commands[number % len(self._commands)]):
             self._kill_group(process.pid)
             return "Whole worker killed"
         self.note_stop(process.pid)
@@ -173,6 +174,11 @@ class WorkerPool:
                 killed += 1
         self.kill_all()
         return killed
+
+
+def is_own_worker(command: list[str]) -> bool:
+    """Return whether a command runs django_belay's worker."""
+    return "soak.worker" in command
 
 
 def split_commands(text: str) -> list[list[str]]:

@@ -161,7 +161,7 @@ def _cleanup(snapshot: Snapshot, *, by_cleanup_job: bool) -> Findings:
         if not booked or booked - undone:
             yield f"booked {sorted(booked)}, but undid {sorted(undone)}"
 
-    followed = {int(str(job.unique_key).split(":")[1]) for job in of_kind(snapshot, "$cleanup:Soak.Trip")}
+    followed = {job.original_id for job in of_kind(snapshot, "$cleanup:Soak.Trip")}
     trips = [job for job in of_kind(snapshot, "Soak.Trip") if (job.id in followed) == by_cleanup_job]
     return check_each(trips, snapshot, check)
 

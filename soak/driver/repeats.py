@@ -51,6 +51,7 @@ def _find_fault(faults: list[Fault], first: Effect, later: list[Effect], is_conc
         fault
         for fault in faults
         if fault.workers is None or first.worker is None or first.worker in fault.workers
+        if fault.job_id in (None, first.job_id)
         if first.claimed_at <= fault.end and fault.start <= next_run.started_at
     )
     return min(causes, key=lambda fault: (-fault.end, fault.start), default=None)
@@ -65,21 +66,16 @@ def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
 
 
 def list_timeouts(snapshot: Snapshot) -> Iterator[Fault]:
-    """Yield a fault for each attempt that timed out. A cleanup job's effects have the ID of the job that it undoes."""
+    """Yield a fault for each attempt that timed out."""
     attempts = {
-        (
-            int(str(job.unique_key).split(":")[1]) if job.kind.startswith("$cleanup:") else job.id,
-            error["attempt"],
-        )
+        (job.original_id, error["attempt"])
         for job in snapshot.jobs.values()
         for error in job.errors
         if error.get("type") == "django_belay.exceptions.Timeout"
     }
     for effect in snapshot.effects:
         if (effect.job_id, effect.attempt) in attempts:
-            yield Fault(
-                "Job timed out", effect.claimed_at, effect.claimed_at, frozenset({str(effect.worker)})
-            )
+            yield Fault("Job timed out", effect.claimed_at, effect.claimed_at, job_id=effect.job_id)
 
 
 def check_repeats(snapshot: Snapshot) -> tuple[int, list[str]]:

@@ -53,6 +53,11 @@ class Job:
     budget_usd_micros: int | None
     queue: str = "default"
 
+    @property
+    def original_id(self) -> int:
+        """The ID in the job's effects. For a cleanup job, this is the job that it undoes."""
+        return int(str(self.unique_key).split(":")[1]) if self.kind.startswith("$cleanup:") else self.id
+
 
 @dataclass(frozen=True, slots=True)
 class Step:
@@ -91,12 +96,14 @@ class Fault:
 
     Attributes:
         workers: The IDs of the workers that it hit, or ``None`` for all.
+        job_id: The only job that it hit, or ``None`` for all jobs of those workers.
     """
 
     label: str
     start: float
     end: float
     workers: frozenset[str] | None = None
+    job_id: int | None = None
 
 
 def read_effects(path: Path) -> list[Effect]:

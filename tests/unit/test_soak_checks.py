@@ -194,6 +194,15 @@ def test_timeout_can_explain_a_repeat_of_its_own_attempt(attempt: int, label: st
     assert count_repeats(snapshot) == {label: 1}
 
 
+def test_timeout_does_not_explain_a_repeat_of_another_job() -> None:
+    snapshot = valid_snapshot()
+    change("Soak.Step", errors=[{"attempt": 1, "type": "django_belay.exceptions.Timeout"}])(snapshot)
+    snapshot.effects.append(Effect(1, "last", 1, "a", 20, 21))
+    snapshot.effects.extend([Effect(99, "s1", 1, "a", 10, 11), Effect(99, "s1", 2, "a", 40, 41)])
+    snapshot.faults.extend(list_timeouts(snapshot))
+    assert count_repeats(snapshot) == {"No fault": 1}
+
+
 def test_missing_job_does_not_crash_other_checks() -> None:
     snapshot = valid_snapshot()
     snapshot.effects.extend([replace(effect, attempt=2, claimed_at=1) for effect in snapshot.effects])
