@@ -404,8 +404,8 @@ class Attempt:
             with self.run.engine():
                 frame = find_frame(self.calls.frame)
                 if frame.is_task or not is_caller(frame) or not in_place.wait(self, waits):
-                    if get_caller() is not self.root.owner:
-                        self.calls.has_threads = True
+                    if self.calls.pool_calls or get_caller() is not self.root.owner:
+                        self.calls.has_stopped_threads = True
                     self._suspend(waits)
         return first
 

@@ -76,25 +76,24 @@ def call_with_timeout(
     step, thread_id = _StepRun(outer, get_waited_s), threading.get_ident()
     try:
         try:
-            with run.uninterrupted():
-                outer.timed_steps[thread_id] = step
-                _get_watchdog(os.getpid(), grace_s).add(step, seconds)
-            step.begin()
-            value = function()
+            try:
+                with run.uninterrupted():
+                    outer.timed_steps[thread_id] = step
+                    _get_watchdog(os.getpid(), grace_s).add(step, seconds)
+                step.begin()
+                return function()
+            finally:
+                step.end()
         finally:
-            step.end()
+            step.end()  # The interrupt may have arrived in the first call.
+            if step.is_interrupted:
+                step.stop_resources()
     except (Timeout, Exception) as error:  # A cancelled query raises an error of its own.
-        step.end()  # The interrupt may have arrived in the first call.
         if not step.is_interrupted or outer.is_interrupted or run.is_interrupted:
             raise
-        step.stop_resources()
         # Close the step's cursors. SQLite keeps interrupting statements for as long as one has unread rows.
         traceback.clear_frames(error.__traceback__)
         raise _timeout_error(seconds) from error
-    else:
-        if step.is_interrupted:  # The function has handled its timeout.
-            step.stop_resources()
-        return value
     finally:
         outer.timed_steps.pop(thread_id, None)
 

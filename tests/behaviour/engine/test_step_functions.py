@@ -300,7 +300,7 @@ def test_old_code_that_skips_a_patched_wait_is_reported(driver, parks, notifies)
     driver.deploy(new).run()
     driver.signal("approved", False)
     driver.deploy(old).run()
-    assert "after patched('approval'). Stop the workers" in str(driver.divergences)
+    assert "after the patch marker 'approval'. Stop the workers" in str(driver.divergences)
 
 
 def test_patch_marker_before_a_wait_can_be_removed(driver):

@@ -12,7 +12,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay import current_async_context, current_context, current_step, step
 from django_belay.engine.run import Resource, active_run
-from django_belay.exceptions import ConfigurationError, StepTimeout, Timeout
+from django_belay.exceptions import ConfigurationError, Fail, StepTimeout, Timeout
 
 
 def hang():
@@ -214,9 +214,10 @@ def test_steps_in_finally_run_after_the_timeout_of_a_synchronous_step(driver, mo
     assert (driver.deploy(job).finish(), released) == ("timed out", ["machine", "disk"])
 
 
-def test_step_that_handles_its_timeout_has_stopped_everything_when_it_returns(driver):
+@pytest.mark.parametrize("fails", [False, True])
+def test_step_that_handles_its_timeout_has_stopped_everything_when_it_ends(driver, fails):
     """A slow resource must not keep the other from being stopped, or the step would never leave its query."""
-    events, is_cancelled = [], threading.Event()
+    events, seen, is_cancelled = [], [], threading.Event()
 
     class Program(Resource):
         def stop(self):
@@ -235,10 +236,15 @@ def test_step_that_handles_its_timeout_has_stopped_everything_when_it_returns(dr
         with suppress(Timeout):
             hang()
         is_cancelled.wait(10)
+        if fails:
+            raise Fail("too slow")
         return "partial"
 
-    assert driver.deploy(lambda: [convert(), events[:1], events[-1:]]).finish() == [
-        "partial",
-        [True],
-        ["killed"],
-    ]
+    def job():
+        try:
+            convert()
+        finally:
+            seen.extend(events)
+
+    assert driver.deploy(job).run().state == ("failed" if fails else "succeeded")
+    assert (seen[:1], seen[-1:]) == ([True], ["killed"])

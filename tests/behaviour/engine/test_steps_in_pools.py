@@ -170,9 +170,8 @@ def test_job_resumes_whose_pool_shared_the_numbering_of_version_1(driver):
 
 def test_skipped_step_of_a_pool_is_reported_if_no_thread_waits(driver):
     def job(ctx):
-        if not driver.names:
-            with ThreadPoolExecutor(1) as pool:
-                pool.submit(step(name="resize")(lambda: 1)).result()
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(int if driver.names else step(name="resize")(lambda: 1)).result()
         ctx.sleep("first", 1)
         ctx.sleep("second", 1)
 

@@ -90,7 +90,8 @@ class Calls:
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that the job has moved past, so that a retry cannot help.
         handled: The latest exception whose handler has called a step or spawn.
-        has_threads: Whether the run has several threads. A wait in one stops the others before their next call.
+        pool_calls: The futures of the run's unfinished calls in thread pools.
+        has_stopped_threads: Whether a wait has suspended the run while it had other threads, which then stop.
         background: The prefixes of the calls in the tasks that were still running when the job returned.
         early_insert: A model that the job has inserted outside its steps, and the recorded call that was still ahead.
         begun: A number that grows with each durable call.
@@ -117,7 +118,8 @@ class Calls:
         self.handled: handlers.Handled | None = None
         self.begun = 0
         self.early_insert: tuple[str, str] | None = None
-        self.has_threads = False
+        self.pool_calls: set[object] = set()
+        self.has_stopped_threads = False
         self.background: tuple[str, ...] = ()
         self.effects: SideEffects | None = None
         self.is_polling = False
@@ -190,7 +192,7 @@ class Calls:
 
     def _end_suspended(self, error: Park | Snooze, is_parking: bool) -> None:
         path_checks.check_transaction(self)  # That of a middleware is still open.
-        if is_parking and not (self.cleanup.is_requested or self.has_threads):
+        if is_parking and not (self.cleanup.is_requested or self.has_stopped_threads):
             path_checks.check_park(self)
         if self.effects and isinstance(error, Snooze) and (self.is_polling or error is not self.stop):
             self.effects.record_snooze()

@@ -55,7 +55,7 @@ def _check_patches(calls: Calls) -> None:
     if skipped := calls.history.find_skipped_patch():
         patch, wait = skipped
         calls.diverge(
-            f"It skipped {wait!r}, which an earlier run reached after patched({patch!r}).",
+            f"It skipped {wait!r}, which an earlier run reached after the patch marker {patch!r}.",
             "Stop the workers that have the old code before you start those with the new code.",
         )
 

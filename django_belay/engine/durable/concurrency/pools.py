@@ -41,7 +41,11 @@ def track_pools() -> None:
             if is_handling_interrupt():
                 function = partial(call_for_handler, function)
             function = partial(_call, run, task, function)
-        return executor_submit(self, function, *args, **kwargs)
+        future = executor_submit(self, function, *args, **kwargs)
+        if task:
+            task[0].calls.pool_calls.add(future)
+            future.add_done_callback(task[0].calls.pool_calls.discard)
+        return future
 
     cpython.patch_executor_submit(submit)
 
@@ -71,7 +75,6 @@ def _create_task(function: Any) -> _Task | None:
     if (submitter := (attempt, find_frame(attempt.calls.frame)) if attempt else _pool_task.get()) is None:
         return None
     attempt, outer = submitter
-    attempt.calls.has_threads = True
     name = f"thread-{getattr(function, '__name__', 'call')}"
     return attempt, Frame(
         outer=outer,

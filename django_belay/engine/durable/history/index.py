@@ -187,7 +187,7 @@ class History:
         return None
 
     def find_skipped_patch(self) -> tuple[str, str] | None:
-        """Return a patch's name and the next signal wait, if this run skipped both and the calls between them."""
+        """Return a patch marker and the next signal wait, if this run skipped them and every call in between."""
         patch = None
         for name in self._loaded:
             if without_until(name) in self.used and not name.startswith(RUN_DEPENDENT):
