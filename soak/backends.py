@@ -15,6 +15,7 @@ from pathlib import Path
 from psycopg.conninfo import make_conninfo
 
 from django_belay.testing.postgres import find_postgres
+from soak.backlog import Backlog
 from soak.database import fresh_database
 from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
@@ -59,8 +60,10 @@ class PostgresBackend:
         self.driver = PostgresDriver(dsn)
         self.driver.prepare()
         self.name = f"PostgreSQL {self.driver.version()}"
+        self._backlog = Backlog(self.driver.count_unfinished)
 
     def inject_faults(self, events: Events, workers: WorkerPool, plan: Plan) -> None:
+        self._backlog.poll(events)
         start = time.time()
         if self._server.can_restart and events.is_due("restart", plan.restart_s):
             self._server.restart("immediate")
@@ -96,7 +99,8 @@ class PostgresBackend:
         return pauses
 
     def run_final_checks(self) -> list[CheckResult]:
-        return []
+        self.notes = (self._backlog.describe(),)
+        return [self._backlog.check()]
 
     def close(self) -> None:
         """Stop the proxy, drop the database, and stop the server if this run started it."""
