@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -22,7 +23,7 @@ from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.store.capacity import JOB_BYTES
 from django_belay.storage.journal.store.store import JournalStore
-from django_belay.storage.journal.store.timestamps import floor_ms
+from django_belay.storage.journal.store.timestamps import floor_ms, to_datetime
 from django_belay.utils.log import get_logger
 
 from .directory import JournalDirectory, StartupStatus
@@ -177,6 +178,8 @@ class Owner:
                 max_history_bytes=options.max_history_bytes,
             )
             storage.prune_on_startup(options.retention, now=now)
+            # Only the first search reads every failed job. Requests should not have to wait for it.
+            storage.find_needing_cleanup(since=to_datetime(0), limit=sys.maxsize)
             ready_at = now + timedelta(seconds=reporter.elapsed_s)
             storage.memory.ids.take = journal_dir.take_ids
             with suppress(JournalError):  # The store must open on a full disk.

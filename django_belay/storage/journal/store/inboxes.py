@@ -14,13 +14,9 @@ from .transaction import Transaction
 from .transitions import signal_key, write_signal
 
 
-def list_records(
-    txn: Transaction, scope: str, prefix: str = "", *, after: str = ""
-) -> Iterator[tuple[str, dict[str, JSON]]]:
+def list_records(txn: Transaction, scope: str, prefix: str = "") -> Iterator[tuple[str, dict[str, JSON]]]:
     """Yield the name and a copy of the payload of each message or receipt with this prefix, in order."""
-    for key in txn.memory.state.signals.scan(
-        signal_key(scope, prefix + after), signal_key(scope, f"{prefix}z")
-    ):
+    for key in txn.memory.state.signals.scan(signal_key(scope, prefix), signal_key(scope, f"{prefix}z")):
         if (row := txn.table_row("signals", key)) is not None:
             yield row["name"], dict(row["payload"])
 

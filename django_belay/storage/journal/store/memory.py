@@ -30,6 +30,7 @@ from .finished import FinishedJob, FinishedJobs
 from .ids import IdMap
 from .indexes import Indexes
 from .row import COLUMNS, JobChanges, Row, TableChanges, is_due
+from .sweep_index import SweepIndex
 from .transaction import Transaction
 
 #: Called under the journal's lock after each change, with the last record's sequence number (0 if none was
@@ -79,6 +80,7 @@ class Memory:
         # The sorted windows of each rate limit bucket, from the first time that a range of them is read.
         self._rate_windows: dict[str, list[int]] | None = None
         self._recover(now_ms + lease_ms)
+        self.sweep_index = SweepIndex(self.state, self.indexes)
 
     def find(self, job_id: int) -> Row | None:
         """Return a job's full row, or ``None`` if it doesn't exist."""
@@ -206,6 +208,7 @@ class Memory:
         if txn.tables:
             self._index_histories(txn.tables)
             self._index_rates(txn.tables.get("rate", {}))
+        self.sweep_index.update(txn.rows, txn.tables)
         for observer in self.observers:
             observer(sequence, txn.rows, txn.tables)
         return sequence

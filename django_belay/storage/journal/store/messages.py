@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import datetime
 
 from django_belay.contract.job import JSON, Job, Lease, NewJob, Signal
@@ -82,8 +81,9 @@ class MessageOperations(SignalOperations):
 
     @atomic("resettle")
     def resettle_messages(self, txn: Transaction, *, address: str | None = None, now: datetime) -> int:
+        addresses = set(txn.memory.sweep_index.starting.values()) if address is None else {address}
         started = 0
-        for inbox in _list_inboxes(txn) if address is None else [Inbox(address)]:
+        for inbox in map(Inbox, sorted(addresses)):
             job = None if inbox.address in txn.indexes.open_keys else find_last_job(txn, inbox)
             if job is None or job.state != "succeeded":
                 continue
@@ -94,12 +94,3 @@ class MessageOperations(SignalOperations):
                     started += 1
                     break
         return started
-
-
-def _list_inboxes(txn: Transaction) -> Iterator[Inbox]:
-    """Yield each address that has messages, reading only its first."""
-    after = ""
-    while first := next(list_records(txn, INBOX_SCOPE, after=after), None):
-        inbox = Inbox(first[1]["address"])
-        yield inbox
-        after = f"{inbox.prefix}z"

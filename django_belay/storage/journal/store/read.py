@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import heapq
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import partial
 from typing import Final
 
 from django_belay.contract.job import Job
@@ -127,15 +125,19 @@ class ReadOperations(Operations):
         ]
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
-        scan = partial(self.memory.finished.oldest_first, since_ms=floor_ms(since), until_ms=2**63 - 1)
-        jobs = heapq.merge(scan("cancelled"), scan("failed"), key=lambda job: job.finished_at)
+        memory, aborted, since_ms = self.memory, self.memory.sweep_index.aborted, floor_ms(since)
+        with self.journal.lock:
+            candidates = sorted((at, job_id) for job_id, at in aborted.items() if at >= since_ms)
         matches: list[Job] = []
-        while len(matches) < limit:
-            with self.journal.lock:  # Other requests can run between jobs.
-                if (job := next(jobs, None)) is None:
-                    break
-                if any(is_due for _, is_due in find_cleanups(self.memory, job.id, job.state)):
-                    matches.append(row_to_job(self.memory.read(job.id, job.key)))
+        for _, job_id in candidates:
+            if len(matches) >= limit:
+                break
+            with self.journal.lock:  # The owner's other threads can run between jobs.
+                state = memory.get_state(job_id)
+                if state and any(is_due for _, is_due in find_cleanups(memory, job_id, state)):
+                    matches.append(row_to_job(memory.read(job_id, memory.get_key(job_id))))
+                else:
+                    aborted.pop(job_id, None)
         return matches
 
     @locked

@@ -107,9 +107,11 @@ class SignalOperations(StepOperations):
         """Wake awaiting jobs whose signal has already arrived, and return the count (§8.4).
 
         This backend signals and wakes atomically, but a store from another writer may contain missed wake-ups.
+        Each call checks only some of the awaiting jobs.
         """
         waiting = {job_id for job_ids in txn.indexes.waiting.values() for job_id in job_ids}
-        return _wake_if(txn, waiting, lambda row: transitions.is_wait_over(txn, row), limit)
+        batch = txn.memory.sweep_index.take_turn(waiting)
+        return _wake_if(txn, batch, lambda row: transitions.is_wait_over(txn, row), limit)
 
     @atomic("resettle")
     def resettle_parents(self, txn: Transaction, *, now: datetime, limit: int = 500) -> int:

@@ -1,0 +1,87 @@
+"""A sweep holds up every other request, so its work must not grow with the number of waiting or failed jobs."""
+
+from datetime import UTC, datetime
+from unittest import mock
+
+import pytest
+
+from django_belay.contract.job import NewJob
+from django_belay.contract.names import job_scope
+from django_belay.contract.outcome import Awaiting, Failed
+from django_belay.engine.supervisor.cleanups import CleanupScanner
+from django_belay.records.cleanup import DECLARED
+from django_belay.records.messages import Inbox
+from django_belay.storage.base import NewStep
+from django_belay.storage.journal.state.projection import Table
+from django_belay.storage.journal.store import sweep_index
+from django_belay.storage.journal.store.store import JournalStore
+from tests.behaviour.operations import ack_job, add_running, get_states
+
+KEY = {"unique_key": "chat", "unique_mode": "incomplete"}
+FAILED = Failed(error={"error": "declined"})
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+@pytest.fixture(autouse=True)
+def small_batch(monkeypatch):
+    monkeypatch.setattr(sweep_index, "WAITS_PER_SWEEP", 5)
+
+
+def park(store, clock, count):
+    jobs = add_running(store, clock, count)
+    for job in jobs:
+        ack_job(
+            store, clock, job, Awaiting(scope=job_scope(job.id), name="go", read_scopes=(job_scope(job.id),))
+        )
+    return jobs
+
+
+def test_sweep_reads_no_more_rows_in_a_larger_store(journal_store, clock):
+    store = journal_store
+
+    def sweep():
+        CleanupScanner(store).scan(clock.now())  # Each new worker asks for all failed jobs.
+        store.resettle_signals(now=clock.now())
+        store.resettle_messages(now=clock.now())
+
+    def count_reads(jobs):
+        for job in park(store, clock, jobs):
+            store.put_message(Inbox.of(job), f"{job.id:032x}", "unread", now=clock.now())
+        for job in add_running(store, clock, jobs):
+            ack_job(store, clock, job, FAILED)
+        sweep()
+        with mock.patch.object(Table, "get", autospec=True, side_effect=Table.get) as get:
+            sweep()
+        return get.call_count
+
+    assert count_reads(20) == count_reads(80) > 0
+
+
+def test_sweeps_take_turns_to_find_every_missed_wake_up(journal_store, clock):
+    store, jobs = journal_store, park(journal_store, clock, 12)
+    missed = [jobs[number].id for number in (0, 7, 11)]
+    for job_id in missed:
+        store.write_signal(job_scope(job_id), "go", 1, now=clock.now())
+    assert [store.resettle_signals(now=clock.now()) for _ in range(3)] == [1, 1, 1]
+    assert get_states(store, missed) == ["ready"] * 3
+
+
+def test_step_of_a_job_that_has_already_failed_can_call_for_a_cleanup(journal_store, clock):
+    store = journal_store
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, FAILED)
+    assert store.find_needing_cleanup(since=EPOCH, limit=5) == []
+    store.put_step(job.id, NewStep(name=DECLARED, value=b"true"), now=clock.now())
+    assert [found.id for found in store.find_needing_cleanup(since=EPOCH, limit=5)] == [job.id]
+
+
+def test_next_owner_finds_the_work_that_was_left(journal_store, clock):
+    store = journal_store
+    [saga], [chat] = add_running(store, clock), add_running(store, clock, **KEY)
+    store.put_step(saga.id, NewStep(name=DECLARED, value=b"true"), now=clock.now())
+    ack_job(store, clock, saga, FAILED)
+    store.put_message(Inbox("chat"), "a" * 32, 1, start=NewJob(kind="k", **KEY), now=clock.now())
+    ack_job(store, clock, chat)
+    reopened = JournalStore(store.journal, now=clock.now())
+    assert [found.id for found in reopened.find_needing_cleanup(since=EPOCH, limit=5)] == [saga.id]
+    assert reopened.resettle_messages(now=clock.now()) == 1
