@@ -404,7 +404,7 @@ class Attempt:
             with self.run.engine():
                 frame = find_frame(self.calls.frame)
                 if frame.is_task or not is_caller(frame) or not in_place.wait(self, waits):
-                    if self.calls.pool_calls or get_caller() is not self.root.owner:
+                    if get_caller() is not self.root.owner:
                         self.calls.has_stopped_threads = True
                     self._suspend(waits)
         return first
@@ -425,8 +425,14 @@ class Attempt:
             return first
 
     def _suspend(self, waits: Sequence[Wait[object]]) -> NoReturn:
+        raise self.park_on(waits)
+
+    def park_on(self, waits: Sequence[Wait[object]]) -> BaseException:
+        """Return the exception that suspends the job until one of the waits ends."""
         self.parked_on = waits
-        raise build_suspension(waits)
+        if self.calls.pool_calls:
+            self.calls.has_stopped_threads = True
+        return build_suspension(waits)
 
 
 current_attempt: ContextVar[Attempt | None] = ContextVar("belay_attempt", default=None)

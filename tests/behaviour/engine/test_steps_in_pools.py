@@ -206,3 +206,27 @@ def test_sleep_in_one_thread_may_keep_another_from_its_recorded_step(driver, nap
 
     driver.deploy(job).finish()
     assert driver.divergences == []
+
+
+def test_async_sleep_may_keep_a_pool_thread_from_its_recorded_step(driver):
+    resize, runs = step(name="resize")(lambda: 1), itertools.count()
+
+    async def job(ctx):
+        is_first, has_stopped = next(runs) == 0, threading.Event()
+
+        def work():
+            assert is_first or has_stopped.wait(10)
+            resize()
+
+        worker = asyncio.get_running_loop().run_in_executor(None, work)
+        try:
+            if is_first:
+                await worker
+            await ctx.sleep("first", 1)
+            await ctx.sleep("second", 1)
+        finally:
+            has_stopped.set()
+        await worker
+
+    driver.deploy(job).finish()
+    assert driver.divergences == []

@@ -1,4 +1,4 @@
-"""A sweep holds up every other request, so its work must not grow with the number of waiting or failed jobs."""
+"""A sweep blocks every other request, so its work must not grow with the number of waiting or failed jobs."""
 
 from datetime import UTC, datetime
 from unittest import mock
@@ -57,7 +57,7 @@ def test_sweep_reads_no_more_rows_in_a_larger_store(journal_store, clock):
     assert count_reads(20) == count_reads(80) > 0
 
 
-def test_sweeps_take_turns_to_find_every_missed_wake_up(journal_store, clock):
+def test_successive_sweeps_find_every_missed_wake_up(journal_store, clock):
     store, jobs = journal_store, park(journal_store, clock, 12)
     missed = [jobs[number].id for number in (0, 7, 11)]
     for job_id in missed:

@@ -28,7 +28,7 @@ from django_belay.engine.durable.concurrency.blocking import SharedThread, call_
 from django_belay.engine.durable.concurrency.polling import POLL_S, Poller
 from django_belay.engine.durable.concurrency.timeouts import Timeouts
 from django_belay.engine.durable.waits import in_place
-from django_belay.engine.durable.waits.base import Wait, build_suspension, prepare_to_park
+from django_belay.engine.durable.waits.base import Wait, prepare_to_park
 from django_belay.exceptions import ConfigurationError, LeaseLost, Park, Snooze
 from django_belay.records.reserved import FAILED, TIMED_OUT
 
@@ -477,7 +477,7 @@ class Coordinator:
             ):
                 self._poller.reset()
                 return
-            calls.stop, self._attempt.parked_on = build_suspension(waits), waits
+            calls.stop = self._attempt.park_on(waits)
         if self.activity.has_running_step():
             self._is_stopping = True
             for turn in [turn for turn in self.activity.turns if turn.is_thread]:

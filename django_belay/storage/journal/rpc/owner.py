@@ -178,8 +178,6 @@ class Owner:
                 max_history_bytes=options.max_history_bytes,
             )
             storage.prune_on_startup(options.retention, now=now)
-            # Only the first search reads every failed job. Requests should not have to wait for it.
-            storage.find_needing_cleanup(since=to_datetime(0), limit=sys.maxsize)
             ready_at = now + timedelta(seconds=reporter.elapsed_s)
             storage.memory.ids.take = journal_dir.take_ids
             with suppress(JournalError):  # The store must open on a full disk.
@@ -195,6 +193,7 @@ class Owner:
 
     def start(self) -> None:
         """Start the indexer, server and maintenance threads."""
+        self._prepare_for_sweeps()
         if self.options.index is not None:
             self._index = self.options.index(self.storage, self.journal_dir.index)
         self._journal.recheck()
@@ -216,6 +215,13 @@ class Owner:
         )
         self._maintenance.start()
         self._startup_status.clear()
+
+    def _prepare_for_sweeps(self) -> None:
+        """Make the first search for cleanups before it can block requests, because it reads every failed job."""
+        started, indexes = time.monotonic(), self.storage.memory.indexes
+        with suppress(Exception):  # A sweep repeats the search and logs the error.
+            self.storage.find_needing_cleanup(since=to_datetime(0), limit=sys.maxsize)
+        indexes.postpone_expiry(indexes.no_expiry_before + int(1000 * (time.monotonic() - started)))
 
     def join_until_idle(self, stop: threading.Event, is_wanted: Callable[[], bool] = lambda: False) -> None:
         """Block until ``stop`` is set or no client has been connected for ``idle_exit_s``.

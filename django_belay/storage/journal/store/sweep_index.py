@@ -1,4 +1,4 @@
-"""The candidates for a sweep's tasks. A sweep holds up other requests, so it must not read every job."""
+"""The candidates for a sweep's tasks. A sweep blocks other requests, so it must not read every job."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class SweepIndex:
             self._index_signal(key, state.signals.get(key))
 
     def update(self, rows: JobChanges, tables: TableChanges) -> None:
-        """Take note of a committed transaction."""
+        """Update the candidates after a commit."""
         for job_id, row in rows.items():
             if row is not None and row["state"] in RETRIABLE:
                 self.aborted[job_id] = row["finished_at"] or 0
@@ -48,7 +48,7 @@ class SweepIndex:
             if step is not None and step["job_id"] not in self._indexes.open and step["job_id"] not in rows:
                 job = self._indexes.finished.find(step["job_id"])
                 if job is not None and job.state in RETRIABLE:
-                    self.aborted[job.id] = job.finished_at
+                    self.aborted[job.id] = job.finished_at or 0
         for key, signal in tables.get("signals", {}).items():
             self._index_signal(key, signal)
 
@@ -59,8 +59,8 @@ class SweepIndex:
             case _:
                 self.starting.pop(key, None)
 
-    def take_turn(self, waiting: Iterable[int]) -> set[int]:
-        """Return the next of the awaiting jobs to check, continuing after those of the previous sweep."""
+    def get_next_waits(self, waiting: Iterable[int]) -> set[int]:
+        """Return the next batch of awaiting jobs, starting after the previous batch."""
         job_ids = sorted(waiting)
         start = bisect_right(job_ids, self._last_wait)
         batch = (job_ids[start:] + job_ids[:start])[:WAITS_PER_SWEEP]
