@@ -7,6 +7,7 @@ import os
 import random
 import shutil
 import sqlite3
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
@@ -17,16 +18,23 @@ from unittest.mock import patch
 
 import pytest
 
+from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
+from django_belay.records.cleanup import DECLARED, Cancellation
 from django_belay.storage.base import CronRow, NewStep
+from django_belay.storage.base.writes import Enqueue
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index import indexer as module
+from django_belay.storage.journal.index import missed
 from django_belay.storage.journal.index import pending as pending_module
 from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.index.file import IndexFile
 from django_belay.storage.journal.index.indexer import Indexer, start_index
 from django_belay.storage.journal.index.pending import REREAD, PendingChanges
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
+from django_belay.storage.journal.store.outbox import Entry, OutboxRow
 from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
@@ -181,10 +189,141 @@ def test_current_index_is_reused(
         assert index_rows(path) == store_rows(store)  # Includes the leases granted by the new owner.
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_index_that_is_behind_catches_up(
+    own_journal: Callable[[], JournalStore],
+    clock: SimClock,
+    path: Path,
+    caplog: pytest.LogCaptureFixture,
+    seed: int,
+) -> None:
+    rng = random.Random(seed)
+    with closing(own_journal()) as store:
+        if seed % 2:  # The changes span several segments.
+            store.journal.tail._target = 2000
+        with indexed(store, path):
+            work(store, clock, rounds=rng.randint(1, 4))
+            running = add_running(store, clock)
+            if seed > 1:  # The last record is a frame marker.
+                write = Enqueue([NewJob(kind="k", input={})], ids=store.reserve_ids(1, now=clock.now()))
+                row = OutboxRow(1, clock.now(), 0, None, Entry("sender", 1, write), None)
+                store.deliver_rows("chain", [row], start=0, now=clock.now())
+        ack_job(store, clock, running[0], Succeeded(b"1"))
+        add(store, clock, queue="unclaimed")  # This job has only a core record.
+        work(store, clock, rounds=rng.randint(1, 4))
+        store.delete_queue("q0")
+    clock.advance(2 * DAY)
+    caplog.set_level(logging.INFO, "django_belay.journal")
+    with closing(own_journal()) as store:
+        assert store.prune_jobs({"succeeded": DAY}, now=clock.now(), limit=3 + 100 * (seed % 2))
+        with indexed(store, path):
+            work(store, clock, rounds=1)
+        assert not was_built(caplog)
+        assert index_rows(path) == store_rows(store)
+
+
+def test_new_owner_does_not_rebuild_the_index(
+    clock: SimClock, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    directory = JournalDirectory(tmp_path / "belay")
+    options = OwnerOptions(durability="write", validated_filesystem=True, index=start_index)
+    caplog.set_level(logging.INFO, "django_belay.journal")
+    for is_first in (True, False):
+        with Owner.open(directory, options, now=clock.now()) as owner:
+            work(owner.storage, clock)  # An owner that has not started leaves the index behind.
+        caplog.clear()
+        with Owner.open(directory, options, now=clock.now()) as owner:
+            owner.start()
+            wait_until_indexed(owner.storage, directory.index)
+            assert index_rows(directory.index) == store_rows(owner.storage)
+        assert was_built(caplog) is is_first
+
+
+def test_new_owner_prunes_jobs_that_took_two_sweeps(journal_store: JournalStore, clock: SimClock) -> None:
+    [job] = add_running(journal_store, clock)
+    cancellation = Cancellation.latest(job.id, [{"error": "x"}])
+    for name in (DECLARED, cancellation.abort_step):
+        journal_store.put_step(job.id, NewStep(name=name, value=b"1"), now=clock.now())
+    ack_job(journal_store, clock, job, Failed(error={"error": "x"}))
+    [cleanup] = add_running(journal_store, clock, unique_key=cancellation.abort_key, unique_mode="always")
+    ack_job(journal_store, clock, cleanup)
+    journal_store.prune_on_startup({"failed": DAY, "succeeded": DAY}, now=clock.now() + 2 * DAY)
+    assert store_rows(journal_store)["jobs"] == []
+
+
+def test_index_is_reused_after_a_compaction_and_an_idle_owner(
+    own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with closing(own_journal()) as store, indexed(store, path):
+        work(store, clock)
+        compact(store.journal, now_ms=0, retention=Retention())
+    caplog.set_level(logging.INFO, "django_belay.journal")
+    for _ in range(2):
+        with closing(own_journal()) as store, indexed(store, path):
+            pass
+        with closing(own_journal()) as store:
+            work(store, clock, rounds=1)
+    with closing(own_journal()) as store, indexed(store, path):
+        wait_until_indexed(store, path)
+        assert index_rows(path) == store_rows(store)
+    assert not was_built(caplog)
+
+
+def test_index_that_is_far_behind_is_rebuilt(
+    own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with closing(own_journal()) as store:
+        with indexed(store, path):
+            add(store, clock)
+        add(store, clock, 3)
+    caplog.set_level(logging.INFO, "django_belay.journal")
+    with patch.object(missed, "MAX_CHANGES", 2), closing(own_journal()) as store, indexed(store, path):
+        pass
+    assert was_built(caplog)
+
+
+@pytest.mark.parametrize("failing", [None, "count_jobs", "create_indexes"])
+def test_jobs_that_only_the_previous_owner_pruned_are_indexed_again(
+    own_journal: Callable[[], JournalStore],
+    clock: SimClock,
+    path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    failing: str | None,
+) -> None:
+    def fail_once(*args: Any) -> None:
+        monkeypatch.setattr(IndexFile, failing, original)
+        raise OSError("No space left on device")
+
+    with closing(own_journal()) as store, indexed(store, path):
+        work(store, clock)
+        assert store.prune_jobs({"succeeded": DAY}, now=clock.now() + 2 * DAY)
+    if failing:
+        original = getattr(IndexFile, failing)
+        monkeypatch.setattr(IndexFile, failing, fail_once)
+    with closing(own_journal()) as store, indexed(store, path):
+        wait_until(lambda: index_rows(path) == store_rows(store))
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_index_of_another_history_is_rebuilt(
+    own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, tmp_path: Path, count: int
+) -> None:
+    shutil.copytree(tmp_path / "store", tmp_path / "backup")
+    with closing(own_journal()) as store, indexed(store, path):
+        add(store, clock, 2)
+    shutil.rmtree(tmp_path / "store")
+    (tmp_path / "backup").rename(tmp_path / "store")
+    clock.advance(1)
+    with closing(own_journal()) as store:
+        add(store, clock, count)
+    with closing(own_journal()) as store, indexed(store, path):
+        wait_until(lambda: index_rows(path) == store_rows(store))
+
+
 def change_watermark(path: Path, assignment: str) -> None:
     with closing(sqlite3.connect(path)) as connection:
         connection.execute(f"UPDATE belay_index SET {assignment}")
-        connection.execute("DELETE FROM belay_jobs WHERE id % 2 = 0")
+        connection.execute("UPDATE belay_jobs SET kind = 'wrong'")
         connection.commit()
 
 
@@ -196,7 +335,9 @@ def change_watermark(path: Path, assignment: str) -> None:
         pytest.param(lambda path: path.write_bytes(b"no database at all" * 500), id="no database"),
         pytest.param(lambda path: os.truncate(path, path.stat().st_size // 2), id="cut off"),
         pytest.param(lambda path: change_watermark(path, "through = through + 7"), id="ahead"),
-        pytest.param(lambda path: change_watermark(path, "through = through - 1"), id="behind"),
+        pytest.param(
+            lambda path: change_watermark(path, "through = through - 1"), id="with another checksum"
+        ),
         pytest.param(lambda path: change_watermark(path, "store = 'another'"), id="of another store"),
         pytest.param(
             lambda path: change_watermark(path, "generation = 'another'"), id="of another generation"
@@ -268,6 +409,48 @@ def test_changes_during_a_rebuild_are_indexed(
     with indexed(journal_store, path):
         wait_until_indexed(journal_store, path)
         assert index_rows(path) == store_rows(journal_store)
+
+
+def test_rebuild_pauses_only_while_the_journal_is_written(
+    journal_store: JournalStore, clock: SimClock, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    indexer, pauses = Indexer(journal_store, path), []
+
+    def populate(file: Any, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:
+        file.recreate_tables()
+        with patch.object(indexer._stop, "wait", pauses.append):
+            between_chunks()
+            work(store, clock, rounds=1)
+            between_chunks()
+            indexer._changed_at -= 60
+            between_chunks()
+
+    monkeypatch.setattr(module, "populate_index", populate)
+    with closing(indexer):
+        indexer.start()
+        wait_until(lambda: len(pauses) == 3)
+    assert [pause > 0 for pause in pauses] == [False, True, False]
+
+
+@pytest.mark.parametrize("stage", ["write", "create_indexes"])
+@pytest.mark.parametrize(("timeout_s", "is_finished"), [(30.0, True), (-1.0, False)])
+def test_rebuild_continues_until_the_close_timeout(
+    journal_store: JournalStore, clock: SimClock, path: Path, stage: str, timeout_s: float, is_finished: bool
+) -> None:
+    work(journal_store, clock)
+    indexer, method, has_begun = Indexer(journal_store, path), getattr(IndexFile, stage), threading.Event()
+
+    def call_late(*args: Any, **kwargs: Any) -> None:
+        has_begun.set()
+        indexer._stop.wait()
+        method(*args, **kwargs)
+
+    with patch.object(IndexFile, stage, call_late), patch.object(module, "_CLOSE_TIMEOUT_S", timeout_s):
+        indexer.start()
+        has_begun.wait(30)
+        indexer.close()
+        indexer._thread.join(30)
+    assert (index_rows(path) == store_rows(journal_store)) is is_finished
 
 
 def test_deleted_index_is_rebuilt(journal_store: JournalStore, clock: SimClock, path: Path) -> None:
@@ -342,6 +525,28 @@ def test_full_disk_pauses_only_indexing(
         full_disk.is_full = False
         wait_until_indexed(journal_store, path)
         assert index_rows(path) == store_rows(journal_store)
+
+
+def test_rebuild_that_does_not_fit_waits_for_disk_space(
+    journal_store: JournalStore, clock: SimClock, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    work(journal_store, clock)
+    wal, checks = Path(f"{path}-wal"), []
+    disk = SimpleNamespace(free_bytes=module._RESERVE_BYTES + 1000)
+
+    def statvfs(path: Path) -> Any:
+        checks.append(path)
+        return SimpleNamespace(f_bavail=disk.free_bytes, f_frsize=1)
+
+    monkeypatch.setattr(module.os, "statvfs", statvfs)
+    with (
+        patch.object(module, "populate_index", wraps=module.populate_index) as populate,
+        indexed(journal_store, path),
+    ):
+        wait_until(lambda: checks.count(path.parent) >= 5)
+        assert (populate.call_count, wal.stat().st_size, any(index_rows(path).values())) == (1, 0, False)
+        disk.free_bytes *= 2
+    assert index_rows(path) == store_rows(journal_store)
 
 
 def test_large_steps_are_not_buffered_while_indexing_is_paused(
@@ -492,5 +697,5 @@ def test_full_buffer_keeps_only_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(4):
         pending.add_changes({number: {"id": number}}, {})  # type: ignore[dict-item]
     assert pending.jobs == dict.fromkeys(range(4), REREAD)
-    pending.add_changes({2: None}, {})
-    assert pending.jobs[2] is None
+    pending.add_changes(dict.fromkeys(range(2, 6)), {})
+    assert pending.jobs == {0: REREAD, 1: REREAD, 2: None, 3: None, 4: None, 5: None}

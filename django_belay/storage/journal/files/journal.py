@@ -27,7 +27,15 @@ from .commit import CommitCallback, GroupCommit
 from .filesystem import RESERVE_BYTES, DiskSpace, Durability, check_durable
 from .generations import Generation, recheck_generation
 from .ownership import Ownership, acquire
-from .recovery import Progress, ReadBudgets, RecoveredStore, check_unchanged, recover, revalidate
+from .recovery import (
+    Progress,
+    ReadBudgets,
+    RecoveredStore,
+    check_unchanged,
+    get_checksum,
+    recover,
+    revalidate,
+)
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail, create_segment
 from .writer import SegmentWriter, SubprocessWriter
 
@@ -88,6 +96,8 @@ class Journal:
         self.has_old_generation = False
         #: The size in bytes of the records that were submitted last.
         self.last_size = 0
+        #: The result of ``get_checksum()`` for the last record after the base, if there is one.
+        self.last_checksum = recovered.last_checksum
         self.closed = False
         self._frame_thread = threading.get_ident() if recovered.state.open_frame is not None else None
         self._process_id = forked.process_id()
@@ -145,6 +155,8 @@ class Journal:
                 sequence = self.tail.planned.next_sequence - 1
                 self._commit.add(runs, sequence)
                 self.last_size = size
+                for kind, _, payload in encoded[-2:]:  # The last record may be a frame marker.
+                    self.last_checksum = get_checksum(kind, payload, previous=self.last_checksum)
             except BaseException as error:
                 self.tail.planned = planned
                 self._space.cancel_reservation(size)
@@ -241,6 +253,8 @@ class Journal:
         self.recovered.generation.close()
         self.recovered.generation = generation
         self.has_old_generation = True
+        if position.next_sequence == position.first_sequence:  # The new tail is empty.
+            self.last_checksum = None
         self.tail = _new_tail(generation, position, crc, self.writer, self.options)
         self._commit.restart(position.next_sequence - 1)
 

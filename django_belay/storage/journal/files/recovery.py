@@ -10,6 +10,8 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from crc32c import crc32c
+
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format import extension
 from django_belay.storage.journal.format.errors import journal_error, with_location
@@ -48,6 +50,7 @@ class RecoveredStore:
     records: int
     extension_records: int
     next_sequence: int
+    last_checksum: int | None
     root_names: list[str]
 
     @property
@@ -90,6 +93,7 @@ def recover(
             records=replay.next_sequence - 1,
             extension_records=replay.extension_records,
             next_sequence=replay.next_sequence,
+            last_checksum=replay.last_checksum,
             root_names=names,
         )
         revalidate(ownership, recovered)
@@ -100,6 +104,11 @@ def recover(
             return recover(ownership, budgets, progress=progress, keep_in_memory=True)
         raise
     return recovered
+
+
+def get_checksum(kind: int, payload: bytes, *, previous: int | None) -> int | None:
+    """Return a number that identifies a record. Frame markers are all alike, so they keep the previous one."""
+    return previous if kind == extension.Frame.record_type else crc32c(payload)
 
 
 def create_state(root: Directory) -> StoreState:
@@ -142,6 +151,7 @@ class Replay:
         self.progress = progress
         self.next_sequence = 1
         self.extension_records = 0
+        self.last_checksum: int | None = None
         #: The sequence number at which the open frame began, if there is one.
         self.frame_from: int | None = None
         self.summaries: list[SegmentSummary] = []
@@ -201,6 +211,8 @@ class Replay:
                     raise journal_error("continuity", "physical_sequence", self.next_sequence, sequence)
                 apply(decode_payload(kind, schema, payload, section, values), payload, sequence)
                 self.next_sequence = sequence + 1
+                if not in_base:
+                    self.last_checksum = get_checksum(kind, payload, previous=self.last_checksum)
                 if kind in extension.CLASSES:
                     self.extension_records += 1
                     self.frame_from = None if state.open_frame is None else self.frame_from or sequence

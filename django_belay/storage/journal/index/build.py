@@ -5,12 +5,12 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from django_belay.storage.journal.store.store import JournalStore
 
 from .file import IndexFile, Watermark
-from .rows import TABLES
+from .rows import TABLES, TableRow
 from .statements import FORMAT
 
 #: The number of jobs read per acquisition of the journal lock. It is small because rows may come from disk.
@@ -20,8 +20,8 @@ TABLE_CHUNK: Final = 8
 
 
 def get_position(store: JournalStore) -> Watermark:
-    cursor = max(store.read_cursors().values(), default=0)
-    return Watermark(FORMAT, store.journal.store_id.hex(), *store.durable_sequence(), cursor)
+    journal, cursor = store.journal, max(store.read_cursors().values(), default=0)
+    return Watermark(FORMAT, journal.store_id.hex(), *store.durable_sequence(), cursor, journal.last_checksum)
 
 
 def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:
@@ -45,17 +45,14 @@ def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Call
         keys = memory.state.keys_at({}, table)
         while chunk := list(islice(keys, TABLE_CHUNK)):
             with store.journal.lock:
-                stored_rows = memory.table(table)
-                rows: dict[str, Any] = {
-                    key: row for key in chunk if _should_index(store, table, row := stored_rows.get(key))
-                }
+                rows = {key: row for key in chunk if (row := find_table_row(store, table, key)) is not None}
             file.write({}, {table: rows})
             between_chunks()
-    file.create_indexes()
+    file.create_indexes(between_chunks)
 
 
-def _should_index(store: JournalStore, table: str, row: dict[str, Any] | None) -> bool:
-    """Return whether a row belongs in the index. The steps and events of pruned jobs do not."""
-    if row is None:
-        return False
-    return table not in ("steps", "events") or store.memory.has(row["job_id"])
+def find_table_row(store: JournalStore, table: str, key: str) -> TableRow | None:
+    """Return a row if it belongs in the index. The steps and events of pruned jobs do not."""
+    row = store.memory.table(table).get(key)
+    is_pruned = row is not None and table in ("steps", "events") and not store.memory.has(row["job_id"])
+    return None if is_pruned else row

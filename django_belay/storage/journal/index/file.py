@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -36,6 +36,8 @@ class Watermark(NamedTuple):
     through: int
     #: The number of the last row of the outbox that it includes.
     cursor: int = 0
+    #: The checksum of the last record, which detects a restored backup that reuses its sequence number.
+    checksum: int | None = None
 
 
 def is_transient(error: sqlite3.Error) -> bool:
@@ -138,7 +140,10 @@ class IndexFile:
             if "no such" in str(error):
                 return None
             raise
-        return None if row is None else Watermark(*row[1:])
+        return None if row is None else Watermark(*row[1:7])  # A later format may have more columns.
+
+    def count_jobs(self) -> int:
+        return int(self._connection.execute(statement("count_jobs")).fetchone()[0])
 
     @property
     def wal_bytes(self) -> int:
@@ -171,10 +176,11 @@ class IndexFile:
         for sql in script("schema"):
             self._connection.execute(sql)
 
-    def create_indexes(self) -> None:
+    def create_indexes(self, after_each: Callable[[], None]) -> None:
         """Create the SQL indexes. Call this after loading the rows."""
         for sql in script("lookups"):
             self._connection.execute(sql)
+            after_each()
 
     def write_watermark(self, mark: Watermark) -> None:
         """Record the journal position that the index reaches when the current transaction commits."""

@@ -1,7 +1,7 @@
 """The background thread in the journal owner that keeps the inspection index up to date.
 
 The journal never reads the index, so a failure here does not stop jobs. Changes are buffered until they can
-be written. An index that is corrupt, belongs to another journal or is out of sync is rebuilt.
+be written. An index that is behind catches up. One that is corrupt or belongs to another journal is rebuilt.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.utils.log import get_logger
 
-from .build import CHUNK, TABLE_CHUNK, get_position, populate_index
+from .build import CHUNK, TABLE_CHUNK, find_table_row, get_position, populate_index
 from .file import CHECKPOINT_BYTES, IndexFile, Watermark, is_connection_usable, is_transient, remove
+from .missed import MissedChanges
 from .pending import REREAD, PendingChanges
 
 logger = get_logger("django_belay.journal")
@@ -29,8 +30,10 @@ _DURABLE_POLL_S: Final = 0.002
 _IDLE_S: Final = 1.0
 #: The delay before indexing a change, so that the client that made it gets its response first.
 _WRITE_DELAY_S: Final = 0.02
-#: The time allowed for the final write, which delays the next owner. On timeout, that owner rebuilds.
+#: The time allowed for finishing a rebuild and the final write, which delays the next owner.
 _CLOSE_TIMEOUT_S: Final = 1.0
+#: The longest pause between two chunks of a rebuild.
+_MAX_YIELD_S: Final = 0.1
 #: The minimum time between transactions.
 _INTERVAL_S: Final = 0.25
 #: The initial delay after a failure. It doubles up to ``_MAX_RETRY_S``.
@@ -52,6 +55,10 @@ class _RetryLater(Exception):
     """The index is temporarily unwritable. The message gives the reason."""
 
 
+class _JobsMissing(Exception):
+    """The index lacks jobs that an earlier owner pruned and this owner keeps. Pruning writes no record."""
+
+
 class Indexer:
     """Copies a journal's changes to its inspection index in a background thread.
 
@@ -66,11 +73,16 @@ class Indexer:
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name="belay-index", daemon=True)
         self._file: IndexFile | None = None
-        #: The watermark that the file must have to be reused. Any other value triggers a rebuild.
-        self._watermark: Watermark
+        #: The watermark that the file must have when it is reopened.
+        self._watermark: Watermark | None = None
+        #: ``None`` once the catch-up commits or a rebuild begins. Until then, ``_pending`` has all later changes.
+        self._missed: MissedChanges | None = None
+        #: The disk space that an unfinished rebuild has needed so far. It is not retried with less.
+        self._rebuild_bytes = 0
         self._busy_since: float | None = None
         self._blocked_since: float | None = None
         self._next_checkpoint_at = 0.0
+        self._changed_at = self._chunk_started_at = -float("inf")
         self._is_current = False
         self._retry_s = _RETRY_S
         self._last_error: str | None = None
@@ -80,7 +92,7 @@ class Indexer:
         """Subscribe to the store's changes, provide ``store.index_lag`` and start the thread."""
         with self._store.journal.lock:
             self._unsubscribe = self._store.watch(self._on_change)
-            self._watermark = get_position(self._store)
+            self._missed = MissedChanges(self._store)
             # Refresh running jobs, whose lease details may exist only in memory.
             running = self._store.memory.indexes.running
             stale = {job_id: REREAD for job_ids in running.values() for job_id in job_ids}
@@ -106,6 +118,7 @@ class Indexer:
 
     def _on_change(self, sequence: int, rows: JobChanges, tables: TableChanges) -> None:
         self._pending.add_changes(rows, tables, self._store.journal.last_size if sequence else 0)
+        self._changed_at = time.monotonic()
         if not self._wake.is_set():
             self._wake.set()
 
@@ -186,7 +199,7 @@ class Indexer:
             self._file = None
 
     def _open(self) -> IndexFile:
-        """Open and return the index file, rebuilding it if it is corrupt or out of sync."""
+        """Open and return the index file, rebuilding it if it is corrupt or cannot catch up."""
         if self._file is None:
             if not self._path.exists():
                 remove(self._path)  # Delete any WAL left behind by the missing file.
@@ -195,15 +208,38 @@ class Indexer:
                 self._discard_file("the file is corrupt")
                 self._file = IndexFile(self._path)
         if not self._is_current:
-            if self._file.read_watermark() != self._watermark:
+            if not self._catch_up(self._file):
                 self._build(self._file)
             self._is_current = True
         return self._file
 
+    def _catch_up(self, file: IndexFile) -> bool:
+        """Write the changes that an earlier owner left out, and return whether the file can be used."""
+        if (mark := file.read_watermark()) is None:
+            return False
+        if self._missed is None:
+            return mark == self._watermark
+        if (changes := self._missed.find(mark)) is None:
+            return False
+        with self._store.journal.lock:
+            self._pending.add_changes(*changes)
+        try:
+            self._write_pending(file, check_count=True)
+        except _JobsMissing:
+            logger.info(
+                "Rebuilding the inspection index %s: it lacks jobs that this owner keeps.", self._path
+            )
+            return False
+        self._missed = None
+        return True
+
     def _build(self, file: IndexFile) -> None:
         """Rebuild the index in one transaction. Readers see the old contents until it commits."""
-        started = self._busy_since = time.monotonic()
-        self._check_space()
+        started = self._busy_since = self._chunk_started_at = time.monotonic()
+        self._missed = self._watermark = None  # If the rebuild fails, the old contents can't be updated.
+        if self._rebuild_bytes:
+            file.checkpoint()  # The last attempt's rollback did not shrink the write-ahead log.
+        self._check_space(self._rebuild_bytes)
         if file.read_watermark() is None:
             with file.transaction():
                 file.recreate_tables()  # Let readers see empty tables instead of errors during the first build.
@@ -211,23 +247,38 @@ class Indexer:
             self._pending = PendingChanges()
             mark = get_position(self._store)
         with file.transaction():
-            populate_index(file, self._store, between_chunks=self._check_stop)
+            populate_index(file, self._store, between_chunks=lambda: self._pace_rebuild(file))
             self._commit_watermark(file, mark)
+        self._rebuild_bytes = 0
         self._watermark = mark
         self._busy_since = None
         logger.info("Built the inspection index in %.1f seconds.", time.monotonic() - started)
 
-    def _check_stop(self) -> None:
-        if self._stop.is_set():
-            raise _Stopped
+    def _pace_rebuild(self, file: IndexFile) -> None:
+        """Pause between two chunks of a rebuild, and abort it if time or disk space has run out.
 
-    def _write_pending(self, file: IndexFile) -> None:
+        If the journal was written in the last second, the pause is as long as the last chunk took. Otherwise, a
+        request would wait for a chunk each time it needs the journal's lock.
+        """
+        now = time.monotonic()
+        is_busy = now - self._changed_at < _IDLE_S
+        self._stop.wait(min(now - self._chunk_started_at, _MAX_YIELD_S) if is_busy else 0)
+        if now > self._close_deadline:
+            raise _Stopped
+        # A checkpoint copies the log to the file.
+        growth = max(file.wal_bytes - self._path.stat().st_size, 0)
+        self._rebuild_bytes = file.wal_bytes + growth
+        self._check_space(growth)
+        self._chunk_started_at = time.monotonic()
+
+    def _write_pending(self, file: IndexFile, *, check_count: bool = False) -> None:
         """Write all pending changes in one transaction, committing once they are durable in the journal."""
         with self._store.journal.lock:
             batch, self._pending = self._pending, PendingChanges()
             mark = get_position(self._store)
+            job_count = len(self._store.memory.indexes.open) + self._store.memory.finished_count
             self._busy_since = batch.since
-        if batch.is_empty and mark == self._watermark:
+        if batch.is_empty and mark == self._watermark and not check_count:
             self._busy_since = None
             return
         try:
@@ -237,6 +288,8 @@ class Indexer:
                     file.write(jobs, tables)
                     if time.monotonic() > self._close_deadline:
                         raise _Stopped
+                if check_count and file.count_jobs() != job_count:
+                    raise _JobsMissing
                 self._commit_watermark(file, mark)
         except BaseException:
             with self._store.journal.lock:
@@ -263,7 +316,7 @@ class Indexer:
             while changed := {key: rows[key] for key in islice(keys, TABLE_CHUNK)}:
                 if reread := [key for key, row in changed.items() if row is REREAD]:
                     with self._store.journal.lock:
-                        changed |= {key: self._store.memory.table(table).get(key) for key in reread}
+                        changed |= {key: find_table_row(self._store, table, key) for key in reread}
                 yield {}, {table: changed}
 
     def _commit_watermark(self, file: IndexFile, mark: Watermark) -> None:
@@ -276,9 +329,9 @@ class Indexer:
             time.sleep(_DURABLE_POLL_S)  # The threads waiting on the pending batch will write it.
         file.write_watermark(mark)
 
-    def _check_space(self) -> None:
+    def _check_space(self, needed_bytes: int = 0) -> None:
         stats = os.statvfs(self._path.parent)
-        if stats.f_bavail * stats.f_frsize < _RESERVE_BYTES:
+        if stats.f_bavail * stats.f_frsize < _RESERVE_BYTES + needed_bytes:
             raise _RetryLater("the file system is nearly full")
 
     def _limit_wal_size(self, file: IndexFile) -> None:

@@ -45,7 +45,7 @@ class PendingChanges:
     def _drop_values(self) -> None:
         """Replace the buffered rows with placeholders, to limit memory use when indexing falls behind."""
         self._value_count = 0
-        self.jobs = dict.fromkeys(self.jobs, REREAD)
+        self.jobs = {job_id: None if row is None else REREAD for job_id, row in self.jobs.items()}
         self.tables = {table: dict.fromkeys(rows, REREAD) for table, rows in self.tables.items()}
 
     @property

@@ -99,5 +99,6 @@ CREATE TABLE belay_index (
   store text NOT NULL,
   generation text NOT NULL,
   through bigint NOT NULL,
-  cursor bigint NOT NULL
+  cursor bigint NOT NULL,
+  checksum bigint
 )

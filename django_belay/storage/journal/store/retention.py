@@ -67,7 +67,8 @@ def prune_on_startup(memory: Memory, retention: Mapping[State, timedelta | None]
 
     If a workflow ID has been reused, the pruned jobs don't count as members of the new workflow.
     """
-    prune_jobs(memory, retention, now=now, limit=sys.maxsize, workflow_times={})
+    while prune_jobs(memory, retention, now=now, limit=sys.maxsize, workflow_times={}):
+        pass  # Pruning a job can make another one prunable.
 
 
 def prune_offline(

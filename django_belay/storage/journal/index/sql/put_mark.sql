@@ -1,1 +1,2 @@
-INSERT OR REPLACE INTO belay_index (id, format, store, generation, through, cursor) VALUES (1, ?, ?, ?, ?, ?)
+INSERT OR REPLACE INTO belay_index (id, format, store, generation, through, cursor, checksum)
+VALUES (1, ?, ?, ?, ?, ?, ?)
