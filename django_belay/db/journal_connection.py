@@ -177,11 +177,11 @@ def remote_store(
     return store
 
 
-def running_owner(options: conf.JournalOptions, timeout_s: float) -> RemoteStore:
+def running_owner(options: conf.JournalOptions) -> RemoteStore:
     """Return a client that raises ``Unavailable`` at once if no owner is serving the journal."""
     connector = Connector(journal_directory(options), start=None)
     write_settings = WriteSettings(durability=options.durability, profile=options.profile)
-    return _WaitingStore(lambda _: connector(0.0), timeout_s=timeout_s, write_settings=write_settings)
+    return _WaitingStore(lambda _: connector(0.0), timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings)
 
 
 class _WaitingStore(RemoteStore):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -105,6 +106,20 @@ def test_suspended_owner(owners: Owners, store: RemoteStore) -> None:
         f"{owner} did not respond to insert_marked() within 0.1 s. {advice} {UNCERTAIN}",
         f"{owner} did not respond to a new connection. {advice} {NOT_SENT}",
     ]
+
+
+def test_deadline_shortens_the_timeout(owners: Owners, store: RemoteStore) -> None:
+    add(store)
+    hurried = store.with_deadline(time.monotonic() - 1)
+    assert get_message(lambda: add(hurried)).endswith(f"is responding too slowly. {NOT_SENT}")
+    pid = owners.kill(signal.SIGSTOP)
+    try:
+        wait_until(lambda: is_stopped(pid))
+        message = get_message(lambda: add(store.with_deadline(time.monotonic() + 0.5)))
+    finally:
+        owners.processes[0].send_signal(signal.SIGCONT)
+    assert "did not respond to insert_marked() within 0." in message
+    assert add(store)  # The original client has no deadline.
 
 
 def test_protocol_mismatch(owners: Owners, store: RemoteStore, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -297,6 +297,17 @@ def test_time_to_renew_leases_starts_when_the_store_has_loaded(tmp_path: Path) -
         assert [item.job_id for item in reclaim(now=NOW + timedelta(hours=1))] == [job.id]
 
 
+def test_claim_that_waited_for_the_owner_has_time_to_be_renewed(tmp_path: Path) -> None:
+    with Owner.open(JournalDirectory(tmp_path / "belay"), OPTIONS, now=NOW) as owner:
+        sent_at = NOW - 2 * OPTIONS.lease_ttl
+        owner.storage.insert_jobs([NewJob(kind="k")], now=sent_at)
+        round_ = ClaimRound(leased_by="n:1:1", lease_until=sent_at + OPTIONS.lease_ttl)
+        [job] = owner.storage.claim(round_, demands=[Demand(queue="default", take=1)], now=sent_at).jobs
+        reclaim = partial(owner.storage.reclaim_expired, backoff=lambda attempt: timedelta())
+        assert reclaim(now=NOW + OPTIONS.lease_ttl / 2) == []
+        assert [item.job_id for item in reclaim(now=NOW + timedelta(hours=1))] == [job.id]
+
+
 @pytest.mark.parametrize("partition", [None, Partition(column="input", key="tenant")])
 def test_job_keeps_its_place_under_a_limit_until_it_can_be_reclaimed(tmp_path, partition):
     journal_dir, limits = JournalDirectory(tmp_path / "belay"), Limits(global_limit=1, partition=partition)

@@ -242,8 +242,8 @@ def owner_pid(directory: Path) -> int | None:
 
 
 def stop_owner(directory: Path) -> None:
-    """Stop the journal owner, if there is one."""
+    """Stop the journal owner, if there is one. It closes its socket before its files, so wait for the process."""
     with suppress(ProcessLookupError, Unavailable):
         if (pid := owner_pid(directory)) is not None:
             os.kill(pid, signal.SIGTERM)
-            eventually(lambda: not JournalDirectory(directory).has_owner(), what=f"owner {pid} to exit")
+            eventually(lambda: not is_running(pid), what=f"owner {pid} to exit")

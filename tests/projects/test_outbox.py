@@ -226,6 +226,29 @@ def test_request_goes_on_without_a_stalled_owner_and_gets_its_results_later(site
     assert site.notes() == [str([None, "sent directly and stored", "stored"])]
 
 
+@all_databases
+def test_entries_are_found_by_the_values_that_they_mention(site):
+    site.python(r"""
+        from django_belay import db
+        from django_belay.storage.base.writes import REVIVING_NAMES
+        key, chain = 'a"b\\c ä', db.storage_for_client().outbox.find_chain()
+        with transaction.atomic():
+            first, second = say.enqueue("one"), say.using(unique=Unique(key)).enqueue("two")
+            client.retry(first.id)
+            flow = Workflow()
+            flow.add("only", say, text="three")
+            flow.enqueue().retry_failed()
+
+            def find(*values):
+                return [type(entry.write).__name__ for entry, _ in chain.list_entries(0, mentioning=values)]
+
+            assert find(first.id) == ["Enqueue", "Control"]
+            assert find(key) == find(second.id) == ["Enqueue"]
+            assert find(*REVIVING_NAMES) == ["Control", "RetryWorkflow"]
+            transaction.set_rollback(True)
+    """)
+
+
 def test_request_stops_calling_an_owner_that_answers_slowly(site):
     site.python("""
         from unittest.mock import patch
@@ -234,11 +257,11 @@ def test_request_stops_calling_an_owner_that_answers_slowly(site):
         request_started.send(None)
         calls, call = [], SessionPool.call
 
-        def slow_call(pool, operation, arguments):
+        def slow_call(pool, operation, arguments, deadline):
             if threading.current_thread() is threading.main_thread():
                 calls.append(operation.method)
                 time.sleep(0.2)
-            return call(pool, operation, arguments)
+            return call(pool, operation, arguments, deadline)
 
         with patch.object(SessionPool, "call", slow_call), transaction.atomic():
             say.enqueue("late")
@@ -455,6 +478,25 @@ def test_row_that_a_backup_has_without_a_number_is_not_delivered_again(site):
     assert site.notes() == [str([None, "one", "two", "three"])]
 
 
+def test_results_of_a_commit_are_read_in_batches(site):
+    site.python("""
+        from unittest.mock import patch
+        from django_belay.db.outbox import client as module
+        module.RESPONSE_TIMEOUT_S = 60
+        first = listen.enqueue(1)
+        counter = patch.object(module.Outbox, "fetch", autospec=True, side_effect=module.Outbox.fetch)
+        with counter as fetch, transaction.atomic():
+            handles = [listen.enqueue(0)]
+            with transaction.atomic():
+                rolled_back = first.cancel()
+                transaction.set_rollback(True)
+            handles += [listen.enqueue(number) for number in range(1, 150)]
+        assert fetch.call_count == 2, fetch.call_count
+        assert [handle.duplicate for handle in handles] == [number == 1 for number in range(150)]
+    """)
+    assert states(site) == ["ready"] * 150
+
+
 def test_owner_of_an_earlier_release_gets_no_rows(site):
     site.python("""
         from django_belay import conf
@@ -462,7 +504,7 @@ def test_owner_of_an_earlier_release_gets_no_rows(site):
         from django_belay.storage.journal.rpc.operations import OPERATIONS
         with try_serve(journal_directory(options := conf.get().journal), options):
             say.enqueue("to the new owner")
-            for name in ("apply_entry", "check_room", "deliver_rows", "read_cursors", "read_result"):
+            for name in ("apply_entry", "check_room", "deliver_rows", "read_cursors", "read_results"):
                 del OPERATIONS[name]
             say.enqueue("outside")
             with transaction.atomic():

@@ -17,7 +17,9 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from django.db import DatabaseError, Error, OperationalError, connections
 
@@ -29,7 +31,7 @@ from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
 from django_belay.exceptions import BelayError, JournalError, JournalLocked, NoRecipient, Unavailable
-from django_belay.storage.base.writes import BaseWrite, Enqueue, Send, Write
+from django_belay.storage.base.writes import REVIVING_NAMES, BaseWrite, Enqueue, Send, Write
 from django_belay.storage.journal.files.filesystem import RESERVE_BYTES
 from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.errors import decode_error, encode_error
@@ -46,11 +48,13 @@ logger = get_logger("django_belay.client")
 R = TypeVar("R")
 T = TypeVar("T")
 
-#: How long a web process or an open transaction waits for the owner's response.
+#: The total time that a web process or an open transaction waits in one ``call_owner()``.
 RESPONSE_TIMEOUT_S: Final = 0.3
 #: How long all processes then continue without the owner, so that they don't wait in turn with SQLite's write lock.
 PAUSE_S: Final = 1.0
 EMPTY_ROW_INTERVAL_S: Final = 1.0
+#: The maximum number of writes whose results are read in one request.
+_RESULT_BATCH: Final = 100
 _MAX_WAITING: Final = 10_000
 _STORED: Final = object()
 
@@ -64,18 +68,25 @@ class OutboxResult(JoiningDeferred[T]):
         super().__init__(self._convert, str(entry.write))
         self.entry = entry
         self.postponed: postponed.PostponedRow | None = None
+        #: The packed result and the encoded error, once they are known.
+        self.response: tuple[Any, Any] | None = None
         self._outbox, self._then, self._on_delay = outbox, then, on_delay
-        self._response: tuple[Any, Any] = None, None
         self._finished = threading.Event()
 
     def run(self) -> None:
         """Deliver the committed row if the owner is there, and otherwise leave that to the background."""
         if self.postponed and not self.postponed.is_inserted():
-            return self._send(self.postponed)
-        try:
-            self._outbox.call_owner(self.fetch)
-        except (BelayError, Error):
-            self.delay()
+            self._send(self.postponed)
+            return
+        if self.response is None:
+            try:
+                self._outbox.call_owner(partial(self._outbox.fetch, self))
+            except (BelayError, Error):
+                self.delay()
+                return
+        # A delayed write keeps its sender, because the owner may still read a direct request that timed out.
+        self._outbox.free_senders.append(self.entry.sender)
+        self.finish()
 
     def _send(self, row: postponed.PostponedRow) -> None:
         """Make the write of a transaction that has changed nothing, as if it were outside that transaction."""
@@ -84,28 +95,27 @@ class OutboxResult(JoiningDeferred[T]):
         except (Unavailable, JournalError, UnknownOperation):
             raise  # The write is not stored and may not have been applied, so the caller must know.
         except BelayError as error:
-            return self._finish(None, encode_error(error))
-        return self.delay() if result is _STORED else self._finish(result, None)
+            self.response = None, encode_error(error)
+        else:
+            if result is _STORED:
+                self.delay()
+                return
+            self.response = result, None
+        self.finish()
 
     def delay(self) -> None:
         self.is_delayed = True
         JoiningDeferred(self._on_delay, self._description).run()
         self._outbox.deliver_later(self)
 
-    def fetch(self, storage: JournalOperations) -> None:
-        """Deliver the outbox and read the write's result."""
-        self._outbox.deliver(storage)
-        self._finish(*storage.read_result(self.entry.sender, self.entry.request))
-        if not self.is_delayed:  # Otherwise the owner may still read a direct request that timed out.
-            self._outbox.free_senders.append(self.entry.sender)
-
-    def _finish(self, result: Any, error: Any) -> None:
-        self._response = result, error
+    def finish(self) -> None:
+        """Convert ``response`` to the write's result."""
         super().run()
         self._finished.set()
 
     def _convert(self) -> T:
-        result, error = self._response
+        assert self.response is not None
+        result, error = self.response
         if error:
             raise decode_error(error, error[1])
         return self._then(responses.unpack(result))
@@ -124,18 +134,6 @@ class OutboxResult(JoiningDeferred[T]):
         """Do nothing, because the write is already stored."""
 
 
-class _DeadlineStore:
-    """A storage that starts no request after a deadline, so that a series of slow ones also ends."""
-
-    def __init__(self, store: JournalOperations, deadline: float) -> None:
-        self._store, self._deadline = store, deadline
-
-    def __getattr__(self, name: str) -> Any:
-        if time.monotonic() >= self._deadline:
-            raise Unavailable("The journal owner is responding too slowly.")
-        return getattr(self._store, name)
-
-
 class Outbox:
     """One process's access to the outbox. ``store`` waits for an owner, and starts one if it may."""
 
@@ -145,11 +143,12 @@ class Outbox:
         #: The senders whose latest result has been read. Reusing them keeps the journal's results few.
         self.free_senders: list[str] = []
         #: A client that raises ``Unavailable`` at once if there is no owner.
-        self.running_owner = journal_connection.running_owner(options, journal_connection.REQUEST_TIMEOUT_S)
+        self.running_owner = journal_connection.running_owner(options)
         self._options, self._store = options, store
-        self._short_timeout = journal_connection.running_owner(options, RESPONSE_TIMEOUT_S)
         self._empty_row_at = 0.0
         self._requests = itertools.count(1)
+        #: The writes that were made in transactions, by request number.
+        self._posted: WeakValueDictionary[int, OutboxResult[Any]] = WeakValueDictionary()
         self._chain: table.Chain | None = None
         self._head: table.Head | None = None
         self._waiting: deque[OutboxResult[Any]] = deque(maxlen=_MAX_WAITING)
@@ -160,7 +159,6 @@ class Outbox:
 
     def close(self) -> None:
         self._is_closed = True
-        self._short_timeout.close()
         self.running_owner.close()
 
     def find_chain(self) -> table.Chain | None:
@@ -210,6 +208,7 @@ class Outbox:
                 raise
             posted.postponed = postponed.PostponedRow(chain, entry, now)
             postponed.watch(self.session.connection)
+        self._posted[entry.request] = posted
         return posted.schedule(chain.alias)
 
     def _send(
@@ -295,7 +294,8 @@ class Outbox:
         cursor = max((seq for name, seq in storage.read_cursors().items() if chain.store in name), default=0)
         pending = reversed(list_pending_writes(self.session.connection))
         own = (one.entry for one in pending if isinstance(one, OutboxResult))
-        entries = itertools.chain(own, (entry for entry, _ in chain.list_entries(cursor)))
+        stored = chain.list_entries(cursor, mentioning=[write.target, *REVIVING_NAMES])
+        entries = itertools.chain(own, (entry for entry, _ in stored))
         if table.exists(chain.alias) and not any(one.write.may_start(write.target) for one in entries):
             write.find_inbox(storage)  # The recipient's row may have been delivered in the meantime.
 
@@ -320,7 +320,7 @@ class Outbox:
                 raise Unavailable(f"The owner of the journal at {self.journal.directory} is not responding.")
         deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         try:
-            return call(cast(JournalOperations, _DeadlineStore(self._short_timeout, deadline)))
+            return call(self.running_owner.with_deadline(deadline))
         except Unavailable:
             if time.monotonic() >= deadline:
                 with suppress(OSError):
@@ -331,6 +331,17 @@ class Outbox:
         """Deliver the committed rows, if there is an outbox. Call it in autocommit mode."""
         chain = self._chain or self.find_chain()
         self._head = chain and relay.deliver(storage, chain, known=self._head)
+
+    def fetch(self, posted: OutboxResult[Any], storage: JournalOperations) -> None:
+        """Deliver the committed rows, and set the ``response`` of a write and of the next ones that succeeded."""
+        self.deliver(storage)
+        requests = range(posted.entry.request + 1, posted.entry.request + _RESULT_BATCH)
+        later = [one for request in requests if (one := self._posted.get(request))]
+        keys = [(one.entry.sender, one.entry.request) for one in (posted, *later)]
+        posted.response, *results = storage.read_results(keys)
+        for one, (result, error) in zip(later, results, strict=True):
+            if not error:  # A write that another transaction has not committed yet also has an error.
+                one.response = result, None
 
     def deliver_later(self, posted: OutboxResult[Any] | None = None) -> None:
         """Have a background thread wait for an owner or start one, and then finish the delayed writes."""
@@ -349,7 +360,8 @@ class Outbox:
                 self._store.check_room(0)  # Waits for an owner.
                 while self._waiting:
                     with relay.own_connection(self.session.alias):
-                        self._waiting[0].fetch(self._store)
+                        self.fetch(self._waiting[0], self._store)
+                        self._waiting[0].finish()
                     self._waiting.popleft()
                 break
             except Exception as error:

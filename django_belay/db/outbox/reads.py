@@ -17,7 +17,7 @@ from django_belay.exceptions import JobNotFound, Unavailable
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER
 from django_belay.storage.base import MemberState
-from django_belay.storage.base.writes import Answer, Enqueue, Write
+from django_belay.storage.base.writes import REVIVING_NAMES, Answer, Enqueue, Write
 from django_belay.storage.journal.index.reader import NotIndexed, read_records
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.store.indexes import WINDOWED
@@ -90,7 +90,7 @@ class _Reads:
     def get_steps(self, job_id: int) -> list[Step]:
         """Include stored answers, so that an approval request cannot be answered twice."""
         steps, cursor = read_records(self._journal.index, self._chain.store, Step, "read_steps", job_id)
-        for write, at in self._list_writes(cursor):
+        for write, at in self._list_writes(cursor, mentioning=[job_id]):
             if isinstance(write, Answer) and write.job_id == job_id:
                 record = partial(Step, job_id=job_id, usd_micros=0, tokens=0, inserted_at=at)
                 steps.append(record(seq=len(steps) + 1, name=ANSWER + write.call, value=write.value))
@@ -113,10 +113,12 @@ class _Reads:
     def _select(self, record: type[T], statement: str, *params: Any) -> list[T]:
         return read_records(self._journal.index, self._chain.store, record, statement, *params)[0]
 
-    def _list_writes(self, cursor: int) -> Iterator[tuple[Write, datetime]]:
+    def _list_writes(
+        self, cursor: int, *, mentioning: Iterable[int | str]
+    ) -> Iterator[tuple[Write, datetime]]:
         """Yield the writes that the index lacks, each with the time that the journal will record."""
         if table.exists(self._chain.alias):
-            for entry, at in self._chain.list_entries(cursor):
+            for entry, at in self._chain.list_entries(cursor, mentioning=mentioning):
                 yield entry.write, to_datetime(floor_ms(at))
 
     def _find_jobs(self, column: str, value: int | str) -> list[Job]:
@@ -127,7 +129,7 @@ class _Reads:
         jobs, cursor = read_records(self._journal.index, self._chain.store, Job, f"jobs_by_{column}", value)
         if any(not is_terminal(job.state) for job in jobs):
             return jobs
-        for write, at in self._list_writes(cursor):
+        for write, at in self._list_writes(cursor, mentioning=[value, *REVIVING_NAMES]):
             if isinstance(write, Enqueue) and not jobs:
                 new_jobs = map(partial(_build_job, at), write.ids, write.jobs)
                 if found := [job for job in new_jobs if getattr(job, column) == value]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
@@ -209,11 +209,18 @@ class Chain(NamedTuple):
             )
         return rows
 
-    def list_entries(self, after: int) -> Iterator[tuple[Entry, datetime]]:
-        """Yield the entries after a number with their times, including those of the caller's open transaction."""
+    def list_entries(
+        self, after: int, *, mentioning: Iterable[int | str]
+    ) -> Iterator[tuple[Entry, datetime]]:
+        """Yield the entries after a number with their times, including those of the caller's open transaction.
+
+        Args:
+            mentioning: Skip the entries that contain none of these values, because decoding them is slow.
+        """
+        texts = [orjson.dumps(value) for value in mentioning]
         select = "SELECT body, written_at FROM belay_outbox WHERE store = %s AND (seq > %s OR seq IS NULL) ORDER BY id"
         for body, at in self._query(select, self.store, after):
-            if entry := _decode(body)[0]:
+            if body and any(text in bytes(body) for text in texts) and (entry := _decode(body)[0]):
                 yield entry, _TIME.from_json(at)
 
     def prune(self, delivered: int) -> bool:

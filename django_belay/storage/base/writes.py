@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar
 
 from django_belay.contract.actions import Action, Cancel, Retry
 from django_belay.contract.job import JSON, Job, NewJob
@@ -323,3 +323,7 @@ def list_members(storage: Storage, workflow_id: str) -> list[Job]:
     if not (rows := storage.workflow_jobs(workflow_id)):
         raise WorkflowNotFound(workflow_id)
     return rows
+
+
+#: The class names of the writes and actions for which ``may_start()`` is true whatever the address.
+REVIVING_NAMES: Final = (Retry.__name__, RetryWorkflow.__name__)

@@ -6,14 +6,16 @@ number, so that the journal owner (or its successor) can recognize it as a dupli
 
 from __future__ import annotations
 
+import math
 import os
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from dataclasses import replace
 from datetime import datetime
 from functools import wraps
 from itertools import compress
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from django_belay.contract.actions import Action, Cancel
 from django_belay.contract.admission import Limits
@@ -112,16 +114,27 @@ class RemoteStore(OlderOwnerFallbacks, _Forwarder):
             connect, max_size=connections, timeout_s=timeout_s, write_settings=write_settings
         )
         self._pool.on_take_over = self._send_held_leases
+        self._deadline = math.inf
+
+    def with_deadline(self, deadline: float) -> Self:
+        """Return a client that shares these connections and raises ``Unavailable`` after ``deadline``.
+
+        Args:
+            deadline: A ``time.monotonic()`` value.
+        """
+        client = copy(self)
+        client._deadline = deadline
+        return client
 
     def _send_held_leases(self, session: ClientSession) -> None:
         """Send this process's leases to a new owner, because lease holders of core jobs aren't persisted."""
         self._forget_owner_version()
         leases = self._held_leases.all()
         if leases:
-            session.call(*prepare_call(JournalOperations.adopt_leases, leases))
+            session.call(*prepare_call(JournalOperations.adopt_leases, leases), self._pool.timeout_s)
 
     def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return self._pool.call(*prepare_call(method, *args, **kwargs))
+        return self._pool.call(*prepare_call(method, *args, **kwargs), self._deadline)
 
     def listener(self) -> Listener | None:
         return RemoteListener(self._pool)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import socket
 import threading
@@ -121,18 +122,17 @@ class ClientSession:
         self._was_sent = False
         self._connection: Connection | None = None
 
-    def call(self, operation: Operation, arguments: list[Any]) -> Any:
+    def call(self, operation: Operation, arguments: list[Any], timeout_s: float) -> Any:
         """Send a request and return its result, resending the request if the connection is lost.
 
         Raises:
             Unavailable: No response arrived before the timeout.
         """
         self._request_number += 1
-        deadline = time.monotonic() + self._pool.timeout_s
         content = [self._request_number, operation.name, arguments, False]
         self._was_sent = False
         try:
-            response = self._exchange(operation, content, deadline)
+            response = self._exchange(operation, content, timeout_s)
         except (Unavailable, TooMuch) as error:
             # Only this method knows whether an earlier owner received the request.
             if not self._was_sent:
@@ -142,8 +142,8 @@ class ClientSession:
             raise
         return self._decode_response(operation, response)
 
-    def _exchange(self, operation: Operation, content: list[Any], deadline: float) -> Any:
-        pool = self._pool
+    def _exchange(self, operation: Operation, content: list[Any], timeout_s: float) -> Any:
+        pool, deadline = self._pool, time.monotonic() + timeout_s
         while True:
             data = encode_frame(content, limit=REQUEST_BYTES, subject="A request to " + pool.journal)
             try:
@@ -157,7 +157,7 @@ class ClientSession:
                 if time.monotonic() >= deadline:
                     raise Unavailable(pool.describe(f"could not be reached: {lost}", UNRESPONSIVE)) from lost
             except TimeoutError as error:
-                finding = f"did not respond to {operation.method}() within {pool.timeout_s:g} s"
+                finding = f"did not respond to {operation.method}() within {timeout_s:.3g} s"
                 raise Unavailable(pool.describe(finding, UNRESPONSIVE)) from error
             content[3] = True
 
@@ -223,19 +223,24 @@ class SessionPool:
         process = f" (process {self._owner_pid})" if self._owner_pid else ""
         return f"The owner of {self.journal}{process} {finding}. {advice}"
 
-    def call(self, operation: Operation, arguments: list[Any]) -> Any:
-        """Send a request on a free session and return its result."""
+    def call(self, operation: Operation, arguments: list[Any], deadline: float = math.inf) -> Any:
+        """Send a request on a free session and return its result.
+
+        Args:
+            deadline: A ``time.monotonic()`` value that shortens the timeout if it comes first.
+        """
+        timeout_s = self._get_timeout(operation, deadline)
         if self._process_id != os.getpid():
             self._reset()  # A forked process must not share its parent's connections.
         slots = self._slots
-        if not slots.acquire(timeout=self.timeout_s):
-            finding = f"kept all {self._max_size} connections of this process busy for {self.timeout_s:g} s"
+        if not slots.acquire(timeout=timeout_s):
+            finding = f"kept all {self._max_size} connections of this process busy for {timeout_s:.3g} s"
             advice = f"{UNRESPONSIVE} The {operation.method}() request was not sent."
             raise Unavailable(self.describe(finding, advice)) from TimeoutError()
         try:
             session = self._acquire()
             try:
-                result = session.call(operation, arguments)
+                result = session.call(operation, arguments, self._get_timeout(operation, deadline))
             except StorageError as error:
                 if isinstance(error, Unavailable):
                     session.close()
@@ -249,6 +254,12 @@ class SessionPool:
             return result
         finally:
             slots.release()
+
+    def _get_timeout(self, operation: Operation, deadline: float) -> float:
+        if (left_s := deadline - time.monotonic()) <= 0:
+            advice = f"The {operation.method}() request was not sent."
+            raise Unavailable(self.describe("is responding too slowly", advice))
+        return min(self.timeout_s, left_s)
 
     def _acquire(self) -> ClientSession:
         with self._lock:

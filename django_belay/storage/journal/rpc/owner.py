@@ -182,7 +182,7 @@ class Owner:
             storage.memory.ids.take = journal_dir.take_ids
             with suppress(JournalError):  # The store must open on a full disk.
                 storage.memory.ids.allocate(floor_ms(ready_at))  # Moves the counter past the stored IDs.
-            # A renewal that was sent before the takeover may set an expiry time in the past.
+            # A claim or renewal that was sent before the takeover may set an expiry time in the past.
             storage.memory.indexes.postpone_expiry(floor_ms(ready_at + options.lease_ttl))
             on_error.pop_all()
         logger.info(

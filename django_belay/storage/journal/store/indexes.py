@@ -205,9 +205,8 @@ class Indexes:
         return [*self._slots, *self.finished.list_last_slots()]
 
     def postpone_expiry(self, until_ms: int) -> None:
-        """Prevent leases from expiring before ``until_ms``, if any job is running."""
-        if any(self.running.values()):
-            self.no_expiry_before = max(self.no_expiry_before, until_ms)
+        """Prevent leases from expiring before ``until_ms``, including those of later claims."""
+        self.no_expiry_before = max(self.no_expiry_before, until_ms)
 
     def renew(self, row: Row, until_ms: int) -> None:
         """Extend a running job's lease in memory only."""

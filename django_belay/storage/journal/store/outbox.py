@@ -115,13 +115,13 @@ class OutboxOperations(Operations):
 
     @read()
     @locked
-    def read_result(self, txn: Transaction, sender: str, request: int) -> tuple[JSON, JSON]:
-        """Return the packed result of a delivered write, and its encoded error if it was rejected."""
-        if (stored := txn.table_row(responses.TABLE, sender)) and stored["request"] == request:
-            return stored["answer"], None
-        if rejected := txn.table_row("signals", signal_key(REJECTED_SCOPE, f"{sender}/{request}")):
-            return None, rejected["payload"]["error"]
-        return None, ["StorageError", "The journal no longer has the result of this write.", {}]
+    def read_results(self, txn: Transaction, writes: Sequence[tuple[str, int]]) -> list[tuple[JSON, JSON]]:
+        """Return the packed result of each delivered write, and its encoded error if it was rejected.
+
+        Args:
+            writes: The sender and the request number of each write.
+        """
+        return [_read_result(txn, sender, request) for sender, request in writes]
 
     @write(repeatable=True)
     @atomic("adopt")
@@ -177,6 +177,14 @@ class OutboxOperations(Operations):
                 if inserted.duplicate:  # The caller may have stored the ID.
                     write_signal(txn, MERGED_SCOPE, str(job_id), inserted.job_id)
         return None if result == change.list_results(duplicate=False) else result
+
+
+def _read_result(txn: Transaction, sender: str, request: int) -> tuple[JSON, JSON]:
+    if (stored := txn.table_row(responses.TABLE, sender)) and stored["request"] == request:
+        return stored["answer"], None
+    if rejected := txn.table_row("signals", signal_key(REJECTED_SCOPE, f"{sender}/{request}")):
+        return None, rejected["payload"]["error"]
+    return None, ["StorageError", "The journal no longer has the result of this write.", {}]
 
 
 def _store_result(txn: Transaction, entry: Entry, result: Any) -> None:

@@ -110,7 +110,7 @@ class SignalOperations(StepOperations):
         Each call checks only some of the awaiting jobs.
         """
         waiting = {job_id for job_ids in txn.indexes.waiting.values() for job_id in job_ids}
-        batch = txn.memory.sweep_index.get_next_waits(waiting)
+        batch = txn.memory.sweep_index.take_next_waits(waiting)
         return _wake_if(txn, batch, lambda row: transitions.is_wait_over(txn, row), limit)
 
     @atomic("resettle")

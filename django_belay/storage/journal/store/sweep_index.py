@@ -59,7 +59,7 @@ class SweepIndex:
             case _:
                 self.starting.pop(key, None)
 
-    def get_next_waits(self, waiting: Iterable[int]) -> set[int]:
+    def take_next_waits(self, waiting: Iterable[int]) -> set[int]:
         """Return the next batch of awaiting jobs, starting after the previous batch."""
         job_ids = sorted(waiting)
         start = bisect_right(job_ids, self._last_wait)
