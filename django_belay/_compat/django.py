@@ -10,12 +10,14 @@ import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from traceback import walk_tb
 from typing import Any, cast
 
 from django.apps import AppConfig, apps
 from django.conf import settings
-from django.db import connections, router
+from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.models.fields import json as json_fields
+from django.db.transaction import Atomic
 from django.dispatch import Signal
 from django.http import HttpResponse
 from django.utils import autoreload
@@ -82,6 +84,26 @@ def has_open_block(connection: Any) -> bool:
 def break_open_block(connection: Any) -> None:
     """Make the open atomic block, if any, roll back. Unlike ``set_rollback()``, this never raises."""
     connection.needs_rollback = connection.in_atomic_block
+
+
+def find_interrupted_block(connection: Any, error: BaseException) -> Atomic | None:
+    """Return the connection's ``atomic()`` block that was beginning or ending when ``error`` was raised."""
+    for frame, _ in walk_tb(error.__traceback__):
+        if frame.f_code in (Atomic.__enter__.__code__, Atomic.__exit__.__code__):
+            block = frame.f_locals.get("self")
+            if block and (block.using or DEFAULT_DB_ALIAS) == connection.alias:
+                return cast(Atomic, block)
+    return None
+
+
+def abandon_block(connection: Any, block: Atomic) -> None:
+    """Keep later queries out of the transaction of an interrupted block, which nothing would commit."""
+    if block in connection.atomic_blocks:  # Other blocks may be open, so make the queries fail.
+        break_open_block(connection)
+    elif connection.commit_on_exit and not connection.atomic_blocks:
+        connection.in_atomic_block, connection.savepoint_ids = False, []
+        connection.rollback()
+        connection.set_autocommit(True)
 
 
 def last_savepoint_number(connection: Any) -> int:

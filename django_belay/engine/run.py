@@ -66,6 +66,9 @@ class Resource:
     def stop(self) -> None:
         """Stop the work in progress. This may block, and may be called again from any thread."""
 
+    def recover(self) -> None:
+        """Make the resource usable again, in the thread of a step that was interrupted."""
+
     def revoke(self) -> None:
         """Take the resource away from code that did not stop."""
 

@@ -11,13 +11,14 @@ from tests.integration.workers import stop_owner
 from tests.projects.project import Project
 
 JOBS = """
+    from concurrent.futures import ThreadPoolExecutor
+
     @job
     def touch(label: str):
         query("SELECT count(*) FROM django_migrations")
         note(label)
 
-    @job
-    def late():
+    def query_late():
         note("started")
         wait_for("go")
         try:
@@ -25,6 +26,12 @@ JOBS = """
             note("reached the new database")
         except Exception as error:
             note(type(error).__name__)
+
+    @job
+    def late():
+        # Discarding the job interrupts it, but not another thread.
+        with ThreadPoolExecutor() as pool:
+            pool.submit(query_late)
 """
 SETTINGS = """
     INSTALLED_APPS += ["django.contrib.contenttypes"]

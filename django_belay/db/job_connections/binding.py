@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from django_belay._compat.django import break_open_block, intercept_cursors
+from django.db.transaction import TransactionManagementError
+
+from django_belay._compat.django import (
+    abandon_block,
+    break_open_block,
+    find_interrupted_block,
+    has_open_block,
+    intercept_cursors,
+    prioritize_last_callback,
+)
+from django_belay.engine.durable.calls.frames import list_handled
 from django_belay.engine.durable.waits.in_place import note_query
 from django_belay.engine.run import Resource, Run, active_run
+from django_belay.exceptions import Interrupt
+
+_ABORTED = (
+    "An interrupt, such as a step's timeout, aborted this transaction. Catch it outside the atomic() block."
+)
 
 
 class Binding:
@@ -18,6 +34,10 @@ class Binding:
         self.connection = connection
         self.run: Run | None = None
         self.cursors = 0
+        # Keeps the job's thread from reusing or closing the connection while another thread cancels or revokes it.
+        self.lock = threading.RLock()
+        self.was_interrupted = self._is_commit_guarded = False
+        self._recovered: list[BaseException] = []
         self._ensure_connection = intercept_cursors(connection, self._bind_and_connect)
 
     def _bind_and_connect(self) -> None:
@@ -32,11 +52,53 @@ class Binding:
                 run.resources[self] = _ConnectionResource(self, run)
             for step in run.list_timed_steps():
                 step.resources[self] = run.resources[self]
+            if self.was_interrupted:
+                with run.uninterrupted():
+                    self.recover()
+                self._guard_query()
         self._ensure_connection()
+
+    def recover(self) -> None:
+        """Undo what an interrupt left half done, so that the job's later queries work and are committed."""
+        if self.connection.connection is None:
+            return
+        with self.lock:  # A cancellation that is on its way would hit the next query.
+            self._discard_unread_result()
+        for error in list_handled():
+            is_new = isinstance(error, Interrupt) and error not in self._recovered
+            if is_new and (block := find_interrupted_block(self.connection, error)):
+                self._recovered.append(error)  # First, because abandon_block() calls this method again.
+                abandon_block(self.connection, block)
+
+    def guard_commit(self) -> None:
+        """If a cancelled query aborted the open block, make its commit fail. It would appear to succeed."""
+        if has_open_block(self.connection) and self._is_transaction_aborted():
+            self._is_commit_guarded = True
+            self.connection.on_commit(self._check_commit)
+            prioritize_last_callback(self.connection, lambda _: False)
+
+    def _check_commit(self) -> None:
+        if self._is_commit_guarded:
+            raise TransactionManagementError(_ABORTED)
+
+    def _guard_query(self) -> None:
+        """In an aborted block, a query fails or rolls back to a savepoint, so the commit needs no guard."""
+        if has_open_block(self.connection):
+            if self.connection.vendor == "sqlite" and self._is_transaction_aborted():  # It would autocommit.
+                raise TransactionManagementError(_ABORTED)
+            self._is_commit_guarded = False
+
+    def _is_transaction_aborted(self) -> bool:
+        return self.connection.vendor == "sqlite" and not self.connection.connection.in_transaction
+
+    def _discard_unread_result(self) -> None:
+        """Do nothing, because most drivers send a query and read its result in one native call."""
 
     def release(self) -> None:
         """Prepare the connection for the next job."""
-        self.run = None
+        if self.was_interrupted:  # It may be in a transaction that Django does not know of.
+            self.connection.close()
+        self.run, self.was_interrupted, self._recovered = None, False, []
         self.connection.close_if_unusable_or_obsolete()
 
     def cancel_query(self, driver_connection: Any) -> None:
@@ -64,10 +126,17 @@ class _ConnectionResource(Resource):
 
     def prepare_to_stop(self) -> None:
         self.cursors_before_stop = self.binding.cursors
+        if self.binding.run is self.run:
+            self.binding.was_interrupted = True
 
     def stop(self) -> None:
-        if self.binding.cursors == self.cursors_before_stop:  # A later query is the job's cleanup.
-            self._apply(self.binding.cancel_query)
+        with self.binding.lock:
+            if self.binding.cursors == self.cursors_before_stop:  # A later query is the job's cleanup.
+                self._apply(self.binding.cancel_query)
+
+    def recover(self) -> None:
+        self.binding.recover()
+        self.binding.guard_commit()
 
     def revoke(self) -> None:
         self._apply(self.binding.revoke)

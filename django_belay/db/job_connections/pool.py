@@ -102,7 +102,7 @@ class Pool:
         while session := self._take_idle():
             if (
                 session.target == target
-                and finish_reset(session.connection)
+                and read_result(session.connection)
                 and not self.is_stale(session.connection)
             ):
                 return session
@@ -150,7 +150,7 @@ class Pool:
         if self._expects_writes or not is_read_only:
             return self._expects_writes
         return not (
-            _send(connection, statement("find_lifted_read_only").encode()) and finish_reset(connection)
+            _send(connection, statement("find_lifted_read_only").encode()) and read_result(connection)
         )
 
     def inspect(self, connection: psycopg.Connection[Any]) -> float:
@@ -192,7 +192,7 @@ class Pool:
         with self._lock:
             while self._idle and self._idle[0].idle_since < time.monotonic() - idle_s:
                 connection = self._idle.pop(0).connection
-                finish_reset(connection)  # With unread data, the server would log a lost connection.
+                read_result(connection)  # With unread data, the server would log a lost connection.
                 connection.close()
 
     def _note_fork(self) -> None:
@@ -213,8 +213,8 @@ def _send(connection: psycopg.Connection[Any], query: bytes) -> bool:
     return True
 
 
-def finish_reset(connection: psycopg.Connection[Any]) -> bool:
-    """Read the result of a reset, if one was sent. Return whether the session is clean and alive."""
+def read_result(connection: psycopg.Connection[Any]) -> bool:
+    """Read the result of a reset or other query, if one was sent. Return whether the session is clean and alive."""
     pgconn, last = connection.pgconn, None
     try:
         while True:
@@ -224,6 +224,8 @@ def finish_reset(connection: psycopg.Connection[Any]) -> bool:
                     return False
             if (result := pgconn.get_result()) is None:
                 break
+            if result.status in (pq.ExecStatus.COPY_IN, pq.ExecStatus.COPY_OUT):  # It would repeat forever.
+                return False
             last = result
         # A server that has closed the session sends a message and then the end of the stream.
         pgconn.consume_input()

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any
 
 import psycopg
-from psycopg.pq import TransactionStatus
+from psycopg.pq import PipelineStatus, TransactionStatus
 from psycopg_pool import PoolTimeout
 
 from django_belay._compat.django import InterceptedConnection, configure_session, count_server_side_cursors
 from django_belay.db.job_connections.binding import Binding
-from django_belay.db.job_connections.pool import Pool, ServerFull, Session, finish_reset, start_reset
+from django_belay.db.job_connections.pool import Pool, ServerFull, Session, read_result, start_reset
 from django_belay.db.job_connections.transactions import JobTransactions
 from django_belay.engine.run import Run, active_run
 
@@ -50,8 +49,6 @@ class PostgresBinding(Binding):
         self._is_connecting = False
         self._is_releasing = False
         self._named_cursors = 0
-        # Keeps the job's thread from closing the connection while another thread cancels or revokes it.
-        self._lock = threading.RLock()
         self._django = InterceptedConnection(
             connection,
             connect=self._connect,
@@ -78,12 +75,25 @@ class PostgresBinding(Binding):
             self.connection.close()
 
     def cancel_query(self, driver_connection: Any) -> None:
-        with self._lock:
+        with self.lock:
             if driver_connection.pgconn.transaction_status == TransactionStatus.ACTIVE:
                 driver_connection.cancel_safe(timeout=CANCEL_TIMEOUT_S)
 
+    def _discard_unread_result(self) -> None:
+        """Cancel a query that psycopg sent but no longer waits for. If that fails, close the connection."""
+        raw = self.connection.connection
+        if _has_unread_result(raw):
+            with suppress(psycopg.Error):
+                self.cancel_query(raw)
+            read_result(raw)
+            if _has_unread_result(raw):
+                self.connection.close()
+
+    def _is_transaction_aborted(self) -> bool:
+        return bool(self.connection.connection.pgconn.transaction_status == TransactionStatus.INERROR)
+
     def revoke(self, driver_connection: Any) -> None:
-        with self._lock:
+        with self.lock:
             if self._is_counted and (django_pool := self.connection.pool):  # It won't get this one back.
                 django_pool.resize(django_pool.min_size, django_pool.max_size + 1)
             self._release_budget()
@@ -141,7 +151,7 @@ class PostgresBinding(Binding):
             if not django_pool:
                 return opened
             # Once all of them are replaced, a read-only session means that the database is read-only.
-            if finish_reset(opened) and (skipped >= django_pool.max_size or not self._pool.is_stale(opened)):
+            if read_result(opened) and (skipped >= django_pool.max_size or not self._pool.is_stale(opened)):
                 return opened
             skipped += 1
             opened.close()
@@ -159,7 +169,7 @@ class PostgresBinding(Binding):
             self._is_counted = False
             return
         run = active_run()
-        with run.uninterrupted() if run else nullcontext(), self._lock:
+        with run.uninterrupted() if run else nullcontext(), self.lock:
             session, self._session = self._session, None
             try:
                 with suppress(psycopg.Error):  # An interruption can leave a query running.
@@ -196,7 +206,7 @@ class PostgresBinding(Binding):
         if self._is_reusable():
             if not self._pool.is_direct:
                 return
-            if start_reset(driver_connection, self.connection.timezone_name) and finish_reset(
+            if start_reset(driver_connection, self.connection.timezone_name) and read_result(
                 driver_connection
             ):
                 with suppress(psycopg.Error):
@@ -213,3 +223,11 @@ class PostgresBinding(Binding):
 
     def _is_forked(self) -> bool:
         return os.getpid() != self._pool.process_id
+
+
+def _has_unread_result(connection: psycopg.Connection[Any]) -> bool:
+    return (
+        connection.pgconn.transaction_status == TransactionStatus.ACTIVE
+        and connection.pgconn.pipeline_status == PipelineStatus.OFF
+        and not connection.lock.locked()  # psycopg holds it while it waits for a result.
+    )

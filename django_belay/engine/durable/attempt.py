@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from time import monotonic
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 from django_belay._compat.cpython import find_running_loop
 from django_belay.contract.error_entry import note_step
@@ -392,7 +392,7 @@ class Attempt:
         while not has_ended:
             self.coordinator.refuse_timeouts([wait])
             if not await in_place.wait_async(self, [wait], asyncio.Event()):
-                self._suspend([wait])
+                raise self.park_on([wait])
             has_ended = await self.coordinator.call(partial(self._try_to_end, [wait]))
         return wait
 
@@ -406,7 +406,7 @@ class Attempt:
                 if frame.is_task or not is_caller(frame) or not in_place.wait(self, waits):
                     if get_caller() is not self.root.owner:
                         self.calls.has_stopped_threads = True
-                    self._suspend(waits)
+                    raise self.park_on(waits)
         return first
 
     def _try_to_end(self, waits: Sequence[Wait[object]]) -> Wait[object] | None:
@@ -424,11 +424,8 @@ class Attempt:
             self.calls.simulate_crash()
             return first
 
-    def _suspend(self, waits: Sequence[Wait[object]]) -> NoReturn:
-        raise self.park_on(waits)
-
     def park_on(self, waits: Sequence[Wait[object]]) -> BaseException:
-        """Return the exception that suspends the job until one of the waits ends."""
+        """Record the waits, and return the exception that suspends the job until one of them ends."""
         self.parked_on = waits
         if self.calls.pool_calls:
             self.calls.has_stopped_threads = True

@@ -15,6 +15,7 @@ from typing import Any
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.loop import Loop
 from django_belay.engine.run import Interruption, Resource, Run
+from django_belay.engine.telemetry import call_hook
 from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
 from django_belay.exceptions import StepTimeout, Timeout
 
@@ -88,6 +89,9 @@ def call_with_timeout(
             step.end()  # The interrupt may have arrived in the first call.
             if step.is_interrupted:
                 step.stop_resources()
+                with run.uninterrupted():
+                    for resource in list(step.resources.values()):
+                        call_hook(resource.recover)
     except (Timeout, Exception) as error:  # A cancelled query raises an error of its own.
         if not step.is_interrupted or outer.is_interrupted or run.is_interrupted:
             raise

@@ -152,13 +152,18 @@ def is_handling(kinds: type[BaseException] | tuple[type[BaseException], ...]) ->
 
 def find_handled(kinds: type[BaseException] | tuple[type[BaseException], ...]) -> BaseException | None:
     """Like ``is_handling()``, but return the exception."""
-    error, seen = sys.exception(), set()
-    while error is not None and id(error) not in seen:
+    for error in list_handled():
         if isinstance(error, kinds) or (isinstance(error, BaseExceptionGroup) and error.subgroup(kinds)):
             return error
-        seen.add(id(error))
-        error = error.__context__
     return None
+
+
+def list_handled() -> list[BaseException]:
+    """Return the exception that the caller is handling and its chain of contexts, newest first."""
+    error, errors = sys.exception(), {}
+    while error is not None and id(error) not in errors:
+        errors[id(error)], error = error, error.__context__
+    return list(errors.values())
 
 
 def get_caller() -> object:
