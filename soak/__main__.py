@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from soak.driver import changes, checks, features
-from soak.driver.repeats import list_crashes, list_timeouts
+from soak.driver.repeats import Period, list_crashes, list_timeouts
 from soak.driver.rows import NewJob, Snapshot, save_evidence
 from soak.driver.waves import SIGNAL, make_wave, signal_payload
 from soak.plan import OUTAGE_S, Events, Plan
@@ -52,6 +52,8 @@ class Backend(Protocol):
     driver: Driver
     environment: dict[str, str]
     notes: tuple[str, ...]
+    #: The periods in which the journal had no owner.
+    ownerless: tuple[Period, ...]
     #: Whether effects are rows in the database that stores the jobs.
     has_transactions: bool
 
@@ -237,8 +239,8 @@ def main(argv: list[str] | None = None) -> int:
             soak.events.record("Worker did not exit after SIGTERM", workers.stop())
             snapshot = backend.driver.load()
             snapshot.faults.extend([*soak.events.faults, *workers.faults, *list_crashes(snapshot.effects)])
-            if options.allow_timeouts:
-                snapshot.faults.extend(list_timeouts(snapshot))
+            during = None if options.allow_timeouts else backend.ownerless
+            snapshot.faults.extend(list_timeouts(snapshot, during=during))
             standard, extended = features.split(snapshot)
             results = [*checks.run_checks(standard), *backend.run_final_checks()]
             if plan.feature_wave_s:

@@ -19,6 +19,7 @@ from soak.backlog import Backlog
 from soak.database import fresh_database
 from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
+from soak.driver.repeats import Period
 from soak.driver.rows import Fault
 from soak.journal import JournalDriver
 from soak.owners import find_owner, kill_all_owners, kill_owner
@@ -46,6 +47,7 @@ class PostgresBackend:
 
     has_transactions = True
     notes: tuple[str, ...] = ()
+    ownerless: tuple[Period, ...] = ()
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -115,6 +117,7 @@ class JournalBackend:
     name = "journal (Store-v2), durability sync"
     has_transactions = False
     notes: tuple[str, ...] = ()
+    ownerless: tuple[Period, ...] = ()
 
     def __init__(self, directory: Path, rng: random.Random, plan: Plan) -> None:
         self._directory = directory
@@ -131,7 +134,7 @@ class JournalBackend:
         self._site = Site(directory, self.environment)
         self._traffic = Traffic(self._site, random.Random(rng.random()), kill_share=KILL_SHARE)
         self.driver = JournalDriver(self._journal, self._site, effects)
-        self._ownerless_s = self._powerless_s = 0.0
+        self._powerless_s = 0.0
         try:
             self.driver.prepare()
             self._start_site()
@@ -149,7 +152,7 @@ class JournalBackend:
             self._polled_at += elapsed_s
             self.driver.archive.poll()
             if find_owner(self._journal) is None:
-                self._ownerless_s += elapsed_s
+                self.ownerless += ((time.time() - elapsed_s, time.time()),)
                 # Otherwise, no owner would live long enough to open a large store and catch up.
                 events.postpone(2 * elapsed_s)
         if events.is_due("restart", plan.restart_s / 4) and (owner := find_owner(self._journal)):
@@ -188,12 +191,13 @@ class JournalBackend:
             f"Requests: {len(responses):,}, slowest read of a job: {max(reads_s, default=0):.2f} s, "
             f"slowest other request: {max(others_s):.2f} s. "
             f"Calls: {len(calls):,}, rollbacks: {sum(call.rolls_back for call in calls):,}. Compactions: {compactions}.",
-            f"The site ran without an owner for {self._ownerless_s:.0f} s. "
+            f"The site ran without an owner for {sum(end - start for start, end in self.ownerless):.0f} s. "
             f"Power failures and salvage stopped it for {self._powerless_s:.0f} s.",
             *("", "Final output of `belay_journal verify`:", "", "```", output, "```"),
         )
         failures = [
-            f"/{response.page} returned {response.status} after {response.duration_s:.2f} s"
+            f"/{response.page} returned {response.status} after {response.duration_s:.2f} s, "
+            f"{response.started_at - responses[0].started_at:.0f} s into the run"
             for response in responses
             if self._is_outage(response)
         ]

@@ -25,6 +25,7 @@ from soak.bouncer import Bouncer, find_program
 from soak.clusters import Standby, start_standby
 from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
+from soak.driver.repeats import Period
 from soak.driver.rows import NewJob, Snapshot, read_effects
 from soak.driver.values import read_value
 from soak.plan import Events, Plan
@@ -69,6 +70,7 @@ class FailoverBackend:
 
     has_transactions = False
     notes: tuple[str, ...] = ()
+    ownerless: tuple[Period, ...] = ()
 
     def __init__(self, directory: Path) -> None:
         program = find_program()

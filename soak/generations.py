@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-import shutil
+import os
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
+
+
+class _Generation(NamedTuple):
+    pointer: bytes
+    #: Each open file and its size. After a power failure, the next owner appends to the last segment.
+    files: dict[Path, tuple[BinaryIO, int]]
 
 
 class Archive:
-    """Holds the files of a store's current generation open, and copies them once it has been replaced.
+    """Holds the files of each of a store's generations open, so that they can be read after they are deleted.
 
-    Attributes:
-        copies: A complete store for each saved generation.
+    They are copied only at the end, because writing them during the test would delay the site's commits.
     """
 
     def __init__(self, store: Path, directory: Path) -> None:
-        self.copies: list[Path] = []
         self.compactions = 0
         self._store = store
         self._directory = directory
         self._pointer = b""
         self._files: dict[Path, BinaryIO] = {}
+        self._saved: list[_Generation] = []
 
     def poll(self) -> None:
         """Follow the store. Call this at least once per segment."""
@@ -37,13 +42,19 @@ class Archive:
                     self._files[path] = path.open("rb")
 
     def save(self) -> None:
-        """Copy the generation that was last polled. No process may be writing to it."""
-        copy = self._directory / str(len(self.copies))
-        for path, file in self._files.items():
-            target = copy / path.relative_to(self._store)
-            target.parent.mkdir(parents=True, exist_ok=True)
-            with file, target.open("wb") as output:
-                shutil.copyfileobj(file, output)
-        (copy / "CURRENT").write_bytes(self._pointer)
-        self.copies.append(copy)
+        """Keep the generation that was last polled, as it is now. No process may be writing to it."""
+        files = {path: (file, os.fstat(file.fileno()).st_size) for path, file in self._files.items()}
+        self._saved.append(_Generation(self._pointer, files))
         self._files.clear()
+
+    def copy_generations(self) -> list[Path]:
+        """Write a complete store for each saved generation, and return their directories. Call this once."""
+        copies = [self._directory / str(number) for number in range(len(self._saved))]
+        for copy, generation in zip(copies, self._saved, strict=True):
+            for path, (file, size) in generation.files.items():
+                target = copy / path.relative_to(self._store)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                with file:
+                    target.write_bytes(file.read(size))
+            (copy / "CURRENT").write_bytes(generation.pointer)
+        return copies

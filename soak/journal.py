@@ -172,8 +172,9 @@ class JournalDriver:
         self.close()
         self._stop_and_archive()
         leases, releases = [], []
-        for number, store in enumerate(self.archive.copies, start=1):
-            print(f"Auditing generation {number} of {len(self.archive.copies)}.", flush=True)
+        stores = self.archive.copy_generations()
+        for number, store in enumerate(stores, start=1):
+            print(f"Auditing generation {number} of {len(stores)}.", flush=True)
             auditor = _Auditor()
             try:
                 read_store(store, auditor)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from datetime import datetime
 from typing import Final, NamedTuple
 
 from .rows import CRASH, Effect, Fault, Snapshot
@@ -13,6 +14,9 @@ CONCURRENT_KINDS: Final = ("Soak.AsyncRace",)
 UNEXPLAINED: Final = "No fault"
 #: How long other threads may still claim jobs after a job has announced that it kills their process.
 CRASH_S: Final = 0.5
+
+#: A start and an end, as Unix times.
+Period = tuple[float, float]
 
 
 class Repeat(NamedTuple):
@@ -65,17 +69,26 @@ def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
             yield Fault("Worker process killed by a job", start, start + CRASH_S, workers)
 
 
-def list_timeouts(snapshot: Snapshot) -> Iterator[Fault]:
-    """Yield a fault for each attempt that timed out."""
-    attempts = {
-        (job.original_id, error["attempt"])
+def list_timeouts(snapshot: Snapshot, *, during: Sequence[Period] | None = None) -> Iterator[Fault]:
+    """Yield a fault for each attempt that timed out.
+
+    Args:
+        during: Include only the attempts that spent at least half of their time in these periods.
+    """
+    timed_out_at = {
+        (job.original_id, error["attempt"]): datetime.fromisoformat(error["at"]).timestamp()
         for job in snapshot.jobs.values()
         for error in job.errors
         if error.get("type") == "django_belay.exceptions.Timeout"
     }
     for effect in snapshot.effects:
-        if (effect.job_id, effect.attempt) in attempts:
-            yield Fault("Job timed out", effect.claimed_at, effect.claimed_at, job_id=effect.job_id)
+        start, end = effect.claimed_at, timed_out_at.get((effect.job_id, effect.attempt))
+        if end and (during is None or _sum_overlaps((start, end), during) >= (end - start) / 2):
+            yield Fault("Job timed out", start, start, job_id=effect.job_id)
+
+
+def _sum_overlaps(period: Period, others: Sequence[Period]) -> float:
+    return sum(max(min(period[1], end) - max(period[0], start), 0) for start, end in others)
 
 
 def check_repeats(snapshot: Snapshot) -> tuple[int, list[str]]:

@@ -13,9 +13,11 @@ from typing import Any
 import pytest
 
 from soak.driver.checks import LEASE_EXPIRED, run_checks
-from soak.driver.repeats import UNEXPLAINED, count_repeats, list_crashes, list_timeouts
+from soak.driver.repeats import UNEXPLAINED, Period, count_repeats, list_crashes, list_timeouts
 from soak.driver.rows import CRASH, Effect, Fault, Job, LedgerEntry, NewJob, Snapshot, Step
 from soak.driver.waves import CRON_KIND, make_wave
+
+TIMEOUT = {"attempt": 1, "type": "django_belay.exceptions.Timeout", "at": "1970-01-01T00:00:30Z"}
 
 
 def valid_snapshot() -> Snapshot:
@@ -188,15 +190,27 @@ def test_kill_does_not_explain_every_later_repeat(effects: list[tuple[str, float
 @pytest.mark.parametrize(("attempt", "label"), [(1, "Job timed out"), (2, UNEXPLAINED)])
 def test_timeout_can_explain_a_repeat_of_its_own_attempt(attempt: int, label: str) -> None:
     snapshot = valid_snapshot()
-    change("Soak.Step", errors=[{"attempt": attempt, "type": "django_belay.exceptions.Timeout"}])(snapshot)
+    change("Soak.Step", errors=[{**TIMEOUT, "attempt": attempt}])(snapshot)
     snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s1", 3, "a", 40, 41)])
     snapshot.faults.extend(list_timeouts(snapshot))
     assert count_repeats(snapshot) == {label: 1}
 
 
+@pytest.mark.parametrize(
+    ("periods", "label"),
+    [([], "No fault"), ([(0, 12), (25, 60)], "No fault"), ([(0, 15), (20, 26)], "Job timed out")],
+)
+def test_timeout_explains_a_repeat_if_the_journal_had_no_owner(periods: list[Period], label: str) -> None:
+    snapshot = valid_snapshot()
+    change("Soak.Step", errors=[TIMEOUT])(snapshot)
+    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s1", 2, "a", 40, 41)])
+    snapshot.faults.extend(list_timeouts(snapshot, during=periods))
+    assert count_repeats(snapshot) == {label: 1}
+
+
 def test_timeout_does_not_explain_a_repeat_of_another_job() -> None:
     snapshot = valid_snapshot()
-    change("Soak.Step", errors=[{"attempt": 1, "type": "django_belay.exceptions.Timeout"}])(snapshot)
+    change("Soak.Step", errors=[TIMEOUT])(snapshot)
     snapshot.effects.append(Effect(1, "last", 1, "a", 20, 21))
     snapshot.effects.extend([Effect(99, "s1", 1, "a", 10, 11), Effect(99, "s1", 2, "a", 40, 41)])
     snapshot.faults.extend(list_timeouts(snapshot))
