@@ -34,7 +34,7 @@ from django_belay.exceptions import BelayError, JobNotFound, JournalError, Journ
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Connector, wait_for_owner
+from django_belay.storage.journal.rpc.connector import Connector, StartOwner, wait_for_owner
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, ensure_store
@@ -128,8 +128,8 @@ def expects_owner(options: conf.JournalOptions) -> bool:
     return options.dedicated_owner or auto_serve_blocker(options) is None
 
 
-def start_detached(options: conf.JournalOptions) -> None:
-    """Start ``belay_journal serve`` in a new session, without waiting for it.
+def start_detached(options: conf.JournalOptions) -> subprocess.Popen[bytes]:
+    """Start ``belay_journal serve`` in a new session, and return its process without waiting for it.
 
     Create the store first, so that an owner that starts late cannot recreate one that was moved or deleted.
     """
@@ -155,13 +155,14 @@ def start_detached(options: conf.JournalOptions) -> None:
     started_owners.append(process)
     # Reap the owner if it exits before this process, so that it does not become a zombie.
     threading.Thread(target=process.wait, name="belay-journal-started", daemon=True).start()
+    return process
 
 
 def remote_store(
     options: conf.JournalOptions,
     *,
     connections: int = 64,
-    start: Callable[[], None] | None = None,
+    start: StartOwner | None = None,
     after_s: float = 0.0,
 ) -> RemoteStore:
     """Return a client of the journal owner. It calls ``start`` after ``after_s`` seconds with no owner."""

@@ -85,8 +85,18 @@ def test_owner_with_a_client_keeps_serving(
         assert journal.find_owner() == pid
 
 
+def test_owner_that_is_slow_to_start_is_started_once(
+    journal: JournalDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A second one would take over after the first was stopped."""
+    monkeypatch.setattr("django_belay.storage.journal.rpc.connector.RESTART_S", 0.05)
+    with connect(journal) as client:
+        insert(client)
+    assert [process.pid for process in journal_connection.started_owners] == [journal.find_owner()]
+
+
 def test_owner_that_starts_late_does_not_replace_a_moved_store(journal: JournalDirectory) -> None:
-    """On a busy machine, a client starts a second owner before the first is ready."""
+    """A second owner starts if the first one's client exits before it is ready."""
     with connect(journal) as client:
         insert(client)
     journal_connection.start_detached(conf.get().journal)

@@ -6,7 +6,8 @@ import os
 import socket
 import time
 from collections.abc import Callable
-from typing import Final
+from subprocess import Popen
+from typing import Final, TypeAlias
 
 from django_belay.exceptions import Unavailable
 from django_belay.utils.log import get_logger
@@ -26,6 +27,9 @@ _FIRST_WAIT_S: Final = 0.002
 _MAX_WAIT_S: Final = 0.05
 UNRESPONSIVE: Final = "Check whether it is suspended, overloaded or blocked on the disk, then try again."
 
+#: Starts an owner without blocking, and returns its process if that is a child of this one.
+StartOwner: TypeAlias = Callable[[], Popen[bytes] | None]
+
 
 class Connector:
     """A thread-safe callable that returns sockets connected to the journal owner.
@@ -34,7 +38,7 @@ class Connector:
     while another is still opening the store.
 
     Args:
-        start: Starts an owner that outlives this process, without blocking. ``None`` disables this.
+        start: Called when no owner is running. With ``None``, no owner is started.
         after_s: How long to wait before starting an owner, so that a faster process can take over first.
         is_dedicated: A service manager runs the owner, so wait for it and never call ``start``.
     """
@@ -43,7 +47,7 @@ class Connector:
         self,
         journal_dir: JournalDirectory,
         *,
-        start: Callable[[], None] | None,
+        start: StartOwner | None,
         after_s: float = 0.0,
         is_dedicated: bool = False,
     ) -> None:
@@ -125,16 +129,17 @@ class Connector:
         return now - self._other_starter_since >= START_TIMEOUT_S
 
     def _start_and_wait(self, deadline: float) -> None:
-        """Start an owner and wait briefly for it to come up. The caller holds the start lock."""
+        """Start an owner and wait for it to come up. The caller holds the start lock."""
         assert self._start is not None
         now = time.monotonic()
         self._next_start = now + self._pause_s
         self._pause_s = min(2 * self._pause_s, _MAX_RESTART_S)
         logger.info("Starting an owner process for the journal at %s.", self.journal_dir.directory)
-        self._start()
-        # Wait for RESTART_S only, so that this process's growing backoff doesn't delay other processes.
-        while time.monotonic() < min(deadline, now + RESTART_S):
-            if self.journal_dir.read_startup_status() is not None or self.journal_dir.has_owner():
+        process = self._start()
+        while self.journal_dir.read_startup_status() is None and not self.journal_dir.has_owner():
+            # A process that is alive may still be importing the project. Otherwise, let other clients try.
+            timeout_s = START_TIMEOUT_S if process and process.poll() is None else RESTART_S
+            if time.monotonic() >= min(deadline, now + timeout_s):
                 return
             time.sleep(_MAX_WAIT_S / 5)
 
