@@ -33,6 +33,8 @@ def without_owner(request, monkeypatch):
     monkeypatch.setattr(journal, "index_path", build_index)
     monkeypatch.setattr(journal_connection, "start_index", None)
     monkeypatch.setattr(_Drain, "run", serving()(_Drain.run))
+    # An owner writes to the outbox when it stops, so each drain() would wait for the test's own transaction.
+    monkeypatch.setattr(journal_connection.Relay, "_prune", lambda relay, head: None)
     monkeypatch.setattr(JournalStore, "ack", adopt_and_ack)
     with journal_site(request.getfixturevalue("tmp_path"), auto_serve=False):
         yield
