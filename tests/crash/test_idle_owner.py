@@ -90,6 +90,7 @@ def test_owner_that_is_slow_to_start_is_started_once(
 ) -> None:
     """A second one would take over after the first was stopped."""
     monkeypatch.setattr("django_belay.storage.journal.rpc.connector.RESTART_S", 0.05)
+    monkeypatch.setattr("django_belay.storage.journal.rpc.connector.START_TIMEOUT_S", 600)
     with connect(journal) as client:
         insert(client)
     assert [process.pid for process in journal_connection.started_owners] == [journal.find_owner()]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -115,10 +116,10 @@ def test_deadline_shortens_the_timeout(owners: Owners, store: RemoteStore) -> No
     pid = owners.kill(signal.SIGSTOP)
     try:
         wait_until(lambda: is_stopped(pid))
-        message = get_message(lambda: add(store.with_deadline(time.monotonic() + 0.5)))
+        message = get_message(lambda: add(store.with_deadline(time.monotonic() + 1.99)))
     finally:
         owners.processes[0].send_signal(signal.SIGCONT)
-    assert "did not respond to insert_marked() within 0." in message
+    assert re.search(r"did not respond to insert_marked\(\) within [01]\b", message)
     assert add(store)  # The original client has no deadline.
 
 

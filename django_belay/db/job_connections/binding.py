@@ -23,7 +23,8 @@ from django_belay.engine.run import Resource, Run, active_run
 from django_belay.exceptions import Interrupt
 
 _ABORTED = (
-    "An interrupt, such as a step's timeout, aborted this transaction. Catch it outside the atomic() block."
+    "An interrupt, such as a step's timeout, aborted this transaction. "
+    "Catch the interrupt outside the atomic() block."
 )
 
 
@@ -82,7 +83,10 @@ class Binding:
             raise TransactionManagementError(_ABORTED)
 
     def _guard_query(self) -> None:
-        """In an aborted block, a query fails or rolls back to a savepoint, so the commit needs no guard."""
+        """Reject a query in an aborted SQLite block. Otherwise, remove the commit's guard.
+
+        On a database server, a query in an aborted block either fails or rolls back to a savepoint.
+        """
         if has_open_block(self.connection):
             if self.connection.vendor == "sqlite" and self._is_transaction_aborted():  # It would autocommit.
                 raise TransactionManagementError(_ABORTED)

@@ -214,7 +214,7 @@ def _send(connection: psycopg.Connection[Any], query: bytes) -> bool:
 
 
 def read_result(connection: psycopg.Connection[Any]) -> bool:
-    """Read the result of a reset or other query, if one was sent. Return whether the session is clean and alive."""
+    """Read the result of a query, if one was sent. For a reset, return whether the session is clean and alive."""
     pgconn, last = connection.pgconn, None
     try:
         while True:

@@ -418,11 +418,11 @@ def test_rebuild_pauses_only_while_the_journal_is_written(
 
     def populate(file: Any, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:
         file.recreate_tables()
-        with patch.object(indexer._stop, "wait", pauses.append):
+        with patch.object(indexer._stop, "wait", pauses.append), patch.object(module, "_IDLE_S", 600):
             between_chunks()
             work(store, clock, rounds=1)
             between_chunks()
-            indexer._changed_at -= 60
+            indexer._changed_at -= 6000
             between_chunks()
 
     monkeypatch.setattr(module, "populate_index", populate)
@@ -447,7 +447,7 @@ def test_rebuild_continues_until_the_close_timeout(
 
     with patch.object(IndexFile, stage, call_late), patch.object(module, "_CLOSE_TIMEOUT_S", timeout_s):
         indexer.start()
-        has_begun.wait(30)
+        assert has_begun.wait(30)
         indexer.close()
         indexer._thread.join(30)
     assert (index_rows(path) == store_rows(journal_store)) is is_finished

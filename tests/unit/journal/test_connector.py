@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -184,6 +185,23 @@ def test_failed_start_is_retried_with_backoff(
     with pytest.raises(Unavailable, match="ConfigurationError: no such setting"):
         connect(0.3)
     assert started == pytest.approx([0, 0.05, 0.15], abs=0.04)
+
+
+@pytest.mark.parametrize(("exits_at", "restarts_at"), [(0, 2), (9, 9), (600, 15)])
+def test_started_process_is_replaced_only_if_it_exits_or_stalls(
+    journal_dir: JournalDirectory, clock: FakeTime, exits_at: int, restarts_at: int
+) -> None:
+    started: list[float] = []
+
+    def start():
+        started.append(clock.now)
+        return SimpleNamespace(poll=lambda: None if clock.now < exits_at else 1)
+
+    connect = Connector(journal_dir, start=start)
+    for _ in range(4):
+        with pytest.raises(Unavailable):
+            connect(4.0)
+    assert started[:2] == pytest.approx([0, restarts_at], abs=0.1)
 
 
 def test_backoff_of_one_client_does_not_delay_others(

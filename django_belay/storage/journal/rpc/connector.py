@@ -27,7 +27,7 @@ _FIRST_WAIT_S: Final = 0.002
 _MAX_WAIT_S: Final = 0.05
 UNRESPONSIVE: Final = "Check whether it is suspended, overloaded or blocked on the disk, then try again."
 
-#: Starts an owner without blocking, and returns its process if that is a child of this one.
+#: Starts an owner, and returns its process unless it runs in this one.
 StartOwner: TypeAlias = Callable[[], Popen[bytes] | None]
 
 
@@ -57,7 +57,8 @@ class Connector:
         self._after_s = after_s
         self._has_connected = False
         self._unreachable_since: float | None = None
-        self._next_start = 0.0
+        self._process: Popen[bytes] | None = None
+        self._started_at = self._next_start = 0.0
         self._pause_s = RESTART_S
         self._other_starter_since: float | None = None
 
@@ -128,18 +129,24 @@ class Connector:
             self._other_starter_since = now
         return now - self._other_starter_since >= START_TIMEOUT_S
 
+    def _is_process_starting(self) -> bool:
+        """Return whether the process that was started last is alive and may still be importing the project."""
+        is_alive = self._process is not None and self._process.poll() is None
+        return is_alive and time.monotonic() < self._started_at + START_TIMEOUT_S
+
     def _start_and_wait(self, deadline: float) -> None:
-        """Start an owner and wait for it to come up. The caller holds the start lock."""
+        """Wait for an owner to come up, starting one if necessary. The caller holds the start lock."""
         assert self._start is not None
-        now = time.monotonic()
-        self._next_start = now + self._pause_s
-        self._pause_s = min(2 * self._pause_s, _MAX_RESTART_S)
-        logger.info("Starting an owner process for the journal at %s.", self.journal_dir.directory)
-        process = self._start()
-        while self.journal_dir.read_startup_status() is None and not self.journal_dir.has_owner():
-            # A process that is alive may still be importing the project. Otherwise, let other clients try.
-            timeout_s = START_TIMEOUT_S if process and process.poll() is None else RESTART_S
-            if time.monotonic() >= min(deadline, now + timeout_s):
+        if not self._is_process_starting():
+            self._started_at = time.monotonic()
+            self._next_start = self._started_at + self._pause_s
+            self._pause_s = min(2 * self._pause_s, _MAX_RESTART_S)
+            logger.info("Starting an owner process for the journal at %s.", self.journal_dir.directory)
+            self._process = self._start()
+        # After a failed start, wait for RESTART_S only, so that the growing backoff doesn't delay other processes.
+        while (now := time.monotonic()) < deadline:
+            has_failed = now >= self._started_at + RESTART_S and not self._is_process_starting()
+            if has_failed or self.journal_dir.read_startup_status() or self.journal_dir.has_owner():
                 return
             time.sleep(_MAX_WAIT_S / 5)
 
