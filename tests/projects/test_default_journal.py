@@ -111,9 +111,11 @@ def test_journal_follows_its_database(sqlite, tmp_path_factory):
         touch.enqueue("locked")
     """)
     assert KEEP in recreate(sqlite)
-    database.unlink()
-    with closing(sqlite3.connect(database)) as connection:
+    # Restore it elsewhere. If the owner is reading the old file, SQLite deletes the new one's rollback journal.
+    restored = sqlite.path / "restored.sqlite3"
+    with closing(sqlite3.connect(restored)) as connection:
         connection.executescript(backup)
+    restored.replace(database)
     stop_owner(journal)
     copy = Project(tmp_path_factory.mktemp("copy ?#é"), database={})
     shutil.copytree(sqlite.path, copy.path, dirs_exist_ok=True)
