@@ -45,12 +45,14 @@ def find_repeats(snapshot: Snapshot) -> Iterator[Repeat]:
 def _find_fault(faults: list[Fault], first: Effect, later: list[Effect], is_concurrent: bool) -> Fault | None:
     """Return a fault that hit an execution's worker between the job's claim and its next run.
 
-    No fault explains a repeat in the same run, or of a step that its run had already moved past. Of several
-    faults, the one that ended last counts, and a kill never ends.
+    No fault explains a repeat in the same run. If the run had moved past the step, the fault must have lost the
+    step's record. Of several faults, the one that ended last counts, and a kill never ends.
     """
     next_run = next((effect for effect in later if effect.claimed_at != first.claimed_at), None)
-    if next_run is None or (next_run is not later[0] and not is_concurrent):
+    if next_run is None:
         return None
+    if next_run is not later[0] and not is_concurrent:
+        faults = [fault for fault in faults if fault.loses_writes and fault.start <= later[0].started_at]
     causes = (
         fault
         for fault in faults

@@ -97,6 +97,7 @@ class Fault:
     Attributes:
         workers: The IDs of the workers that it hit, or ``None`` for all.
         job_id: The only job that it hit, or ``None`` for all jobs of those workers.
+        loses_writes: Whether it discarded what the workers stored while it lasted.
     """
 
     label: str
@@ -104,6 +105,7 @@ class Fault:
     end: float
     workers: frozenset[str] | None = None
     job_id: int | None = None
+    loses_writes: bool = False
 
 
 def read_effects(path: Path) -> list[Effect]:

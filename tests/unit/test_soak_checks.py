@@ -187,6 +187,15 @@ def test_kill_does_not_explain_every_later_repeat(effects: list[tuple[str, float
     assert count_repeats(snapshot) == {UNEXPLAINED: 1}
 
 
+@pytest.mark.parametrize(("start", "label"), [(11.5, "failover"), (12.5, UNEXPLAINED)])
+def test_failover_explains_only_the_steps_whose_records_it_lost(start: float, label: str) -> None:
+    snapshot = replace(valid_snapshot(), faults=[Fault("failover", start, 30, loses_writes=True)])
+    snapshot.effects.extend(
+        [Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s2", 1, "a", 10, 12), Effect(1, "s1", 1, "a", 40, 41)]
+    )
+    assert count_repeats(snapshot) == {label: 1}
+
+
 @pytest.mark.parametrize(("attempt", "label"), [(1, "Job timed out"), (2, UNEXPLAINED)])
 def test_timeout_can_explain_a_repeat_of_its_own_attempt(attempt: int, label: str) -> None:
     snapshot = valid_snapshot()
