@@ -119,6 +119,16 @@ JOBS = """
     def does_not_clean_up():
         entering_a_block()
 
+    @step(timeout=2)
+    def swallow():
+        with suppress(BaseException):
+            entering_a_block()
+
+    @job(max_attempts=1)
+    def swallows():
+        swallow()
+        query("INSERT INTO orders VALUES ('lost')")
+
     @job(max_attempts=1)
     def follows():
         query("INSERT INTO orders VALUES ('the next job')")
@@ -138,8 +148,9 @@ SQLITE = """
 
 
 def check(project, places, more_jobs, more_rows):
-    project.python(f"""
+    swallowing = project.python(f"""
         query("CREATE TABLE orders (name text)")
+        print(swallows.enqueue().id)
         for where in {[*places, "leaving_a_block"]}:
             catches.enqueue(where), cleans_up.enqueue(where)
         for kind in [is_interrupted_again, leaves_an_aborted_block, writes_in_an_aborted_block, {", ".join(more_jobs)}]:
@@ -153,6 +164,7 @@ def check(project, places, more_jobs, more_rows):
     """)
     later_rows = {f"{verb} {where}" for verb in ("caught", "cleaned up") for where in places}
     assert set(rows.split(",")) == {*later_rows, "after two interrupts", *more_rows}, project.log()
+    assert f"Job {swallowing} was interrupted and left a transaction open" in project.log()
     errors = {job["kind"]: job["errors"] for job in project.jobs()}
     assert (
         "TransactionManagementError" in errors["shop.catches"][0]

@@ -61,6 +61,7 @@ class JobConnections:
                 del connections[connection.alias]
                 connection.close()
             elif binding := getattr(connection, "_belay_binding", None):
+                binding.report_open_transaction()
                 binding.release()
             else:
                 connection.close_if_unusable_or_obsolete()

@@ -21,6 +21,9 @@ from django_belay.engine.durable.calls.frames import list_handled
 from django_belay.engine.durable.waits.in_place import note_query
 from django_belay.engine.run import Resource, Run, active_run
 from django_belay.exceptions import Interrupt
+from django_belay.utils.log import get_logger
+
+logger = get_logger("django_belay.connections")
 
 _ABORTED = (
     "An interrupt, such as a step's timeout, aborted this transaction. "
@@ -97,6 +100,21 @@ class Binding:
 
     def _discard_unread_result(self) -> None:
         """Do nothing, because most drivers send a query and read its result in one native call."""
+
+    def _has_transaction(self) -> bool:
+        if self.connection.vendor == "sqlite":
+            return bool(self.connection.connection.in_transaction)
+        return not self.connection.autocommit
+
+    def report_open_transaction(self) -> None:
+        """Warn if the attempt ended in a transaction that ``recover()`` had no chance to close."""
+        if self.was_interrupted and self.run and self.connection.connection and self._has_transaction():
+            logger.warning(
+                "Job %s was interrupted and left a transaction open on database %r, so any writes in it are "
+                "rolled back. Code that catches Timeout or BaseException must raise it again.",
+                self.run.job.id,
+                self.connection.alias,
+            )
 
     def release(self) -> None:
         """Prepare the connection for the next job."""

@@ -89,6 +89,9 @@ class PostgresBinding(Binding):
             if _has_unread_result(raw):
                 self.connection.close()
 
+    def _has_transaction(self) -> bool:
+        return bool(self.connection.connection.pgconn.transaction_status == TransactionStatus.INTRANS)
+
     def _is_transaction_aborted(self) -> bool:
         return bool(self.connection.connection.pgconn.transaction_status == TransactionStatus.INERROR)
 
