@@ -198,9 +198,9 @@ FILES = {
                 response = browser(1).post("/say/", {"id": f"id-{text}", "text": text})
             return response.status_code, response.json()
 
-        def upload(content):
+        def upload(content, name="contacts.csv"):
             User.objects.get_or_create(pk=1)
-            response = browser(1).post("/upload/", {"file": SimpleUploadedFile("contacts.csv", content)})
+            response = browser(1).post("/upload/", {"file": SimpleUploadedFile(name, content)})
             return response.json()
 
         def is_idle():

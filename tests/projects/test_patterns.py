@@ -310,5 +310,6 @@ def test_file_import_rejects_an_unreadable_file_as_a_whole(site):
         site.wait_for_state(job, "failed")
         assert message in site(f"Upload.objects.get(job_id={job}).error")
     assert site("upload(b'')") == {"file": ["The submitted file is empty."]}
+    assert "Allowed extensions are: csv" in site("upload(b'name,email', 'jobs.py')")["file"][0]
     site.wait_for_state(site("upload(b'name,email')")["job_id"], "succeeded")
     assert site("Contact.objects.filter(email__endswith='.org').count()") == 0
