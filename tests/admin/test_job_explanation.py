@@ -315,6 +315,24 @@ def test_compensations(admin_client):
     assert "Compensations release ×2" in read(admin_client, job_id)
 
 
+def test_fork_form_counts_the_steps_that_run_again(admin_client):
+    job_id = start(timeline_jobs.import_rows, "bad row")
+    labels = dict(act(admin_client, "fork", ids=[job_id]).context["form"].fields["step"].choices)
+    assert labels["write#2"] == "write#2 (repeats 98 steps)"
+    assert labels["read#99"] == "read#99 (repeats 1 step)"
+    assert labels["write#100"] == "write#100"
+
+
+@job(kind="explained.gives_up", give_up_on=KeyError)
+def gives_up() -> None:
+    raise KeyError
+
+
+def test_failure_with_attempts_left_is_explained(admin_client):
+    assert "not retried automatically" in read(admin_client, start(gives_up))
+    assert "not retried automatically" not in read(admin_client, start(gives_up.using(max_attempts=1)))
+
+
 @job(kind="explained.changing", max_attempts=1)
 def changing(ctx) -> None:
     release(len(reports))
@@ -322,12 +340,12 @@ def changing(ctx) -> None:
     ctx.wait_signal("go")
 
 
-def test_step_mismatch_leads_to_a_fork(admin_client):
+def test_step_mismatch_suggests_restoring_the_code_before_a_fork(admin_client):
     job_id = start(changing)
     client.signal(job_id, "go", None)
     drain()
-    leading, other = buttons(admin_client, job_id)
-    assert (leading, "Retry" in other) == (["Fork", "Dismiss"], True)
+    assert buttons(admin_client, job_id)[0] == ["Retry", "Fork"]
+    assert "restore it before the next attempt" in read(admin_client, job_id)
     page = act(admin_client, "fork", ids=[job_id])
     form = page.context["form"]
     assert dict(form.fields["step"].choices)[form.initial["step"]] == "---------"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
+from itertools import accumulate
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -12,7 +13,7 @@ from django import forms
 from django.db.models import F, Q
 from django.http import Http404
 from django.utils.html import escape, format_html
-from django.utils.translation import gettext
+from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import approvals, client
@@ -30,7 +31,7 @@ from django_belay.contract.actions import Retry
 from django_belay.contract.job import Job as JobRow
 from django_belay.contract.job import Step as StepRow
 from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
-from django_belay.contract.names import CHILDREN_SIGNAL
+from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
 from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
 from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
 from django_belay.models import Job, Step
@@ -145,6 +146,18 @@ class RetryBudgetForm(_BudgetForm, RetryForm):
         return data
 
 
+def _label_points(points: dict[str, int], steps: Sequence[StepRow]) -> dict[str, str]:
+    """Label each fork point with the number of finished steps that a fork from it would run again."""
+    kept = [0, *accumulate(not is_reserved(step.name) for step in steps)]
+    labels = {}
+    for name, index in points.items():
+        labels[name] = sanitize(name) or gettext("After the last recorded step")
+        if count := kept[-1] - kept[index]:
+            text = ngettext("%(name)s (repeats %(count)s step)", "%(name)s (repeats %(count)s steps)", count)
+            labels[name] = text % {"name": labels[name], "count": format_number(count)}
+    return labels
+
+
 class ForkForm(_BudgetForm):
     """A form for the fork point and the fork's budget. The button in the timeline preselects the step.
 
@@ -164,7 +177,7 @@ class ForkForm(_BudgetForm):
         self.initial["step"] = unquote(self.request.POST.get("step", ""))
         if not can_answer(self.request):
             points = self._omit_decided(points, count_undecided(steps))
-        choices = {name: sanitize(name) or _("After the last recorded step") for name in points}
+        choices = _label_points(points, steps)
         if self.initial["step"] in ("", _UNCHOSEN) and (advice := self._advise(steps)):
             choices = {_UNCHOSEN: "---------", **choices}
             self.initial["step"] = _UNCHOSEN

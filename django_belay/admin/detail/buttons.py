@@ -88,8 +88,8 @@ class JobButtons:
         job = self.job
         if job.needs_approval:
             return ()
-        if job.state != "succeeded" and has_error(job, *MISMATCHES):
-            return ("fork", "dismiss", "cancel")
+        if has_error(job, *MISMATCHES):
+            return ("retry", "run_now", "fork")
         if job.state in Retry.states:
             if self.history.markers:
                 return ("fork", "dismiss")

@@ -16,7 +16,7 @@ from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
-from django_belay.admin.error_display import get_last_error, is_backing_off
+from django_belay.admin.error_display import MISMATCHES, get_last_error, has_error, is_backing_off
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
@@ -113,6 +113,12 @@ class StatusSummary:
         sentences[1:1] = filter(None, (self._describe_step(), self.obstacle))
         if self.history.markers and self.job.state in ("failed", "cancelled"):
             sentences.append(_("Its work may have been undone, so it can be forked but not retried."))
+        elif has_error(self.job, *MISMATCHES):
+            sentences.append(
+                _(
+                    "If the code has changed, restore it before the next attempt. A fork repeats finished steps."
+                )
+            )
         if getattr(self.job, "is_erased", False):
             sentences.append(_("The payload was erased, so the job cannot run again."))
         return sentences
@@ -284,6 +290,9 @@ class StatusSummary:
             self.job.attempt,
         )
         yield format_html(text, when=self._finish_time(), count=self.job.attempt)
+        has_attempts_left = self.job.attempt < self.job.max_attempts and not find_extension(self.job.kind)
+        if has_attempts_left and "type" in get_last_error(self.job):
+            yield _("This error is not retried automatically.")
         if self.job.is_dismissed:
             yield _("The failure was dismissed, so it no longer counts as a problem.")
 

@@ -204,11 +204,12 @@ class Sweeper:
             sweeper_log.warning("Could not send signals for reclaimed job %s: %s", reclaimed.job_id, error)
         sweeper_log.log(
             logging.ERROR if has_failed else logging.WARNING,
-            "Reclaimed job %s (%s) because the lease held by %s expired; its state is now %s.",
+            "Reclaimed job %s (%s) because the lease held by %s expired; its state is now %s.%s",
             reclaimed.job_id,
             reclaimed.kind,
             reclaimed.leased_by or "an unknown worker",
             reclaimed.state,
+            " It will run again after its backoff." if reclaimed.state == "ready" else "",
             extra=job_log_fields(job)
             if job
             else {"belay_job_id": reclaimed.job_id, "belay_kind": reclaimed.kind},

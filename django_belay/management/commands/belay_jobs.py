@@ -156,6 +156,10 @@ class Command(PrintingCommand):
         written = self.write_results("jobs", results, options["action"])
         if isinstance(action, Retry):
             self._warn_about_dependents([result.id for result in written if result.status == "done"])
+            if any(result.status == "skipped" and result.state == "ready" for result in written):
+                arguments.warn(
+                    self.stderr, "To run a ready job sooner, use: belay_jobs reschedule ID --at now"
+                )
         missing = [result.id for result in written if result.state is None]
         if missing:
             raise CommandError(f"No such job: {', '.join(map(str, missing))}")

@@ -12,6 +12,8 @@ from django_belay.engine.durable.replay import Replay, display_text, replay_to_j
 from django_belay.management import arguments, output
 
 EXIT_MISMATCH = 3
+#: The number of step names on a line of the text report. The JSON report has all of them.
+MAX_NAMES = 20
 
 
 class Command(output.PrintingCommand):
@@ -74,4 +76,7 @@ def _format_outcome(replay: Replay) -> str:
 
 
 def _join_names(names: list[str]) -> str:
+    if len(names) > MAX_NAMES:
+        half = MAX_NAMES // 2
+        names = [*names[:half], f"({len(names) - MAX_NAMES:,} more)", *names[-half:]]
     return ", ".join(map(output.printable, names))

@@ -295,6 +295,14 @@ def test_retry_that_the_workflow_cancels_again_is_reported_as_skipped() -> None:
     )
 
 
+def test_retry_of_a_ready_job_names_the_command_that_runs_it_sooner() -> None:
+    handle = jobs.echo.enqueue(1)
+    run(Retried(ready_at=timezone.now() + timedelta(hours=1), error={"error": "x"}))
+    hint = command(f"belay_jobs retry {handle.id}")[1].partition("use: ")[2]
+    command(hint.replace("ID", str(handle.id)))
+    assert handle.refresh().job.ready_at <= timezone.now()
+
+
 def test_paused_queue_is_not_listed_as_an_override() -> None:
     queues.pause("mail")
     assert "override" not in command("belay_queue list")[0]

@@ -91,6 +91,7 @@ def test_crashed_process_consumes_an_attempt_and_is_replaced(site: Site, start_w
     assert site.lines("d") == ["1", "2"]
     assert (state(job.id), get_row(job.id).attempt) == ("succeeded", 2)
     assert "stopped unexpectedly: it was killed by SIGKILL" in worker.log
+    assert "It will run again after its backoff." in worker.log
 
 
 def test_job_that_holds_the_gil_keeps_its_lease(site: Site, start_worker: StartWorker) -> None:

@@ -60,7 +60,8 @@ class ChildCall:
                 calls.stop = StepMismatch(
                     f"Job {attempt.run.job.id} called {name!r}, but an earlier run passed different arguments. "
                     "Compute changing values, such as the time or a query's results, in a step. If the code has "
-                    f"changed, guard the change with patched(), or fork the job from {name!r}."
+                    "changed, restore it or guard the change with patched(). "
+                    f"To repeat the job's work from {name!r} instead, fork it."
                 )
                 raise calls.stop
         ChildJobs(attempt).spawn(self._name, self._job, [self._job.definition.codec.decode(self._input)])
