@@ -204,6 +204,22 @@ def test_started_process_is_replaced_only_if_it_exits_or_stalls(
     assert started[:2] == pytest.approx([0, restarts_at], abs=0.1)
 
 
+def test_owner_that_has_served_is_replaced_at_once(journal_dir: JournalDirectory, clock: FakeTime) -> None:
+    listeners: list[socket.socket] = []
+
+    def start():
+        listeners.append(journal_dir.listen())
+        return SimpleNamespace(poll=lambda: None)  # As in a fork of the process that started it.
+
+    journal_dir.prepare()
+    journal_dir.store.mkdir(exist_ok=True)
+    connect = Connector(journal_dir, start=start)
+    for _ in range(2):
+        connect(1.0).close()
+        listeners[-1].close()
+    assert len(listeners) == 2
+
+
 def test_backoff_of_one_client_does_not_delay_others(
     journal_dir: JournalDirectory, serve: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

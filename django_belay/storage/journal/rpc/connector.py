@@ -27,7 +27,7 @@ _FIRST_WAIT_S: Final = 0.002
 _MAX_WAIT_S: Final = 0.05
 UNRESPONSIVE: Final = "Check whether it is suspended, overloaded or blocked on the disk, then try again."
 
-#: Starts an owner, and returns its process unless it runs in this one.
+#: Starts an owner. Returns its subprocess, or None if the owner runs in this process.
 StartOwner: TypeAlias = Callable[[], Popen[bytes] | None]
 
 
@@ -83,6 +83,7 @@ class Connector:
         except OSError as error:
             return error
         self._has_connected = True
+        self._process = None  # It has started, and a fork of this process could not see it exit.
         self._next_start, self._pause_s = 0.0, RESTART_S
         self._other_starter_since = self._unreachable_since = None
         return connection
@@ -131,7 +132,7 @@ class Connector:
 
     def _is_process_starting(self) -> bool:
         """Return whether the process that was started last is alive and may still be importing the project."""
-        is_alive = self._process is not None and self._process.poll() is None
+        is_alive = (process := self._process) is not None and process.poll() is None
         return is_alive and time.monotonic() < self._started_at + START_TIMEOUT_S
 
     def _start_and_wait(self, deadline: float) -> None:
