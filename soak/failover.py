@@ -26,7 +26,7 @@ from soak.clusters import Standby, start_standby
 from soak.driver.checks import CheckResult
 from soak.driver.postgres import PostgresDriver
 from soak.driver.repeats import Period
-from soak.driver.rows import Fault, NewJob, Snapshot, read_effects
+from soak.driver.rows import NewJob, Snapshot, read_effects
 from soak.driver.values import read_value
 from soak.plan import Events, Plan
 from soak.workers import WorkerPool
@@ -102,9 +102,7 @@ class FailoverBackend:
             start = time.time()
             interrupted = self._fail_over(workers)
             self._interrupted += interrupted
-            fault = Fault("Asynchronous failover", start, time.time(), loses_writes=True)
-            events.record(fault.label)
-            events.faults.append(fault)
+            events.record_fault("Asynchronous failover", start, loses_writes=True)
             events.record("ID of a running job reissued", interrupted)
 
     def _fail_over(self, workers: WorkerPool) -> int:

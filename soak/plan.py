@@ -83,8 +83,8 @@ class Events:
         if times:
             self.counts[label] = self.counts.get(label, 0) + times
 
-    def record_fault(self, label: str, start: float, times: int = 1) -> None:
+    def record_fault(self, label: str, start: float, times: int = 1, *, loses_writes: bool = False) -> None:
         """Record an event that has hit all workers from the Unix time ``start`` until now."""
         self.record(label, times)
         if times:
-            self.faults.append(Fault(label, start, time.time()))
+            self.faults.append(Fault(label, start, time.time(), loses_writes=loses_writes))

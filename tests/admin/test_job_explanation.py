@@ -323,14 +323,25 @@ def test_fork_form_counts_the_steps_that_run_again(admin_client):
     assert labels["write#100"] == "write#100"
 
 
+@job(kind="explained.delegates")
+def delegates(ctx) -> None:
+    for number in range(3):
+        ctx.call(jobs.echo, number)
+
+
+def test_fork_form_counts_calls_of_child_jobs(admin_client):
+    form = act(admin_client, "fork", ids=[start(delegates)]).context["form"]
+    assert form.fields["step"].choices[0][1].endswith("(repeats 3 steps)")
+
+
 @job(kind="explained.gives_up", give_up_on=KeyError)
 def gives_up() -> None:
     raise KeyError
 
 
 def test_failure_with_attempts_left_is_explained(admin_client):
-    assert "not retried automatically" in read(admin_client, start(gives_up))
-    assert "not retried automatically" not in read(admin_client, start(gives_up.using(max_attempts=1)))
+    assert "had attempts left" in read(admin_client, start(gives_up))
+    assert "had attempts left" not in read(admin_client, start(gives_up.using(max_attempts=1)))
 
 
 @job(kind="explained.changing", max_attempts=1)
@@ -345,7 +356,7 @@ def test_step_mismatch_suggests_restoring_the_code_before_a_fork(admin_client):
     client.signal(job_id, "go", None)
     drain()
     assert buttons(admin_client, job_id)[0] == ["Retry", "Fork"]
-    assert "restore it before the next attempt" in read(admin_client, job_id)
+    assert "revert the change before the next attempt" in read(admin_client, job_id)
     page = act(admin_client, "fork", ids=[job_id])
     form = page.context["form"]
     assert dict(form.fields["step"].choices)[form.initial["step"]] == "---------"

@@ -37,7 +37,7 @@ from django_belay.failures import find_cancelled_dependents, find_workflows, rep
 from django_belay.models import Job, Step
 from django_belay.parsing import parse_integer, parse_money
 from django_belay.records.fork import cut_history, list_points
-from django_belay.records.reserved import RETRY, SLEEP
+from django_belay.records.reserved import RETRY, SLEEP, SPAWN
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
@@ -147,8 +147,8 @@ class RetryBudgetForm(_BudgetForm, RetryForm):
 
 
 def _label_points(points: dict[str, int], steps: Sequence[StepRow]) -> dict[str, str]:
-    """Label each fork point with the number of finished steps that a fork from it would run again."""
-    kept = [0, *accumulate(not is_reserved(step.name) for step in steps)]
+    """Label each fork point with the number of steps, including spawns, that a fork from it would repeat."""
+    kept = [0, *accumulate(not is_reserved(step.name) or step.name.startswith(SPAWN) for step in steps)]
     labels = {}
     for name, index in points.items():
         labels[name] = sanitize(name) or gettext("After the last recorded step")

@@ -116,7 +116,8 @@ class StatusSummary:
         elif has_error(self.job, *MISMATCHES):
             sentences.append(
                 _(
-                    "If the code has changed, restore it before the next attempt. A fork repeats finished steps."
+                    "If the code has changed, revert the change before the next attempt. "
+                    "A fork repeats the chosen step and every later one."
                 )
             )
         if getattr(self.job, "is_erased", False):
@@ -292,7 +293,7 @@ class StatusSummary:
         yield format_html(text, when=self._finish_time(), count=self.job.attempt)
         has_attempts_left = self.job.attempt < self.job.max_attempts and not find_extension(self.job.kind)
         if has_attempts_left and "type" in get_last_error(self.job):
-            yield _("This error is not retried automatically.")
+            yield _("The job had attempts left, but this error was final.")
         if self.job.is_dismissed:
             yield _("The failure was dismissed, so it no longer counts as a problem.")
 

@@ -56,12 +56,13 @@ class JobConnections:
         self._thread.may_be_connected, is_connected = True, False  # Closing may raise.
         for connection in connections.all(initialized_only=True):
             clear_query_log(connection)
+            if binding := getattr(connection, "_belay_binding", None):
+                binding.report_open_transaction()
             if connection.in_atomic_block:
                 # Closing rolls back, but Django would keep this object in its atomic block.
                 del connections[connection.alias]
                 connection.close()
-            elif binding := getattr(connection, "_belay_binding", None):
-                binding.report_open_transaction()
+            elif binding:
                 binding.release()
             else:
                 connection.close_if_unusable_or_obsolete()

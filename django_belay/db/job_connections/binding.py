@@ -111,7 +111,7 @@ class Binding:
         if self.was_interrupted and self.run and self.connection.connection and self._has_transaction():
             logger.warning(
                 "Job %s was interrupted and left a transaction open on database %r, so any writes in it are "
-                "rolled back. Code that catches Timeout or BaseException must raise it again.",
+                "rolled back. If the job catches Timeout or BaseException, it must re-raise the exception.",
                 self.run.job.id,
                 self.connection.alias,
             )

@@ -78,5 +78,5 @@ def _format_outcome(replay: Replay) -> str:
 def _join_names(names: list[str]) -> str:
     if len(names) > MAX_NAMES:
         half = MAX_NAMES // 2
-        names = [*names[:half], f"({len(names) - MAX_NAMES:,} more)", *names[-half:]]
+        names = [*names[:half], f"({len(names) - MAX_NAMES:,} more with --format json)", *names[-half:]]
     return ", ".join(map(output.printable, names))

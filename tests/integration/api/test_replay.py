@@ -456,7 +456,7 @@ def test_command_text_output() -> None:
 
 def test_command_shortens_a_long_list_of_steps() -> None:
     job_id = record(*(step(f"s{number}") for number in range(1, 26)))
-    assert "s10, (5 more), s16" in run_command(job_id)[0]
+    assert "s10, (5 more with --format json), s16" in run_command(job_id)[0]
     assert len(json.loads(run_command(job_id, "--format", "json")[0])["read"]) == 25
 
 

@@ -60,7 +60,7 @@ class ChildCall:
                 calls.stop = StepMismatch(
                     f"Job {attempt.run.job.id} called {name!r}, but an earlier run passed different arguments. "
                     "Compute changing values, such as the time or a query's results, in a step. If the code has "
-                    "changed, restore it or guard the change with patched(). "
+                    "changed, revert the change or guard it with patched(). "
                     f"To repeat the job's work from {name!r} instead, fork it."
                 )
                 raise calls.stop

@@ -328,7 +328,7 @@ class StepCall:
         origin = repr(recorded.call) if recorded else "an earlier step"
         self._calls.stop = self._calls.stop or StepMismatch(
             f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}"
-            "If the code has changed, restore it or guard the change with patched(). "
+            "If the code has changed, revert the change or guard it with patched(). "
             f"To repeat the job's work from {origin} instead, fork it."
         )
         raise self._calls.stop

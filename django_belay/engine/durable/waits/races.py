@@ -84,7 +84,7 @@ class Race:
         if name not in self._branches:
             self._calls.stop = StepMismatch(
                 f"Job {self._attempt.run.job.id} called ctx.first() without the branch {name!r}, which finished "
-                "first in an earlier run. If the code has changed, restore it or guard the change with patched()."
+                "first in an earlier run. If the code has changed, revert the change or guard it with patched()."
             )
             raise self._calls.stop
         try:
