@@ -102,9 +102,9 @@ class Binding:
         """Do nothing, because most drivers send a query and read its result in one native call."""
 
     def _has_transaction(self) -> bool:
-        if self.connection.vendor == "sqlite":
-            return bool(self.connection.connection.in_transaction)
-        return not self.connection.autocommit
+        if not self.connection.autocommit:  # First, because a closed SQLite connection raises an error.
+            return True
+        return bool(self.connection.vendor == "sqlite" and self.connection.connection.in_transaction)
 
     def report_open_transaction(self) -> None:
         """Warn if the attempt ended in a transaction that ``recover()`` had no chance to close."""
