@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
-from collections.abc import Container, Iterator
+import math
+from collections.abc import Callable, Container, Iterator
 from contextvars import Context
 from itertools import pairwise
 from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, MethodType, ModuleType
@@ -114,11 +115,25 @@ def list_ready_contexts(loop: asyncio.AbstractEventLoop) -> list[Context] | None
     return None if ready is None else [handle._context for handle in list(ready)]
 
 
+def list_due_timers(loop: asyncio.AbstractEventLoop) -> list[asyncio.TimerHandle]:
+    """Return the timers that are due but have not run yet."""
+    return [one for one in list(getattr(loop, "_ready", ())) if isinstance(one, asyncio.TimerHandle)]
+
+
 def index_timers(loop: asyncio.AbstractEventLoop) -> dict[int, asyncio.TimerHandle]:
     """Return the timers that are yet to run, by ID. A loop such as uvloop's does not show them."""
-    due = [one for one in list(getattr(loop, "_ready", ())) if isinstance(one, asyncio.TimerHandle)]
-    handles = (*getattr(loop, "_scheduled", ()), *due)
+    handles = (*getattr(loop, "_scheduled", ()), *list_due_timers(loop))
     return dict(zip(map(id, handles), handles, strict=True))
+
+
+def call_before(timer: Any, callback: Callable[..., None], *args: object) -> asyncio.Handle:
+    """Schedule a callback just ahead of a timer that is yet to run, even if the timer is already due."""
+    loop = asyncio.get_running_loop()
+    if timer._scheduled:
+        return loop.call_at(math.nextafter(timer.when(), 0), callback, *args)
+    ready, handle = loop._ready, asyncio.Handle(callback, args, loop)  # type: ignore[attr-defined]
+    ready.insert(list(ready).index(timer), handle)
+    return handle
 
 
 def is_asyncio_timeout(timer: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 
 import pytest
@@ -44,8 +45,17 @@ async def move_on(task, seconds):
 
 @pytest.mark.parametrize("style", ["job", "step", "sync"])
 @pytest.mark.parametrize("limit", [wait, wait_later, wait_in_task, wait_for, move_on])
-def test_step_misses_the_same_time_limits_in_every_run(driver, limit, style):
-    seen = []
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_step_misses_the_same_time_limits_in_every_run(driver, monkeypatch, is_blocked, limit, style):
+    seen, call_at = [], asyncio.BaseEventLoop.call_at
+
+    def block_until_due(loop, when, *args, **kwargs):
+        if not seen and 0.02 < when - loop.time() <= 0.03:
+            time.sleep(0.03)
+        return call_at(loop, when, *args, **kwargs)
+
+    if is_blocked:
+        monkeypatch.setattr(asyncio.BaseEventLoop, "call_at", block_until_due)
 
     async def job() -> None:
         await limit(fast := asyncio.create_task(quote()), 60)

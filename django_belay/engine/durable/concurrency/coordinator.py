@@ -297,7 +297,7 @@ class Coordinator:
     async def _serve(self) -> None:
         try:
             while self.activity.turns or (self.activity.steps and not self._has_ended):
-                await tasks.let_run(self._attempt.root)
+                await tasks.let_run(self._attempt.root, self._timeouts.watch_due)
                 self._changed.clear()
                 self._timeouts.watch()
                 idle_s = POLL_S if self.activity.steps and not self._has_ended else 0

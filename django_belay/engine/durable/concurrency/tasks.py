@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextvars import Context, ContextVar
 from types import BuiltinMethodType
 from typing import Any, NamedTuple
@@ -141,13 +141,17 @@ def find_owners(frame: Frame) -> list[asyncio.Task[Any]]:
     return [owner for owner in dict.fromkeys(owners) if isinstance(owner, asyncio.Task)]
 
 
-async def let_run(root: Frame) -> None:
-    """Yield to the event loop until the code of a run has nothing more to do at once."""
+async def let_run(root: Frame, before_yield: Callable[[], None]) -> None:
+    """Yield to the event loop until the code of a run has nothing more to do at once.
+
+    ``before_yield`` is called once in each of those iterations.
+    """
     loop = asyncio.get_running_loop()
     for _ in range(_MAX_ITERATIONS):
         contexts = event_loop.list_ready_contexts(loop)
         if contexts is not None and not any(_is_in(root, context) for context in contexts):
             return
+        before_yield()
         await asyncio.sleep(0)
 
 

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
 from weakref import WeakSet
 
-from django_belay._compat.event_loop import expire, get_awaited, index_timers, is_asyncio_timeout
+from django_belay._compat.event_loop import (
+    call_before,
+    expire,
+    get_awaited,
+    index_timers,
+    is_asyncio_timeout,
+    list_due_timers,
+)
 from django_belay.engine.durable.calls.matching import Calls, DeferredRecord
 from django_belay.engine.durable.concurrency import tasks
 from django_belay.engine.durable.concurrency.activity import JobActivity
@@ -22,7 +28,7 @@ class Timeouts:
     def __init__(self, calls: Calls, activity: JobActivity, notify: Callable[[], None]) -> None:
         self._calls, self._activity, self._notify = calls, activity, notify
         self._seen: dict[int, asyncio.TimerHandle] = {}
-        self._alarms: dict[int, asyncio.TimerHandle] = {}
+        self._alarms: dict[int, asyncio.Handle] = {}
         self._wake = lambda _: notify()
         self._last: DeferredRecord | None = None
         self.creators: WeakSet[Task] = WeakSet()
@@ -35,9 +41,13 @@ class Timeouts:
         for key in self._alarms.keys() - self._seen.keys():
             self._alarms.pop(key).cancel()
         for timer, timeout in tasks.find_timeouts(self._calls.root, new).items():
-            self._alarms[id(timer)] = loop.call_at(
-                math.nextafter(timer.when(), 0), self._note, timer, timeout
-            )
+            self._alarms[id(timer)] = call_before(timer, self._note, timer, timeout)
+
+    def watch_due(self) -> None:
+        """Set the alarms at once if a new timeout is already due, as after the event loop was blocked."""
+        new = [timer for timer in list_due_timers(asyncio.get_running_loop()) if id(timer) not in self._seen]
+        if tasks.find_timeouts(self._calls.root, new):
+            self.watch()
 
     def follow(self) -> None:
         """Notify the coordinator when a creator continues, because it may then set a timeout."""
