@@ -323,7 +323,12 @@ class Supervisor:
             unpaused = [stats for stats in served if stats.queue not in queues.paused]
             if any(stats.running for stats in served) or any(stats.ready for stats in unpaused):
                 return False
-            if storage.has_retry_ahead([stats.queue for stats in unpaused if stats.scheduled], now=now):
+            scheduled = [stats.queue for stats in unpaused if stats.scheduled]
+            if storage.has_retry_ahead(scheduled, now=now):
+                return False
+            # A retry that was claimed between those two reads appears in neither.
+            latest = storage.queue_stats(now=now) if scheduled else []
+            if any(stats.running for stats in latest if stats.queue in scheduled):
                 return False
         except Unavailable:
             return False
