@@ -96,6 +96,7 @@ def test_unindexed_filter_is_scanned_in_batches(
 ) -> None:
     monkeypatch.setattr(job_query, "SCAN_LIMIT", 2)
     monkeypatch.setattr(job_query, "INDEXED_SCAN_LIMIT", 2)
+    monkeypatch.setattr(scope, "COUNT_TIMEOUT_S", 60.0)  # The count needs several scans.
     ids = fail_all(9)
     limit_batches("retry", batch_size)
     page = act(admin_client, "retry", query="errors=yes&q=value%3D0")

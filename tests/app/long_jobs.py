@@ -39,7 +39,7 @@ def resume(ctx) -> None:
 
 
 def pause(ctx) -> None:
-    ctx.sleep("pause", 0.2)
+    ctx.wait_signal("go")
 
 
 @step
@@ -62,6 +62,7 @@ def sends(ctx) -> None:
 #: What a job does after ``resume()``.
 CASES = {
     "nothing": pause,
+    "sleep": lambda ctx: ctx.sleep("pause", 0.2),
     "query in a step": lambda ctx: (read_name(), pause(ctx)),
     "enqueue, signal and message": sends,
     "query": lambda ctx: (Group.objects.exists(), pause(ctx)),
@@ -69,7 +70,7 @@ CASES = {
     "steering": lambda ctx: (ctx.steering(), pause(ctx)),
     "query in the waiting step": lambda ctx: reads_and_pauses(),
     "transaction": in_transaction,
-    "approval": lambda ctx: approvals.request("Go on?", timeout=0.2),
+    "approval": lambda ctx: approvals.request("Go on?"),
 }
 
 

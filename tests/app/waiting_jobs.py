@@ -12,6 +12,9 @@ from django_belay import current_step, job, step
 from django_belay.exceptions import Cancel
 from tests.app.worker_jobs import await_file, note
 
+#: The interval between interrupts in a worker that runs ``is_blocked``.
+RESEND_S = 2
+
 
 @job(queue="work", backoff=[0.1])
 def doubles(ctx, name: str, n: int) -> int:
@@ -83,7 +86,7 @@ def is_blocked(ctx, name: str, how: str) -> None:
         note(f"{name}.work.started", how)
         time.sleep(600) if how == "sleep" else await_file(f"{name}.work.go")
     except Cancel as cancel:
-        time.sleep(1.5)
+        time.sleep(RESEND_S + 0.5)
         note(f"{name}.cleaned", cancel.reason)
 
 

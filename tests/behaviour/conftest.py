@@ -23,7 +23,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.store.store import JournalStore
-from django_belay.storage.postgres import claims, grouping, schema
+from django_belay.storage.postgres import claims, grouping, lines, schema
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
@@ -220,6 +220,7 @@ def long_lock_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Prevent lock timeouts caused by a slow machine."""
     monkeypatch.setattr(grouping, "MAX_WAIT_MS", 20_000)
     monkeypatch.setattr(claims, "MAX_WAIT_MS", 20_000)
+    monkeypatch.setattr(lines, "MAX_WAIT_MS", 20_000)
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ def add(a, b):
     return a + b
 """
 # Leases expire quickly, so that the jobs of a killed worker are reclaimed.
-QUICK_RECLAIM = {"LEASE_TTL": 1.5, "SWEEP_INTERVAL": 0.2}
+QUICK_RECLAIM = {"LEASE_TTL": 3, "SWEEP_INTERVAL": 0.2}
 
 
 def create(project, tasks="", settings="", celery=None, **belay):

@@ -203,7 +203,7 @@ def start_backlog(project, short_s, setup=""):
 
 @pytest.mark.slow
 def test_task_claimed_ahead_is_released_if_no_slot_becomes_free(project):
-    start_backlog(project, short_s=1)
+    start_backlog(project, short_s=2)
     # The job keeps the time of its first claim.
     released = "SELECT id FROM belay_jobs WHERE state = 'ready' AND attempt = 0 AND started_at IS NOT NULL"
     project.until(lambda: len(project.sql(released)) == 1)
@@ -230,7 +230,7 @@ def test_task_claimed_ahead_is_not_overtaken_while_it_is_released(project):
 
         AckWriter._send = send_slowly
     """
-    start_backlog(project, short_s=1, setup=free_the_slot_during_the_release)
+    start_backlog(project, short_s=2, setup=free_the_slot_during_the_release)
     skip_backoff(project)
     assert project.notes() == list("01234")
 

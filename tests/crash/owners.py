@@ -43,8 +43,11 @@ class Owners:
         self.processes: list[subprocess.Popen[bytes]] = []
         self._lock = threading.Lock()
 
-    def start(self) -> None:
-        """Start an owner without waiting for it to accept connections."""
+    def start(self) -> subprocess.Popen[bytes]:
+        """Start an owner without waiting for it to accept connections.
+
+        Return its process, so that a client does not start a second owner while this one is slow to start.
+        """
         log = self.journal_dir.open_log()
         process = subprocess.Popen(
             self._command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
@@ -55,6 +58,7 @@ class Owners:
             for previous in self.processes:
                 previous.poll()
             self.processes.append(process)
+        return process
 
     @property
     def started(self) -> int:

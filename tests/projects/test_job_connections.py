@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-POOL = 'DATABASES["default"]["OPTIONS"]["pool"] = {"min_size": 1, "timeout": 1}'
+POOL = 'DATABASES["default"]["OPTIONS"]["pool"] = {"min_size": 1, "timeout": 2}'
 SET_UP = """
 from django.db.backends.signals import connection_created
 

@@ -22,6 +22,7 @@ JOBS = """
     from django.core.signals import request_started
     from django_belay import Cost, Debounce, Unique, Workflow, approvals, step, workflows
     from django_belay.exceptions import *
+    from django_belay.inspection.waiting import wait_for_index
     from django_belay.problems import find_problems
 
     def raises(error, function, *args):
@@ -661,7 +662,7 @@ def test_request_reads_and_approves_jobs_without_an_owner(site):
         print(job_status(request, handle.id, permission=lambda *_: True).content)
         print(list(event_stream(request, handle.id, permission=lambda *_: True, published=True)))
     """
-    site.python("client.list_jobs()")
+    site.python("client.list_jobs(); assert wait_for_index(60)")
     from_owner = site.python(read)
     assert '"published":{"done":50}' in from_owner
     with owner_away(site):
@@ -690,6 +691,7 @@ def test_request_trusts_the_index_except_for_undelivered_writes(site):
         with transaction.atomic():
             listen.using(unique="key").enqueue(1)
             print(listen.using(unique="key").enqueue(1).id)
+        assert wait_for_index(60)  # An owner that is stopping has only a second to update the index.
     """).split()
     with owner_away(site):
         site.python(f"""

@@ -28,6 +28,11 @@ SETTINGS = """
     sentry_sdk.init(transport=ToFile(), %s)
     sentry_sdk.set_tag("site", "shop")
 """
+# The default integrations would import thousands of modules from these packages in every process.
+WITHOUT_AI_PACKAGES = """
+    import sys
+    sys.modules.update(dict.fromkeys(["anthropic", "mcp", "openai", "pydantic_ai"]))
+"""
 # The default of sentry-sdk 2, and the source of duplicates.
 LOG_EVENTS = "LoggingIntegration(event_level=logging.ERROR)"
 JOBS = """
@@ -181,7 +186,7 @@ def test_failures_and_crashes_are_reported_with_the_default_integrations(project
             wait_for("crash")
             os._exit(3)
         """,
-        SETTINGS % "",
+        WITHOUT_AI_PACKAGES + SETTINGS % "",
         SWEEP_INTERVAL=0.2,
         LEASE_TTL=3,
         MAX_ATTEMPTS=1,

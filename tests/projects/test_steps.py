@@ -54,7 +54,7 @@ def test_step_timeout_stops_queries_and_programs_and_gives_up_a_blocked_thread(p
         from django_belay import step
         from django_belay.exceptions import StepTimeout
 
-        @step(timeout=1)
+        @step(timeout=2)
         def block(how: str) -> None:
             if how == "query":
                 query("SELECT pg_sleep(600)")

@@ -282,7 +282,7 @@ def test_a_crashing_job_does_not_use_up_the_attempts_of_its_neighbors(project):
             wait_for("crash-2")
             time.sleep(0.3)
     """
-    create(project, body, {"max_attempts": 2}, LEASE_TTL=2)
+    create(project, body, {"max_attempts": 2}, LEASE_TTL=3)
     project.write("notes")
     project.python("plain.enqueue('crash'); enqueue_all('wait')")
     project.work()

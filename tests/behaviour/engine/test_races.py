@@ -253,7 +253,13 @@ def test_failure_keeps_its_place_although_it_is_recorded_later(driver):
 
     async def job(ctx):
         order = []
-        tasks = [asyncio.ensure_future(work("b", 0.05)), asyncio.ensure_future(work("a", fails=True))]
+
+        @step
+        async def outlast() -> None:
+            while not order:
+                await asyncio.sleep(0.001)
+
+        tasks = [asyncio.ensure_future(outlast()), asyncio.ensure_future(work("a", fails=True))]
         for name, task in zip("ba", tasks, strict=True):
             task.add_done_callback(lambda _, name=name: order.append(name))
         await asyncio.gather(*tasks, return_exceptions=True)

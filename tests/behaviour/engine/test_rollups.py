@@ -29,7 +29,7 @@ from django_belay.storage.base.rollups import HOUR, MINUTE, QUARTER, RETENTION_S
 from django_belay.storage.journal.rollups import FILE_NAME, JournalRollups
 from django_belay.storage.postgres.rollups import PostgresRollups
 from django_belay.testing.clock import START
-from tests.behaviour.supervised import Supervised, eventually
+from tests.behaviour.supervised import DEADLINE_S, Supervised, eventually
 from tests.behaviour.workbench import Workbench
 
 NOON = int(START.timestamp())
@@ -291,6 +291,7 @@ def chunk_job(ctx, items: list[dict]) -> None:
     ("function", "options"), [(async_job, {}), (chunk_job, {"chunk": Chunk(size=3, gather=5)})]
 )
 @pytest.mark.parametrize("once", [False, True])
+@mock.patch("django_belay.engine.worker.process.LAST_FLUSH_S", DEADLINE_S)
 def test_worker_process_stores_its_counts_at_exit(journal_store, rollup_file, function, options, once):
     bench = recording_bench(journal_store, rollup_file, SystemClock())
     bench.define(function, **options)

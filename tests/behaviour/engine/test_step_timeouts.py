@@ -12,6 +12,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay import current_async_context, current_context, current_step, step
 from django_belay.engine.run import Resource, active_run
+from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import ConfigurationError, Fail, StepTimeout, Timeout
 
 
@@ -22,14 +23,23 @@ def hang():
             time.sleep(0.005)
 
 
+@pytest.fixture
+def start_timeout(monkeypatch):
+    """A function that starts a synchronous step's timeout, which is deferred so that it cannot fire too early."""
+    add, deferred = Watchdog.add, []
+    monkeypatch.setattr(Watchdog, "add", lambda *args: deferred.append(args))
+    return lambda: add(*deferred.pop())
+
+
 @pytest.mark.parametrize("style", ["sync", "async", "sync in async"])
-def test_timeout_is_retried_then_caught_and_recorded(driver, style):
+def test_timeout_is_retried_then_caught_and_recorded(driver, start_timeout, style):
     attempts = []
     options = {"timeout": 0.05, "max_attempts": 2, "backoff": [1]}
 
     @step(**options)
     def fetch() -> None:
         attempts.append(current_step().attempt)
+        start_timeout()
         hang()
 
     @step(**options)
@@ -68,10 +78,11 @@ def test_timeout_of_an_outer_step_is_not_raised_by_an_inner_one(driver):
     assert "timeout of 0.2 s" in driver.deploy(lambda: outer()).run().errors[0]["error"]
 
 
-def test_timeout_waits_for_a_storage_call_to_finish(driver, monkeypatch):
+def test_timeout_waits_for_a_storage_call_to_finish(driver, start_timeout, monkeypatch):
     append_event, finished = type(driver.store).append_event, []
 
     def slow_append(*args, **kwargs):
+        start_timeout()
         for _ in range(30):
             time.sleep(0.01)
         finished.append(append_event(*args, **kwargs))
@@ -86,7 +97,7 @@ def test_timeout_waits_for_a_storage_call_to_finish(driver, monkeypatch):
     assert finished == [1]
 
 
-def test_late_request_to_stop_a_step_does_not_stop_the_query_that_follows(driver):
+def test_late_request_to_stop_a_step_does_not_stop_the_query_that_follows(driver, start_timeout):
     events, is_late, has_continued = [], threading.Event(), threading.Event()
 
     class Query(Resource):
@@ -101,6 +112,7 @@ def test_late_request_to_stop_a_step_does_not_stop_the_query_that_follows(driver
         for timed in active_run().list_timed_steps():
             timed.resources["query"] = Query()
         try:
+            start_timeout()
             hang()
         finally:
             is_late.wait(10)
@@ -186,7 +198,7 @@ def test_invalid_timeout_is_rejected(timeout):
         step(timeout=timeout)(hang)
 
 
-def test_steps_in_finally_run_after_the_timeout_of_a_synchronous_step(driver, monkeypatch):
+def test_steps_in_finally_run_after_the_timeout_of_a_synchronous_step(driver, start_timeout, monkeypatch):
     monkeypatch.setattr("django_belay.engine.worker.timeouts.RESEND_S", 0.1)
     released = []
 
@@ -199,6 +211,7 @@ def test_steps_in_finally_run_after_the_timeout_of_a_synchronous_step(driver, mo
     @step(timeout=0.05)
     def render() -> None:
         try:
+            start_timeout()
             hang()
         finally:
             release("machine")
@@ -215,7 +228,7 @@ def test_steps_in_finally_run_after_the_timeout_of_a_synchronous_step(driver, mo
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_step_that_handles_its_timeout_has_stopped_everything_when_it_ends(driver, fails):
+def test_step_that_handles_its_timeout_has_stopped_everything_when_it_ends(driver, start_timeout, fails):
     """A slow resource must not keep the other from being stopped, or the step would never leave its query."""
     events, seen, is_cancelled = [], [], threading.Event()
 
@@ -234,6 +247,7 @@ def test_step_that_handles_its_timeout_has_stopped_everything_when_it_ends(drive
         for timed in active_run().list_timed_steps():
             timed.resources.update(program=Program(), query=Query())
         with suppress(Timeout):
+            start_timeout()
             hang()
         is_cancelled.wait(10)
         if fails:

@@ -293,7 +293,7 @@ def test_run_with_the_shortest_history_gives_way():
 
 @pytest.mark.slow
 def test_waiting_does_not_count_toward_the_timeout(start):
-    job = start(waits, {"timeout": 1})
+    job = start(waits, {"timeout": 2})
     eventually(lambda: any(message["t"] == "extend" for message in job.worker.messages))
     job.signal()
     assert (job.result(), job.runs) == ("go", 1)
@@ -302,11 +302,16 @@ def test_waiting_does_not_count_toward_the_timeout(start):
 def test_waiting_does_not_count_as_run_time(start):
     def main(ctx):
         began = time.perf_counter()
-        ctx.sleep("pause", 0.5)
+        ctx.wait_signal("go")
         return time.perf_counter() - began
 
     with mock.patch.object(Recorder, "count_run") as count_run:
-        waited_s = start(main).result()
+        job = start(main)
+        eventually(job.is_in_place)
+        [run] = job.worker.process.executor.active()
+        time.sleep(time.monotonic() - run.created_at + 0.5)  # The wait must outlast the rest of the run.
+        job.signal()
+        waited_s = job.result()
     assert count_run.call_args.args[2] < waited_s
 
 
@@ -338,10 +343,13 @@ def test_timeout_starts_again_after_a_wait(start):
         began = time.monotonic()
         time.sleep(0.2)
         worked_s = time.monotonic() - began
-        ctx.sleep("pause", 0.02)
+        ctx.wait_signal("go")
         return get_attempt(ctx).run.waited_s > worked_s
 
-    assert start(main).result()
+    job = start(main)
+    eventually(job.is_in_place)
+    job.signal()
+    assert job.result()
 
 
 def test_asyncio_timeout_around_a_wait_is_still_refused(start):

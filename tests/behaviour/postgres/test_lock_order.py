@@ -438,9 +438,7 @@ def test_stalled_transaction_loses_its_locks(
         return store.claim_limited(round_, demand=demand, limits=limits, local_limit=1, now=clock.now())
 
     with pytest.raises(Unavailable):
-        hang(
-            hung, lambda t: locks.lock(t, workflows=["w"], wait_ms=1)(), lambda: ack_job(store, clock, member)
-        )
+        hang(hung, lambda t: locks.lock(t, workflows=["w"], wait_ms=1), lambda: ack_job(store, clock, member))
     with pytest.raises(Unavailable):
         hang(hung, lambda t: lock_queue(t, "default", limits, wait_ms=1), claim_limited)
     assert get_states(store, [member.id]) == ["succeeded"]

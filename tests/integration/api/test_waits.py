@@ -159,7 +159,7 @@ def join_background_reader() -> None:
 @pytest.mark.usefixtures("rare_polls")
 @pytest.mark.needs_owner
 def test_sync_and_async_waiters_share_listener(
-    registered: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
+    registered: threading.Semaphore, listening: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener_module, "READ_TIMEOUT_S", 0.2)
     job = jobs.echo.enqueue(1)
@@ -167,6 +167,8 @@ def test_sync_and_async_waiters_share_listener(
     threads = [start_waiter(job.result, results)]
     assert registered.acquire(timeout=20)
     listener = listener_module._shared_listener._listener
+    if isinstance(listener, PostgresListener):  # It misses the notifications sent before it has connected.
+        assert listening.acquire(timeout=20)
     threads.append(start_waiter(lambda: gather_results(job)[0], results))
     # The third waiter belongs to the background reader.
     eventually(lambda: len(listener_module._shared_listener._waiters) == 3)

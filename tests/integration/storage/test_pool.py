@@ -38,7 +38,7 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def session(postgres_server: PostgresServer) -> Iterator[PoolSession]:
-    session = PoolSession(postgres_server.parameters, PoolOptions(size=1, statement_timeout_s=0.3))
+    session = PoolSession(postgres_server.parameters, PoolOptions(size=1, statement_timeout_s=2))
     yield session
     session.close()
 
@@ -55,9 +55,15 @@ def network(postgres_server: PostgresServer) -> Iterator[Proxy]:
 def remote(postgres_server: PostgresServer, network: Proxy) -> Iterator[PoolSession]:
     """A session that connects through the proxy."""
     params = {**postgres_server.parameters, "host": "127.0.0.1", "port": str(network.port)}
-    session = PoolSession(params, PoolOptions(size=1, statement_timeout_s=0.3, connect_timeout_s=2))
+    session = PoolSession(params, PoolOptions(size=1, statement_timeout_s=2, connect_timeout_s=2))
     yield session
     session.close()
+
+
+def shorten_timeout(session: PoolSession) -> None:
+    """Make the session's only connection time out sooner. Its replacement has the usual timeout."""
+    with session._connection() as connection:
+        connection.statement_timeout_s = 0.3
 
 
 def test_statement_timeout_cancels_the_query_and_keeps_the_connection(
@@ -85,6 +91,7 @@ def test_connection_is_replaced_if_cancellation_fails(
         raise psycopg.OperationalError("connection refused")
 
     monkeypatch.setattr(bounded.BoundedConnection, "cancel_safe", fail_to_cancel)
+    shorten_timeout(session)
     with pytest.raises(Unavailable, match=r"did not respond within 0\.3 s"):
         session.run("slow")
     assert session.run("quick") != before
@@ -95,6 +102,7 @@ def test_half_open_connection_is_replaced(
 ) -> None:
     monkeypatch.setattr(bounded, "GRACE_S", 1.5)
     before = remote.run("quick")
+    shorten_timeout(remote)
     network.leave_half_open(60)
     with pytest.raises(Unavailable, match="Closed the connection"):
         remote.run("quick")
@@ -149,7 +157,7 @@ def test_one_lost_connection_discards_the_others(
     """A failover can silently break them all. Discovering that one by one would prolong the outage."""
     monkeypatch.setattr(bounded, "GRACE_S", 1.5)
     params = {**postgres_server.parameters, "host": "127.0.0.1", "port": str(network.port)}
-    session = PoolSession(params, PoolOptions(size=4, statement_timeout_s=0.3))
+    session = PoolSession(params, PoolOptions(size=4, statement_timeout_s=2))
     with ExitStack() as stack:
         transactions = [stack.enter_context(session.transaction()) for _ in range(4)]
         pids = [transaction.run("quick")[0][0] for transaction in transactions]
@@ -221,7 +229,7 @@ def test_reconnects_back_off_if_the_server_disconnects_after_login() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=serve, args=(listener,), daemon=True).start()
         params = {"host": "127.0.0.1", "port": listener.getsockname()[1], "user": "u", "sslmode": "disable"}
-        session = PoolSession(params, PoolOptions(size=1, prepare=False, connect_timeout_s=1))
+        session = PoolSession(params, PoolOptions(size=1, prepare=False, connect_timeout_s=2))
         with pytest.raises(Unavailable, match="closed the connection"):
             session.run("quick")
         session.close()

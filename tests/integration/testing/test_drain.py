@@ -27,6 +27,7 @@ from django_belay.registry import registry
 from django_belay.signals import job_enqueued, job_finished, job_started
 from django_belay.testing import DrainReport, SimClock, adrain, assert_enqueued, drain, override_belay
 from tests.integration import manual_worker
+from tests.integration.workers import eventually
 
 pytestmark = pytest.mark.django_db
 committed = pytest.mark.django_db(transaction=True)
@@ -299,7 +300,8 @@ def test_no_connections_are_leaked() -> None:
     handles = [count_groups.enqueue(), asynchronous.enqueue()]
     drain(raise_failures=True)
     assert [handle.result(timeout=1) for handle in handles] == [0, ["from the job"]]
-    assert other_connections() <= before  # Connections of earlier tests may still have been closing.
+    # PostgreSQL lists a closed connection, including one of an earlier test, until its backend has exited.
+    eventually(lambda: other_connections() <= before, timeout_s=4, what=other_connections)
 
 
 @committed

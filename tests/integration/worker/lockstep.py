@@ -11,7 +11,7 @@ import socket
 import threading
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 from unittest import mock
 
@@ -20,6 +20,7 @@ from django.db import connection
 
 from django_belay import Budget, Cost, JobContext, Workflow, client, conf, db, job, step
 from django_belay.db.job_connections import JobConnections
+from django_belay.engine.clock import SystemClock
 from django_belay.engine.durable.history import step_records
 from django_belay.engine.durable.waits.in_place import MIN_RECORDS
 from django_belay.engine.ipc import Channel
@@ -35,6 +36,7 @@ from tests.integration.workers import eventually
 JOBS = 60
 STEPS = 10
 TURNS = 30
+PAUSE = timedelta(milliseconds=30)
 #: The worker's settings. Jobs that use the ORM run one at a time, so that they need no new connections.
 SETTINGS = {
     "LEASE_TTL": 600,
@@ -106,7 +108,7 @@ def long(ctx: JobContext, shape: str) -> None:
             ctx.call(noop)
         else:
             double(number)
-            ctx.sleep("pause", 0.03)
+            ctx.sleep("pause", PAUSE)
 
 
 def _groups() -> Any:
@@ -199,8 +201,17 @@ def measure(services: Services, distance: Distance, queue: str, enqueue: Callabl
     return round_trips / len(states)
 
 
+class FreezableClock(SystemClock):
+    frozen_at: datetime | None = None
+
+    def now(self) -> datetime:
+        return self.frozen_at or super().now()
+
+
 def measure_turns(services: Services, distance: Distance, shape: str) -> tuple[float, int]:
     """Return a long job's round trips per turn, including the client's, and the records that all its runs read."""
+    clock = FreezableClock()
+    services = replace(services, clock=clock)
     process = create_process(services, "plain", wait_in_place_s=600, busy_poll_s=600, idle_poll_s=600)
 
     def settle() -> int:
@@ -222,10 +233,14 @@ def measure_turns(services: Services, distance: Distance, shape: str) -> tuple[f
         claim()
         write_acks()
         handle.signal("go")
+        if shape == "polls":  # In real time, a sleep could be over before the job has started to wait.
+            clock.frozen_at = clock.now()
         claim()
         before = distance.round_trips
         for number in range(TURNS):
             [entry] = process.in_place_waits._entries
+            if clock.frozen_at:
+                clock.frozen_at += PAUSE
             process.in_place_waits.run_once()
             if shape == "chat":
                 receipt = handle.send(number)

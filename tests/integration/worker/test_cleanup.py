@@ -52,7 +52,8 @@ def test_interrupt_stops_processes_and_queries(site: Site, start_worker: StartWo
     }
     if connection.vendor == "postgresql":
         handles["query"] = jobs.is_in_query.enqueue("query")
-    start_worker(SHUTDOWN_GRACE=600)
+    # A resend kills a process that has not yet reported the start of its cleanup.
+    start_worker(SHUTDOWN_GRACE=600, constants={"engine.worker.timeouts.RESEND_S": jobs.RESEND_S})
     for name in handles:
         site.started(f"{name}.work")
     with transaction.atomic():

@@ -30,8 +30,8 @@ def test_full_worker_reclaims_expired_leases(site: Site, start_worker: StartWork
 
 
 def test_full_worker_fires_schedules(site: Site, start_worker: StartWorker) -> None:
+    jobs.holds.enqueue(name="h")  # First, so that it is due before any job of the schedule.
     schedules.put("each minute", "* * * * *", jobs.marks, {"name": "m"})
-    jobs.holds.enqueue(name="h")
     # The lease must outlast the clock's jump, or the slot would be freed.
     start_worker(
         "--concurrency", "1", CLOCK="tests.app.worker_jobs.LeapingClock", CRON_INTERVAL=0.1, LEASE_TTL=600

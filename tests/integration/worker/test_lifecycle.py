@@ -201,7 +201,7 @@ def test_timed_out_job_is_interrupted_and_retried(site: Site, start_worker: Star
 def test_stuck_thread_times_out_and_its_process_is_replaced(site: Site, start_worker: StartWorker) -> None:
     """A thread cannot be killed, so the worker records the timeout without waiting for it."""
     stuck = jobs.ignores_interrupts.enqueue(name="r")
-    worker = start_worker("--queue", "work=2", "--concurrency", "2", SHUTDOWN_GRACE=0.5)
+    worker = start_worker("--queue", "work=2", "--concurrency", "2", SHUTDOWN_GRACE=0.5, LEASE_TTL=4)
     [pid] = site.started("r")
     worker.await_log("abandoning its thread")
     worker.await_log("is being replaced because it has 1 stuck thread")

@@ -8,7 +8,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import connection, transaction
 
-from django_belay import client
+from django_belay import approvals, client
 from django_belay._api import parking
 from django_belay.db import storage_for_client
 from django_belay.records.reserved import IN_PLACE
@@ -20,13 +20,23 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 PATIENT = {"WAIT_IN_PLACE": 600, "constants": {"engine.durable.waits.in_place.TOTAL_S_PER_RECORD": 600}}
 
 
+def waits_in_place(handle):
+    return storage_for_client().storage.find_signal([f"job:{handle.id}"], IN_PLACE)
+
+
 def test_only_a_run_whose_queries_a_replay_would_skip_waits_in_place(start_worker):
     Group.objects.create(name="waiting")
     handles = {case: long_jobs.stays.enqueue(case) for case in long_jobs.CASES}
     polling = long_jobs.polls.enqueue()
     start_worker(**PATIENT)
+    waiting = [handle for case, handle in handles.items() if case != "sleep"]
+    eventually(lambda: all(one.refresh().state == "awaiting" or waits_in_place(one) for one in waiting))
+    approvals.approve(handles["approval"].id, by="test")
+    for handle in waiting:
+        if handle is not handles["approval"]:
+            client.signal(handle.id, "go")
     stayed = {case for case, handle in handles.items() if handle.result(timeout=60)}
-    assert stayed == {"nothing", "query in a step", "enqueue, signal and message"}
+    assert stayed == {"nothing", "sleep", "query in a step", "enqueue, signal and message"}
     eventually(lambda: "$sleep:poll" in [step.name for step in polling.steps()])
     Group.objects.update(name="ready")
     assert polling.result(timeout=60) == "ready"
@@ -36,8 +46,7 @@ def test_actions_treat_a_job_that_waits_in_place_as_parked(start_worker, monkeyp
     monkeypatch.setattr(parking, "TIMEOUT_S", 60)
     handles = [long_jobs.waits.using(unique=f"key {n}").enqueue() for n in range(5)]
     start_worker(**PATIENT)
-    storage = storage_for_client().storage
-    eventually(lambda: all(storage.find_signal([f"job:{one.id}"], IN_PLACE) for one in handles))
+    eventually(lambda: all(map(waits_in_place, handles)))
     cancelled, frozen, moved, rescheduled, deferred = (handle.id for handle in handles)
     assert client.cancel(cancelled).state == "cancelled"
     assert not long_jobs.waits.using(unique="key 0").enqueue().duplicate
