@@ -334,6 +334,11 @@ class Supervisor:
             return False
         if paused := [stats.queue for stats in served if stats.ready]:
             worker_log.warning("Exiting with ready jobs left in paused queues: %s", ", ".join(paused))
+        if scheduled:
+            worker_log.info(
+                "Exiting with jobs that are scheduled, sleeping or waiting to retry a step in queues: %s",
+                ", ".join(scheduled),
+            )
         return True
 
     def _receive(self, timeout_s: float) -> None:

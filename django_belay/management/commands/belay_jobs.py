@@ -74,7 +74,7 @@ class Command(PrintingCommand):
             "--from-step",
             type=arguments.name,
             metavar="NAME",
-            help="The first step or wait to run again. Defaults to where the job stopped.",
+            help="The first step or wait to run again. By default, the fork keeps the finished steps.",
         )
         _add_budget(fork_parser, "The {unit} limit for new steps.")
         output.add_format(fork_parser, jsonl=False)

@@ -74,8 +74,8 @@ class Command(arguments.ParsingCommand):
         parser.add_argument(
             "--until-empty",
             action="store_true",
-            help="Exit when no jobs are due, running or awaiting a retry. Scheduled jobs, waiting jobs and "
-            "paused queues do not keep the worker running.",
+            help="Exit when no jobs are due, running or awaiting a retry. Scheduled jobs, waiting jobs, "
+            "retries of steps and paused queues do not keep the worker running.",
         )
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
         parser.add_argument(

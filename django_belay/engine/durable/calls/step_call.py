@@ -329,7 +329,7 @@ class StepCall:
         self._calls.stop = self._calls.stop or StepMismatch(
             f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}"
             "If the code has changed, revert the change or guard it with patched(). "
-            f"To repeat the job's work from {origin} instead, fork it."
+            f"To repeat the job's work from {origin} instead, fork it from there."
         )
         raise self._calls.stop
 
