@@ -198,6 +198,9 @@ def main(argv: list[str] | None = None) -> int:
         "--load", type=float, default=1.0, help="multiply the rate of the contract's jobs (default: 1)"
     )
     parser.add_argument(
+        "--feature-load", type=float, default=1.0, help="multiply the rate of the feature jobs (default: 1)"
+    )
+    parser.add_argument(
         "--outage", type=float, default=OUTAGE_S, help="the seconds that a request may take (default: 1)"
     )
     parser.add_argument(
@@ -211,13 +214,14 @@ def main(argv: list[str] | None = None) -> int:
         "--keep", type=Path, help="keep the logs, the journal and the checked data in this directory"
     )
     options = parser.parse_args(argv)
-    if options.load <= 0:
-        parser.error("--load must be greater than 0.")
+    if options.load <= 0 or options.feature_load <= 0:
+        parser.error("--load and --feature-load must be greater than 0.")
     if options.storage == "journal" and "DATABASE_URL" in os.environ:
         parser.error("Unset DATABASE_URL to test the journal.")
     seed = time.time_ns() % 2**32 if options.seed is None else options.seed
     rng = random.Random(seed)
-    plan = replace(Plan.for_duration(options.minutes, options.workers, options.load), outage_s=options.outage)
+    plan = Plan.for_duration(options.minutes, options.workers, options.load, options.feature_load)
+    plan = replace(plan, outage_s=options.outage)
     command = os.environ.get("SOAK_WORKER", DEFAULT_WORKER)
     has_own_worker = any(map(is_own_worker, split_commands(command)[: plan.workers]))
     if options.storage == "failover" or not has_own_worker:  # A failover loses records that the checks need.
@@ -255,7 +259,8 @@ def main(argv: list[str] | None = None) -> int:
             plan=plan,
             command=(
                 f"python -m soak --minutes {plan.minutes:g} --load {options.load:g} "
-                f"--storage {options.storage} --workers {plan.workers} --outage {options.outage:g} "
+                f"--feature-load {options.feature_load:g} --storage {options.storage} "
+                f"--workers {plan.workers} --outage {options.outage:g} "
                 f"--seed {seed}{' --allow-timeouts' if options.allow_timeouts else ''}"
             ),
             started_at=started_at,

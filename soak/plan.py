@@ -43,13 +43,13 @@ class Plan:
     power_s: float = 240.0  # simulated power failures (journal only)
 
     @classmethod
-    def for_duration(cls, minutes: float, workers: int, load: float) -> Plan:
+    def for_duration(cls, minutes: float, workers: int, load: float, feature_load: float = 1.0) -> Plan:
         """Return a plan with ``load`` times the contract's workload, and more faults if the run is short.
 
-        The feature workload keeps its rate, because its jobs sleep and would outgrow their queue.
+        The feature workload has its own factor, because its jobs sleep and soon outgrow their queue.
         """
         plan = cls(minutes=minutes, workers=workers)
-        plan = replace(plan, wave_s=plan.wave_s / load)
+        plan = replace(plan, wave_s=plan.wave_s / load, feature_wave_s=plan.feature_wave_s / feature_load)
         scale = min(1.0, max(minutes / 10, 0.2))
         rare = ("restart_s", "cut_s", "network_s", "failover_s", "power_s")
         return replace(plan, **{name: getattr(plan, name) * scale for name in rare})
