@@ -15,7 +15,7 @@ def test_each_load_changes_only_the_rate_of_its_own_workload():
 
 
 @pytest.mark.parametrize("option", ["--load", "--feature-load"])
-def test_a_load_of_zero_is_refused(option, capsys):
+def test_a_load_of_zero_is_rejected(option, capsys):
     with pytest.raises(SystemExit):
         main([option, "0"])
     assert "--load and --feature-load must be greater than 0." in capsys.readouterr().err
