@@ -145,8 +145,11 @@ class RunStatus:
         )
 
     def is_held_by(self, lease: Lease) -> bool:
-        """Return whether the job is still running under ``lease``."""
-        return self.state == "running" and self.leased_by == lease.leased_by
+        """Return whether the job is still running under ``lease``.
+
+        A new journal owner may not know the holder yet. Such a job has been claimed only once.
+        """
+        return self.state == "running" and self.leased_by in (lease.leased_by, None)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

@@ -61,6 +61,30 @@ def snapshot(store: JournalStore) -> tuple[JSON, ...]:
     return rows, tables, store.list_queues(), store.list_crons()
 
 
+def test_job_continues_before_its_worker_has_reached_the_new_owner(
+    owner: ReplaceableOwner, clock: SimClock
+) -> None:
+    """Atomic steps and isolated jobs use other connections than the one that registers the leases."""
+    [job] = add_running(owner.store, clock)
+    owner.take_over([])
+    store, lease, now = owner.store, Lease.from_job(job), clock.now()
+    assert store.get_run_status(job.id).is_held_by(lease)
+    assert store.put_step(job.id, NewStep(name="s", value=b"7"), now=now).status.is_held_by(lease)
+    assert store.put_state(lease, 1, now=now)
+    assert store.clear_signal_in_run(lease, "scope", "name", now=now) is False
+
+
+def test_released_run_stays_stopped_under_a_new_owner(owner: ReplaceableOwner, clock: SimClock) -> None:
+    [job] = add_running(owner.store, clock, queue="default")
+    lease = Lease.from_job(job)
+    owner.store.release([lease], now=clock.now())
+    [again] = claim(owner.store, clock)
+    assert again.attempt == job.attempt
+    owner.take_over([])
+    assert not owner.store.get_run_status(job.id).is_held_by(lease)
+    assert not owner.store.put_state(lease, 1, now=clock.now())
+
+
 #: Requests that change extended jobs or tables. Each is built from a running job, a waiting job and a clock.
 REQUESTS: dict[str, Callable[[Job, Job, SimClock], tuple[str, tuple[Any, ...], dict[str, Any]]]] = {
     "an event": lambda run, _, clock: ("append_event", (run.id, {"n": 1}), {"now": clock.now()}),

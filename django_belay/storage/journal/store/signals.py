@@ -17,11 +17,10 @@ from django_belay.records.reserved import STATE_SIGNAL, Lifetime, Place, select
 from django_belay.storage.base import NewStep
 
 from . import transitions
-from .acks import is_lease_held
 from .inboxes import is_awaited
 from .operations import atomic, locked
 from .row import Row, row_to_job
-from .steps import StepOperations, add_steps
+from .steps import StepOperations, add_steps, to_run_status
 from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
 
@@ -155,7 +154,7 @@ def _check_target(txn: Transaction, scope: str, *, to_job: bool) -> None:
 
 def is_running(txn: Transaction, lease: Lease) -> bool:
     row = txn.indexes.open.get(lease.job_id)
-    return row is not None and is_lease_held(row, lease)
+    return row is not None and to_run_status(row).is_held_by(lease)
 
 
 def delete_signal(txn: Transaction, scope: str, name: str) -> bool:
