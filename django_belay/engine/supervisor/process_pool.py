@@ -39,7 +39,7 @@ class PoolMember:
     status: dict[str, Any] = field(default_factory=dict)
     replaces: PoolMember | None = None
     is_replaced: bool = False
-    is_dismissed: bool = False  # Killed during startup because the worker is stopping.
+    is_dismissed: bool = False  # Killed because the worker is stopping.
 
     def send(self, message: Message) -> None:
         """Send a message to the process. Ignore a closed channel, because ``reap()`` detects the exit."""
@@ -132,6 +132,7 @@ class ProcessPool:
         for member in self.members:
             if member.process.poll() is None:
                 member.process.kill()
+                member.is_dismissed = True
 
     def _is_pending_replacement(self, member: PoolMember) -> bool:
         """Return whether this process replaces another that is still claiming jobs."""

@@ -148,6 +148,7 @@ def test_second_signal_stops_the_worker_immediately(site: Site, start_worker: St
     worker.terminate()
     assert worker.wait(45) == 1
     assert state(job.id) == "running"
+    assert "stopped unexpectedly" not in worker.log
 
 
 def test_orphaned_process_renews_leases_finishes_jobs_and_exits(
