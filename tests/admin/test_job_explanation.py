@@ -16,6 +16,7 @@ from django.utils import timezone
 from django_belay import client, conf, job, step
 from django_belay.admin.error_display import get_cause
 from django_belay.contract import envelope
+from django_belay.contract.job import Lease
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.liveness import hash_kind, list_running_steps
 from django_belay.engine.run import current_run
@@ -254,6 +255,18 @@ def test_running_step_is_named_until_it_is_recorded(viewer, belay_clock):
     assert "The last step that finished is upload" in read(viewer, row.id)
 
 
+def test_released_job_names_its_last_step_and_its_next_run_counts_as_activity(viewer, belay_clock):
+    jobs.echo.enqueue(1)
+    [row] = claim()
+    storage().put_step(row.id, NewStep(name="upload", value=b"1"), now=belay_clock.now())
+    belay_clock.advance(3600)
+    storage().release([Lease.from_job(row)], now=belay_clock.now())
+    assert in_order(read(viewer, row.id), "Waiting for a worker", "The last step that finished is upload")
+    belay_clock.advance(2)
+    claim(now=belay_clock.now())
+    assert "Last activity: 2.0 s ago" in read(viewer, row.id)
+
+
 @job(kind="explained.sender")
 def sender(ctx, has_steps: bool) -> None:
     if has_steps:
@@ -357,6 +370,7 @@ def test_step_mismatch_suggests_restoring_the_code_before_a_fork(admin_client):
     drain()
     assert buttons(admin_client, job_id)[0] == ["Retry", "Fork"]
     assert "revert the change before the next attempt" in read(admin_client, job_id)
+    assert "The last step that finished" not in read(admin_client, job_id)
     page = act(admin_client, "fork", ids=[job_id])
     form = page.context["form"]
     assert dict(form.fields["step"].choices)[form.initial["step"]] == "---------"

@@ -126,13 +126,15 @@ class StatusSummary:
 
     def _describe_step(self) -> str:
         """Name the step that is running or that failed, or else the last step that finished."""
-        error, is_running = get_last_error(self.job), self.job.state == "running"
+        error, is_under_way = get_last_error(self.job), self.job.state in ("ready", "running")
         names = (row["name"] for row in reversed(self.history.steps) if not self.history.back)
         if name := self.history.running_step:
             text = _("It is in step {name}.")
         elif error and (name := next(reversed(failed_steps(self.job)), None)):  # type: ignore[arg-type]
             text = _("The error was raised in step {name}.")
-        elif (error or is_running) and (name := next((one for one in names if not is_reserved(one)), None)):
+        elif has_error(self.job, *MISMATCHES):
+            return ""  # The replay stopped at an earlier step, which the error names.
+        elif (error or is_under_way) and (name := next((one for one in names if not is_reserved(one)), None)):
             text = _("The last step that finished is {name}.")
         else:
             return ""
@@ -270,7 +272,7 @@ class StatusSummary:
 
     def _last_activity(self) -> datetime | None:
         rows = [*self.history.steps[-1:], *self.history.events[-1:]]
-        timestamps = [self.job.started_at, *(row["inserted_at"] for row in rows)]
+        timestamps = [self.job.started_at, self.job.ready_at, *(row["inserted_at"] for row in rows)]
         return max((at for at in timestamps if at is not None), default=None)
 
     def _succeeded(self) -> Iterator[str]:
