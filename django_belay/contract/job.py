@@ -147,7 +147,8 @@ class RunStatus:
     def is_held_by(self, lease: Lease) -> bool:
         """Return whether the job is still running under ``lease``.
 
-        A new journal owner may not know the holder yet. Such a job has been claimed only once.
+        A new journal owner may not know the holder yet. The lease then counts as held, because the journal
+        normally stores the holder of every claim after a job's first.
         """
         return self.state == "running" and self.leased_by in (lease.leased_by, None)
 
