@@ -85,7 +85,9 @@ def list_timeouts(snapshot: Snapshot, *, during: Sequence[Period] | None = None)
     }
     for effect in snapshot.effects:
         start, end = effect.claimed_at, timed_out_at.get((effect.job_id, effect.attempt))
-        if end and (during is None or _sum_overlaps((start, end), during) >= (end - start) / 2):
+        if end is None or end <= start:  # A cleanup job reuses the ID and the attempt numbers.
+            continue
+        if during is None or _sum_overlaps((start, end), during) >= (end - start) / 2:
             yield Fault("Job timed out", start, start, job_id=effect.job_id)
 
 

@@ -217,6 +217,15 @@ def test_timeout_explains_a_repeat_if_the_journal_had_no_owner(periods: list[Per
     assert count_repeats(snapshot) == {label: 1}
 
 
+def test_timeout_is_not_attributed_to_a_later_run_with_the_same_attempt_number() -> None:
+    """The effects of a cleanup job have its original's ID, and its attempts start at 1 again."""
+    snapshot = valid_snapshot()
+    change("Soak.Step", errors=[TIMEOUT])(snapshot)
+    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s1", 1, "a", 40, 41)])
+    snapshot.faults.extend(list_timeouts(snapshot, during=[]))
+    assert count_repeats(snapshot) == {UNEXPLAINED: 1}
+
+
 def test_timeout_does_not_explain_a_repeat_of_another_job() -> None:
     snapshot = valid_snapshot()
     change("Soak.Step", errors=[TIMEOUT])(snapshot)
