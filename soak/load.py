@@ -9,10 +9,12 @@ from __future__ import annotations
 import argparse
 import os
 import platform
+import signal
 import statistics
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -27,6 +29,8 @@ from soak.bench.site import bench_site, start_worker
 #: The maximum ratio of each metric's final value to its initial value.
 MAX_GROWTH: Final = {"memory": 1.1, "claim": 1.5}
 INTERVAL_S: Final = 15
+#: The time for the statements of paused workers to finish.
+SETTLE_S: Final = 0.3
 #: The number of samples to ignore while workers start and caches fill.
 WARM_UP: Final = 4
 #: The number of samples needed after the warm-up.
@@ -39,6 +43,7 @@ SELECT %(kind)s, 'q' || n %% %(queues)s::int, %(state)s, '{}', %(ready_at)s, %(n
   FROM generate_series(1, %(count)s::int) AS n
 """
 _BACKLOG: Final = "SELECT count(*) FROM belay_jobs WHERE state = 'ready'"
+_TABLE_BYTES: Final = "SELECT pg_total_relation_size('belay_jobs')"
 _CONNECTIONS: Final = """
 SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE 'belay%'
 """
@@ -50,6 +55,7 @@ class Sample:
 
     Attributes:
         done: The number of jobs that left the backlog since the previous sample.
+        table_mib: The size of ``belay_jobs`` with its indexes.
         median_mib: The median memory use of the worker processes.
         max_mib: The memory use of the largest worker process.
     """
@@ -59,6 +65,7 @@ class Sample:
     backlog: int
     claim_ms: float
     connections: int
+    table_mib: float
     median_mib: float
     max_mib: float
 
@@ -80,13 +87,18 @@ class Sampler:
         done = self._backlog - backlog
         if done:
             insert_jobs(self._connection, "ready", done, queues=self._queues)
-        sizes = sorted(pss_mib(pid) for pid in children(self._worker) if _process_exists(pid))
+        processes = [pid for pid in children(self._worker) if _process_exists(pid)]
+        sizes = sorted(map(pss_mib, processes))
+        with paused(processes):  # Otherwise, the claim would mostly wait for a CPU.
+            time.sleep(SETTLE_S)
+            claim_ms = self._claim()
         return Sample(
             at_s=time.monotonic() - self._start,
             done=done,
             backlog=backlog,
-            claim_ms=self._claim(),
+            claim_ms=claim_ms,
             connections=self._count(_CONNECTIONS),
+            table_mib=self._count(_TABLE_BYTES) / 2**20,
             median_mib=statistics.median(sizes),
             max_mib=sizes[-1],
         )
@@ -99,6 +111,18 @@ class Sampler:
 
 def _process_exists(pid: int) -> bool:
     return Path(f"/proc/{pid}/smaps_rollup").exists()
+
+
+@contextmanager
+def paused(pids: Sequence[int]) -> Iterator[None]:
+    """Stop these processes until the block ends."""
+    try:
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
 
 
 def insert_jobs(connection: psycopg.Connection[Any], state: str, count: int, *, queues: int) -> None:
@@ -169,8 +193,9 @@ def report(
         "",
         *(f"- **{violation}**" for violation in violations),
         "",
-        "| Minute | Jobs/s | Claim (ms) | Connections | Median process (MiB) | Largest process (MiB) |",
-        "|---|---|---|---|---|---|",
+        "| Minute | Jobs/s | Claim (ms) | Connections | Table (MiB) "
+        "| Median process (MiB) | Largest process (MiB) |",
+        "|---|---|---|---|---|---|---|",
     ]
     before = 0.0
     for sample in samples:
@@ -178,7 +203,7 @@ def report(
         before = sample.at_s
         lines.append(
             f"| {sample.at_s / 60:.1f} | {rate:,.0f} | {sample.claim_ms:.1f} | {sample.connections} "
-            f"| {sample.median_mib:.1f} | {sample.max_mib:.1f} |"
+            f"| {sample.table_mib:,.0f} | {sample.median_mib:.1f} | {sample.max_mib:.1f} |"
         )
     return "\n".join([*lines, ""])
 

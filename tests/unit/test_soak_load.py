@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 
-from soak.load import Sample, check_stability
+from soak.load import Sample, check_stability, paused
 
-STEADY = Sample(at_s=0, done=100, backlog=0, claim_ms=5, connections=9, median_mib=50, max_mib=60)
+STEADY = Sample(
+    at_s=0, done=100, backlog=0, claim_ms=5, connections=9, table_mib=1, median_mib=50, max_mib=60
+)
 RUN = [STEADY] * 20
 
 
@@ -27,3 +32,16 @@ def test_stable_run_passes() -> None:
 )
 def test_unstable_or_inconclusive_run_fails(samples: list[Sample], message: str) -> None:
     assert [violation for violation in check_stability(samples) if message in violation]
+
+
+def test_paused_process_continues_after_an_error() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        try:
+            with suppress(ZeroDivisionError), paused([process.pid]):
+                _pid, stopped = os.waitpid(process.pid, os.WUNTRACED)
+                raise ZeroDivisionError
+            process.communicate(timeout=10)
+        finally:
+            process.kill()
+    assert os.WIFSTOPPED(stopped)
+    assert process.returncode == 0
