@@ -14,7 +14,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -29,7 +29,8 @@ from soak.bench.site import bench_site, start_worker
 #: The maximum ratio of each metric's final value to its initial value.
 MAX_GROWTH: Final = {"memory": 1.1, "claim": 1.5}
 INTERVAL_S: Final = 15
-#: The time for the statements of paused workers to finish.
+#: The time for the statements of paused workers to finish. Waiting for all of them could hang, because one
+#: may need a lock that another paused worker holds.
 SETTLE_S: Final = 0.3
 #: The number of samples to ignore while workers start and caches fill.
 WARM_UP: Final = 4
@@ -116,13 +117,11 @@ def _process_exists(pid: int) -> bool:
 @contextmanager
 def paused(pids: Sequence[int]) -> Iterator[None]:
     """Stop these processes until the block ends."""
-    try:
+    with ExitStack() as stack:
         for pid in pids:
+            stack.callback(os.kill, pid, signal.SIGCONT)
             os.kill(pid, signal.SIGSTOP)
         yield
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)
 
 
 def insert_jobs(connection: psycopg.Connection[Any], state: str, count: int, *, queues: int) -> None:

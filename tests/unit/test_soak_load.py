@@ -45,3 +45,17 @@ def test_paused_process_continues_after_an_error() -> None:
             process.kill()
     assert os.WIFSTOPPED(stopped)
     assert process.returncode == 0
+
+
+def test_paused_processes_continue_if_another_has_exited() -> None:
+    first, victim, last = processes = [subprocess.Popen(["cat"], stdin=subprocess.PIPE) for _ in range(3)]
+    try:
+        with suppress(ProcessLookupError), paused([process.pid for process in processes]):
+            victim.kill()
+            victim.communicate()
+        for process in first, last:
+            process.communicate(timeout=10)
+    finally:
+        for process in processes:
+            process.kill()
+    assert (first.returncode, last.returncode) == (0, 0)
