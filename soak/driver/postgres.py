@@ -24,7 +24,8 @@ T = TypeVar("T")
 _TABLES: Final = """
 CREATE TABLE soak_effects (
   id bigserial PRIMARY KEY, job_id bigint NOT NULL, step text NOT NULL, attempt int NOT NULL, tag text,
-  worker text, claimed_at float8, started_at float8 NOT NULL DEFAULT extract(epoch FROM clock_timestamp()));
+  worker text, claimed_id bigint, claimed_at float8,
+  started_at float8 NOT NULL DEFAULT extract(epoch FROM clock_timestamp()));
 CREATE INDEX ON soak_effects (job_id);
 CREATE TABLE soak_ledger (job_id bigint PRIMARY KEY, kind text NOT NULL, expected jsonb, batch uuid NOT NULL);
 CREATE INDEX ON soak_ledger (batch);
@@ -214,7 +215,7 @@ def _load(connection: psycopg.Connection[Any]) -> Snapshot:
     jobs = connection.execute(f"SELECT {columns} FROM belay_jobs").fetchall()  # type: ignore[call-overload]
     steps = connection.execute("SELECT job_id, name, usd_micros FROM belay_steps").fetchall()
     effects = connection.execute(
-        "SELECT job_id, step, attempt, worker, coalesce(claimed_at, started_at), started_at"
+        "SELECT job_id, step, attempt, worker, coalesce(claimed_at, started_at), started_at, claimed_id"
         " FROM soak_effects ORDER BY id"
     ).fetchall()
     ledger = connection.execute("SELECT job_id, kind, expected FROM soak_ledger").fetchall()

@@ -77,15 +77,15 @@ def list_timeouts(snapshot: Snapshot, *, during: Sequence[Period] | None = None)
     Args:
         during: Include only the attempts that spent at least half of their time in these periods.
     """
-    timed_out_at = {
-        (job.original_id, error["attempt"]): datetime.fromisoformat(error["at"]).timestamp()
+    timed_out_at: dict[tuple[int | None, int], float] = {
+        (job.id, error["attempt"]): datetime.fromisoformat(error["at"]).timestamp()
         for job in snapshot.jobs.values()
         for error in job.errors
         if error.get("type") == "django_belay.exceptions.Timeout"
     }
     for effect in snapshot.effects:
-        start, end = effect.claimed_at, timed_out_at.get((effect.job_id, effect.attempt))
-        if end is None or end <= start:  # A cleanup job reuses the ID and the attempt numbers.
+        start, end = effect.claimed_at, timed_out_at.get((effect.claimed_id, effect.attempt))
+        if end is None:
             continue
         if during is None or _sum_overlaps((start, end), during) >= (end - start) / 2:
             yield Fault("Job timed out", start, start, job_id=effect.job_id)

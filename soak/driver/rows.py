@@ -75,6 +75,8 @@ class Effect:
     Attributes:
         worker: The worker's ``SOAK_WORKER_ID``, if it recorded that.
         claimed_at: When the worker claimed the job for this run.
+        claimed_id: The job that the worker claimed, if it recorded that. It differs from ``job_id`` for a
+            cleanup job, which runs its original's code.
     """
 
     job_id: int
@@ -83,6 +85,7 @@ class Effect:
     worker: str | None = None
     claimed_at: float = 0.0
     started_at: float = 0.0
+    claimed_id: int | None = None
 
     @property
     def body(self) -> str | None:

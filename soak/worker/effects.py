@@ -20,15 +20,17 @@ from .clock import SKEW
 RETRY_TIMEOUT_S = 60.0
 # The tag prevents a duplicate row if a commit succeeded but its response was lost.
 _INSERT = """
-INSERT INTO soak_effects (job_id, step, attempt, worker, claimed_at, started_at, tag)
-SELECT %(job_id)s, %(step)s, %(attempt)s, %(worker)s, %(claimed_at)s, %(started_at)s, %(tag)s
+INSERT INTO soak_effects (job_id, step, attempt, worker, claimed_id, claimed_at, started_at, tag)
+SELECT %(job_id)s, %(step)s, %(attempt)s, %(worker)s, %(claimed_id)s, %(claimed_at)s, %(started_at)s, %(tag)s
  WHERE NOT EXISTS (SELECT 1 FROM soak_effects WHERE job_id = %(job_id)s AND tag = %(tag)s)
 """
 
 
 def record_effect(job_id: int, step: str, attempt: int) -> None:
     """Record an execution in the ``SOAK_EFFECTS`` file, if set, or else in the ``soak_effects`` table."""
-    effect = Effect(job_id, step, attempt, os.environ.get("SOAK_WORKER_ID"), _get_claim_time(), time.time())
+    claimed_id, claimed_at = _get_claim()
+    worker = os.environ.get("SOAK_WORKER_ID")
+    effect = Effect(job_id, step, attempt, worker, claimed_at, time.time(), claimed_id)
     if path := os.environ.get("SOAK_EFFECTS"):
         line = json.dumps(astuple(effect)).encode() + b"\n"
         fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
@@ -52,9 +54,12 @@ def record_effect(job_id: int, step: str, attempt: int) -> None:
             close_old_connections()
 
 
-def _get_claim_time() -> float:
-    """Return when the current job was claimed, from the first expiry of its lease. A chunk has no current job."""
+def _get_claim() -> tuple[int | None, float]:
+    """Return the claimed job's ID and the time of the claim, from the first expiry of its lease.
+
+    A chunk has no current job, so it gets no ID and the current time.
+    """
     attempt = current_attempt.get()
     if attempt is None or attempt.run.job.lease_until is None:
-        return time.time()
-    return (attempt.run.job.lease_until - SKEW).timestamp() - conf.get().lease_ttl_s
+        return None, time.time()
+    return attempt.run.job.id, (attempt.run.job.lease_until - SKEW).timestamp() - conf.get().lease_ttl_s

@@ -200,7 +200,7 @@ def test_failover_explains_only_the_steps_whose_records_it_lost(start: float, la
 def test_timeout_can_explain_a_repeat_of_its_own_attempt(attempt: int, label: str) -> None:
     snapshot = valid_snapshot()
     change("Soak.Step", errors=[{**TIMEOUT, "attempt": attempt}])(snapshot)
-    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s1", 3, "a", 40, 41)])
+    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11, 1), Effect(1, "s1", 3, "a", 40, 41, 1)])
     snapshot.faults.extend(list_timeouts(snapshot))
     assert count_repeats(snapshot) == {label: 1}
 
@@ -212,25 +212,35 @@ def test_timeout_can_explain_a_repeat_of_its_own_attempt(attempt: int, label: st
 def test_timeout_explains_a_repeat_if_the_journal_had_no_owner(periods: list[Period], label: str) -> None:
     snapshot = valid_snapshot()
     change("Soak.Step", errors=[TIMEOUT])(snapshot)
-    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s1", 2, "a", 40, 41)])
+    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11, 1), Effect(1, "s1", 2, "a", 40, 41, 1)])
     snapshot.faults.extend(list_timeouts(snapshot, during=periods))
     assert count_repeats(snapshot) == {label: 1}
 
 
-def test_timeout_is_not_attributed_to_a_later_run_with_the_same_attempt_number() -> None:
+@pytest.mark.parametrize(
+    ("timed_out", "expected"),
+    [([1], [10]), ([99], [40]), ([1, 99], [10, 40])],
+    ids=["original", "cleanup job", "both"],
+)
+def test_cleanup_job_and_its_original_have_their_own_timeouts(
+    timed_out: list[int], expected: list[int]
+) -> None:
     """The effects of a cleanup job have its original's ID, and its attempts start at 1 again."""
     snapshot = valid_snapshot()
-    change("Soak.Step", errors=[TIMEOUT])(snapshot)
-    snapshot.effects.extend([Effect(1, "s1", 1, "a", 10, 11), Effect(1, "s1", 1, "a", 40, 41)])
-    snapshot.faults.extend(list_timeouts(snapshot, during=[]))
-    assert count_repeats(snapshot) == {UNEXPLAINED: 1}
+    snapshot.jobs[99] = replace(snapshot.jobs[1], id=99, kind="$cleanup:Soak.Step", unique_key="$cleanup:1")
+    times = {1: "1970-01-01T00:00:30Z", 99: "1970-01-01T00:01:00Z"}
+    for job_id in timed_out:
+        snapshot.jobs[job_id] = replace(snapshot.jobs[job_id], errors=[{**TIMEOUT, "at": times[job_id]}])
+    snapshot.effects[:] = [Effect(1, "s1", 1, "a", 10, 11, 1), Effect(1, "s1", 1, "a", 40, 41, 99)]
+    assert [fault.start for fault in list_timeouts(snapshot)] == expected
+    assert list(list_timeouts(snapshot, during=[])) == []
 
 
 def test_timeout_does_not_explain_a_repeat_of_another_job() -> None:
     snapshot = valid_snapshot()
     change("Soak.Step", errors=[TIMEOUT])(snapshot)
-    snapshot.effects.append(Effect(1, "last", 1, "a", 20, 21))
-    snapshot.effects.extend([Effect(99, "s1", 1, "a", 10, 11), Effect(99, "s1", 2, "a", 40, 41)])
+    snapshot.effects.append(Effect(1, "last", 1, "a", 20, 21, 1))
+    snapshot.effects.extend([Effect(99, "s1", 1, "a", 10, 11, 99), Effect(99, "s1", 2, "a", 40, 41, 99)])
     snapshot.faults.extend(list_timeouts(snapshot))
     assert count_repeats(snapshot) == {"No fault": 1}
 
