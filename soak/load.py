@@ -1,7 +1,7 @@
 """Check that memory use and claim duration stay stable under sustained load on PostgreSQL.
 
 The backlog is kept full while finished jobs are pruned. The exit status is 1 if either metric grows, if jobs
-stop finishing, or if the run is too short to compare (less than three minutes).
+stop finishing, or if the run is too short to compare.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -119,9 +119,14 @@ def paused(pids: Sequence[int]) -> Iterator[None]:
     """Stop these processes until the block ends."""
     with ExitStack() as stack:
         for pid in pids:
-            stack.callback(os.kill, pid, signal.SIGCONT)
-            os.kill(pid, signal.SIGSTOP)
+            stack.callback(_send_signal, pid, signal.SIGCONT)
+            _send_signal(pid, signal.SIGSTOP)
         yield
+
+
+def _send_signal(pid: int, number: signal.Signals) -> None:
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
 
 
 def insert_jobs(connection: psycopg.Connection[Any], state: str, count: int, *, queues: int) -> None:
@@ -155,9 +160,7 @@ def check_stability(samples: Sequence[Sample]) -> list[str]:
     """Return a message for each metric that grew too much, and for a run that is inconclusive."""
     steady = samples[WARM_UP:]
     if len(steady) < MIN_SAMPLES:
-        return [
-            f"Too few samples ({len(samples)}). Run for at least {(WARM_UP + MIN_SAMPLES) * INTERVAL_S / 60:g} minutes."
-        ]
+        return [f"Too few samples ({len(samples)}). Raise --minutes to get {WARM_UP + MIN_SAMPLES} or more."]
     quarter = len(steady) // 4
     violations = [] if all(sample.done for sample in steady) else ["No job finished between two samples."]
     for metric, read in (

@@ -50,7 +50,7 @@ def test_paused_process_continues_after_an_error() -> None:
 def test_paused_processes_continue_if_another_has_exited() -> None:
     first, victim, last = processes = [subprocess.Popen(["cat"], stdin=subprocess.PIPE) for _ in range(3)]
     try:
-        with suppress(ProcessLookupError), paused([process.pid for process in processes]):
+        with paused([process.pid for process in processes]):
             victim.kill()
             victim.communicate()
         for process in first, last:
