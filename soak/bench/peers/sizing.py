@@ -49,8 +49,8 @@ def _processes(results: Results) -> Iterator[str]:
     if connections := _by_processes(results, "scaling", "connections"):
         count = max(connections)
         yield (
-            f"**Connections.** A busy worker with `--processes {count}` held {connections[count]:.0f} connections, "
-            f"or {connections[count] / count:.1f} per process. Steps and ORM queries use more, so set "
+            f"**Connections.** A worker running no-op jobs with `--processes {count}` held {connections[count]:.0f} connections, "
+            f"or {connections[count] / count:.1f} per process. Other workloads use more, so set "
             "`max_connections` from the [upper limits](postgresql.md#connections)."
         )
 
@@ -66,7 +66,7 @@ def _database(results: Results) -> Iterator[str]:
         yield (
             f"**Continuous load.** In the second half of the run, one worker ran {(ran[-1] - ran[middle]) / seconds:,.0f} "
             f"jobs/s and pruned {(pruned[-1] - pruned[middle]) / seconds:,.0f} jobs/s. The table went from "
-            f"{sizes[middle]:,.0f} to {sizes[-1]:,.0f} MiB. It keeps growing if jobs finish faster than they are pruned."
+            f"{sizes[middle]:,.0f} to {sizes[-1]:,.0f} MiB. Its size stays bounded only if pruning keeps up over time."
         )
         per_job = max(sizes) * 2**20 / max(rows)
         yield (
