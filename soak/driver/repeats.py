@@ -57,7 +57,7 @@ def _find_fault(faults: list[Fault], first: Effect, later: list[Effect], is_conc
         fault
         for fault in faults
         if fault.workers is None or first.worker is None or first.worker in fault.workers
-        if fault.job_id in (None, first.job_id)
+        if fault.job_id is None or (fault.job_id, fault.start) == (first.job_id, first.claimed_at)
         if first.claimed_at <= fault.end and fault.start <= next_run.started_at
     )
     return min(causes, key=lambda fault: (-fault.end, fault.start), default=None)

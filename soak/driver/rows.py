@@ -99,7 +99,8 @@ class Fault:
 
     Attributes:
         workers: The IDs of the workers that it hit, or ``None`` for all.
-        job_id: The only job that it hit, or ``None`` for all jobs of those workers.
+        job_id: The only job that it hit, in the run that was claimed at ``start``, or ``None`` for all jobs of
+            those workers.
         loses_writes: Whether it discarded what the workers stored while it lasted.
     """
 

@@ -196,7 +196,7 @@ def test_failover_explains_only_the_steps_whose_records_it_lost(start: float, la
     assert count_repeats(snapshot) == {label: 1}
 
 
-@pytest.mark.parametrize(("attempt", "label"), [(1, "Job timed out"), (2, UNEXPLAINED)])
+@pytest.mark.parametrize(("attempt", "label"), [(1, "Job timed out"), (2, UNEXPLAINED), (3, UNEXPLAINED)])
 def test_timeout_can_explain_a_repeat_of_its_own_attempt(attempt: int, label: str) -> None:
     snapshot = valid_snapshot()
     change("Soak.Step", errors=[{**TIMEOUT, "attempt": attempt}])(snapshot)
@@ -234,6 +234,8 @@ def test_cleanup_job_and_its_original_have_their_own_timeouts(
     snapshot.effects[:] = [Effect(1, "s1", 1, "a", 10, 11, 1), Effect(1, "s1", 1, "a", 40, 41, 99)]
     assert [fault.start for fault in list_timeouts(snapshot)] == expected
     assert list(list_timeouts(snapshot, during=[])) == []
+    snapshot.faults.extend(list_timeouts(snapshot))
+    assert count_repeats(snapshot) == {"Job timed out" if 1 in timed_out else UNEXPLAINED: 1}
 
 
 def test_timeout_does_not_explain_a_repeat_of_another_job() -> None:
