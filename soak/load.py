@@ -160,7 +160,9 @@ def check_stability(samples: Sequence[Sample]) -> list[str]:
     """Return a message for each metric that grew too much, and for a run that is inconclusive."""
     steady = samples[WARM_UP:]
     if len(steady) < MIN_SAMPLES:
-        return [f"Too few samples ({len(samples)}). Raise --minutes to get {WARM_UP + MIN_SAMPLES} or more."]
+        return [
+            f"Too few samples ({len(samples)}). At least {WARM_UP + MIN_SAMPLES} are needed, so raise --minutes."
+        ]
     quarter = len(steady) // 4
     violations = [] if all(sample.done for sample in steady) else ["No job finished between two samples."]
     for metric, read in (

@@ -57,7 +57,7 @@ def record_effect(job_id: int, step: str, attempt: int) -> None:
 def _get_claim() -> tuple[int | None, float]:
     """Return the claimed job's ID and the time of the claim, from the first expiry of its lease.
 
-    A chunk has no current job, so it gets no ID and the current time.
+    A chunk has no current job, so the result is ``None`` and the current time.
     """
     attempt = current_attempt.get()
     if attempt is None or attempt.run.job.lease_until is None:
