@@ -59,7 +59,7 @@ class PrefilledForm(forms.Form):
 
 
 PREFILLED = {
-    "amount": Decimal("9.90"),
+    "amount": Decimal("719.90"),
     "limit": 500,
     "day": date(2026, 5, 1),
     "at": datetime(2026, 5, 1, 12, tzinfo=UTC),
@@ -236,10 +236,10 @@ def test_prefilled_form_is_shown_as_payload(admin_client: Client, viewer: Client
     [request] = approvals.pending(prefilled_id)
     assert request.initial == {**PREFILLED, "team": "finance", "copies": [group.pk]}
     html = admin_client.get(URL).content.decode()
-    for text in ('"9.90"', '"2026-05-01"', '"finance" selected', f'"{group.pk}" selected'):
+    for text in ('"719.90"', '"2026-05-01"', '"finance" selected', f'"{group.pk}" selected'):
         assert f"value={text}" in html
     for url in (URL, reverse("admin:belay_job_change", args=[prefilled_id])):
-        assert b"9.90" not in viewer.get(url).content
+        assert b"719.90" not in viewer.get(url).content
     group.delete()
     assert admin_client.get(URL).status_code == 200
 
@@ -247,7 +247,7 @@ def test_prefilled_form_is_shown_as_payload(admin_client: Client, viewer: Client
 def test_command_lists_and_submits_prefilled_values(prefilled_id: int) -> None:
     call_command("belay_approvals", "list", stdout=(table := StringIO()))
     call_command("belay_approvals", "list", "--format=jsonl", stdout=(out := StringIO()))
-    assert "amount=9.90" in table.getvalue()
+    assert "amount=719.90" in table.getvalue()
     assert json.loads(out.getvalue())["initial"]["day"] == "2026-05-01"
     fields = ["--field=amount=5", "--field=limit=9"]
     call_command("belay_approvals", "approve", prefilled_id, "--by=Ada", *fields, stdout=out)

@@ -209,11 +209,11 @@ def test_schedule_changes_require_permissions() -> None:
 
 
 def test_hidden_input_is_preserved() -> None:
-    schedules.put("digest", "@daily", "belay_testapp.plain", {"number": 12345}, meta={"who": "Jane"})
+    schedules.put("digest", "@daily", "belay_testapp.plain", {"number": 123456789}, meta={"who": "Jane Doe"})
     client = user_with("view_cron", "change_cron")
     page = client.get(change_url("digest")).content.decode()
-    assert "12345" not in page
-    assert "Jane" not in page
+    assert "123456789" not in page
+    assert "Jane Doe" not in page
     data = {
         "expression": "@hourly",
         "kind": "belay_testapp.plain",
@@ -225,8 +225,8 @@ def test_hidden_input_is_preserved() -> None:
     schedule = schedules.get("digest")
     assert (schedule.expression, schedule.input, schedule.options) == (
         "@hourly",
-        {"number": 12345},
-        {"meta": {"who": "Jane"}},
+        {"number": 123456789},
+        {"meta": {"who": "Jane Doe"}},
     )
 
 

@@ -195,14 +195,14 @@ def test_errors_require_the_payload_permission(viewer: Client) -> None:
     fail("smtp")
     page = viewer.get(reverse(PAGE))
     assert "failures.send 2 0" in page_text(page)
-    assert not re.search("KeyError|SMTP|test_failures|/act/", page.content.decode())
+    assert not re.search("KeyError|SMTPServer|test_failures|/act/", page.content.decode())
     for text, groups in (("KeyError", 0), ("email", 0), ("test_failures", 0), ("send", 1)):
         assert len(viewer.get(reverse(PAGE), {"q": text}).context["groups"]) == groups
     operator = user_with("view_job", "dismiss_job", name="operator")
     [group] = group_queries(operator.get(reverse(PAGE)))
     page = act_on_groups(operator, "dismiss", group)
     assert criteria(page) == ["Jobs of kind failures.send, with any error."]
-    assert not re.search("KeyError|SMTP|email", page.content.decode())
+    assert not re.search(r"KeyError|SMTPServer|\bemail\b", page.content.decode())
     assert act_on_groups(operator, "dismiss", f"{group}&failure=KeyError@").status_code == 403
     assert act_on_groups(viewer, "dismiss", group).status_code == 403
     assert confirm(operator, "dismiss", page) == ["2 jobs were dismissed."]

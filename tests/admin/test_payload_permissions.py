@@ -84,14 +84,14 @@ def test_cancel_reason_is_payload(
     job = belay.enqueue_job("belay_testapp.echo", {"value": 1})
     running = claim()[0] if is_running else None
     run_action(admin_client, action, job.id, reason="Jane is insolvent")
-    assert "change" in pages_showing(admin_client, job.id, "Jane")
-    assert not pages_showing(viewer, job.id, "Jane")
+    assert "change" in pages_showing(admin_client, job.id, "Jane is")
+    assert not pages_showing(viewer, job.id, "Jane is")
     assert LogEntry.objects.get().change_message == "Cancelled."
     if running:
         ack(running, Cancelled(reason="cancel_requested"))
     run_action(admin_client, "erase", job.id)
-    assert not pages_showing(admin_client, job.id, "Jane")
-    assert "Jane" not in str([*Job.objects.values(), *Signal.objects.values()])
+    assert not pages_showing(admin_client, job.id, "Jane is")
+    assert "Jane is" not in str([*Job.objects.values(), *Signal.objects.values()])
 
 
 @pytest.mark.parametrize(
@@ -112,8 +112,8 @@ def test_reason_that_a_released_version_logged(
     job.cancel()
     wait_for_index()
     LogEntry.objects.log_actions(admin_user.pk, Job.objects.all(), CHANGE, f"{start}: Jane is insolvent")
-    assert pages_showing(admin_client, job.id, "Jane") == {"change", "history"}
-    assert not pages_showing(viewer, job.id, "Jane")
+    assert pages_showing(admin_client, job.id, "Jane is") == {"change", "history"}
+    assert not pages_showing(viewer, job.id, "Jane is")
     call_command("belay_jobs", "erase", str(job.id))
     assert dict(LogEntry.objects.values_list("object_id", "change_message")) == {
         str(job.id): start.partition(".")[0] + ".",

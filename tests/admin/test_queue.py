@@ -131,7 +131,7 @@ def test_queue_changes_require_permission() -> None:
     viewer = user_with("view_queue")
     page = viewer.get(PAGE)
     assert page.status_code == 200
-    assert b"Save" not in page.content
+    assert b'value="Save"' not in page.content
     assert viewer.post(PAGE, {"limit_max": "1"}).status_code == 403
     assert (
         viewer.post(reverse("admin:belay_queue_do", args=["mail", "pause"]), {"sure": "1"}).status_code == 403

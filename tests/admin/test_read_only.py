@@ -25,13 +25,13 @@ def test_viewer_can_list_and_search_jobs(viewer: Client) -> None:
 
 def test_input_and_result_require_payload_permission(viewer: Client, admin_client: Client) -> None:
     job = jobs.echo.enqueue("a payload to hide")
-    run(Succeeded(b'"<b>bold</b>"'))
+    run(Succeeded(b'"<b>a result to hide</b>"'))
     page = reverse("admin:belay_job_change", args=[job.id])
     hidden, visible = viewer.get(page).content.decode(), admin_client.get(page).content.decode()
     assert "a payload to hide" not in hidden
-    assert "bold" not in hidden
+    assert "a result to hide" not in hidden
     assert "a payload to hide" in visible
-    assert "&lt;b&gt;bold" in visible
+    assert "&lt;b&gt;a result to hide" in visible
 
 
 @pytest.mark.parametrize(
