@@ -72,7 +72,7 @@ def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
 
 
 def list_timeouts(snapshot: Snapshot, *, during: Sequence[Period] | None = None) -> Iterator[Fault]:
-    """Yield a fault for each attempt that timed out.
+    """Yield a fault for the last run of each attempt that timed out.
 
     Args:
         during: Include only the attempts that spent at least half of their time in these periods.
@@ -83,7 +83,10 @@ def list_timeouts(snapshot: Snapshot, *, during: Sequence[Period] | None = None)
         for error in job.errors
         if error.get("type") == "django_belay.exceptions.Timeout"
     }
-    for effect in snapshot.effects:
+    # A job that waits runs several times in one attempt.
+    effects = sorted(snapshot.effects, key=lambda effect: effect.claimed_at)
+    last_effects = {(effect.job_id, effect.claimed_id, effect.attempt): effect for effect in effects}
+    for effect in last_effects.values():
         start, end = effect.claimed_at, timed_out_at.get((effect.claimed_id, effect.attempt))
         if end is None:
             continue
