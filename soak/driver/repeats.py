@@ -74,8 +74,10 @@ def list_crashes(effects: list[Effect]) -> Iterator[Fault]:
 def list_timeouts(snapshot: Snapshot, *, during: Sequence[Period] | None = None) -> Iterator[Fault]:
     """Yield a fault for the last run of each attempt that timed out.
 
+    Runs are known only by their effects. If the last run recorded none, the latest run that did takes its place.
+
     Args:
-        during: Include only the attempts that spent at least half of their time in these periods.
+        during: Include only the runs that spent at least half of their time in these periods.
     """
     timed_out_at: dict[tuple[int | None, int], float] = {
         (job.id, error["attempt"]): datetime.fromisoformat(error["at"]).timestamp()
@@ -83,7 +85,7 @@ def list_timeouts(snapshot: Snapshot, *, during: Sequence[Period] | None = None)
         for error in job.errors
         if error.get("type") == "django_belay.exceptions.Timeout"
     }
-    # A job that waits runs several times in one attempt.
+    # An attempt has several runs if the job parks or snoozes.
     effects = sorted(snapshot.effects, key=lambda effect: effect.claimed_at)
     last_effects = {(effect.job_id, effect.claimed_id, effect.attempt): effect for effect in effects}
     for effect in last_effects.values():

@@ -205,12 +205,13 @@ def test_timeout_can_explain_a_repeat_of_its_own_attempt(attempt: int, label: st
     assert count_repeats(snapshot) == {label: 1}
 
 
-def test_timeout_does_not_explain_a_repeat_after_a_wait() -> None:
-    """A job that waits runs again in the same attempt. The timeout ended only its last run."""
+def test_timeout_explains_only_the_run_that_it_ended() -> None:
+    """A job that parks runs again in the same attempt. Effects can be recorded out of order."""
     snapshot = valid_snapshot()
     change("Soak.Step", errors=[TIMEOUT])(snapshot)
-    for attempt, claimed_at in (1, 10), (1, 20), (2, 40):
+    for attempt, claimed_at in (1, 20), (1, 10), (2, 40):
         snapshot.effects.append(Effect(1, "s1", attempt, "a", claimed_at, claimed_at + 1, 1))
+    assert [fault.start for fault in list_timeouts(snapshot)] == [20]
     snapshot.faults.extend(list_timeouts(snapshot))
     assert count_repeats(snapshot) == {UNEXPLAINED: 1, "Job timed out": 1}
 
