@@ -81,10 +81,72 @@ ENQUEUE = """
         trip.using(unique=city).enqueue(city)
     for _ in range(2):
         reindex.enqueue(7)
+
+    from depot.jobs import *
+    for function in (
+        timed, expiring, polling, wrapped_polling, querysets, aggregates, instances, emails, methods, objects, reading
+    ):
+        function.enqueue()
+    for name in ("succeeds", "fails", "cancelled", "half"):
+        saga.using(unique=f"saga {name}").enqueue(name)
+    for number in (1, 2, 3, 4):
+        serial.enqueue(number)
+"""
+ENQUEUE_OUTBOX_TARGETS = """
+    from depot.jobs import *
+    def enqueue(label, fails=False, **options):
+        return target.using(unique=label, **options).enqueue(label, fails)
+
+    for label in ("erase", "fork"):
+        enqueue(label)
+    for label in ("retry", "dismiss"):
+        enqueue(label, fails=True)
+    for label in ("cancel", "reschedule", "freeze"):
+        enqueue(label, run_after=timedelta(days=36500))
+    enqueue("move", queue="reports")
+    client.freeze(enqueue("unfreeze").id)
+    for label, function in (("retry workflow", target), ("cancel workflow", target.using(queue="reports"))):
+        flow = Workflow(label, id=label)
+        flow.add("only", function, label=label, fails=True)
+        flow.enqueue()
+    listener.using(unique="signal").enqueue()
+    listener.using(unique="answer").enqueue().signal("go", "ask")
+    ledger.using(unique="atomic").enqueue()
+    receiver.using(unique="send").enqueue()
+    client.find("freeze").signal("closed")
+"""
+WRITE_OUTBOX = """
+    from depot.jobs import *
+    def find(label):
+        return client.find(label).id
+
+    with transaction.atomic():
+        target.using(priority=3, budget=Budget(usd=2, tokens=50)).enqueue("enqueue")
+        flow = Workflow("workflow")
+        flow.add("first", target, label="workflow 1")
+        flow.add("second", target, label="workflow 2", deps=["first"])
+        flow.enqueue()
+        client.fork(find("fork"), "last")
+        client.retry(find("retry"), budget=Budget(usd=1, tokens=20))
+        client.cancel(find("cancel"), "not needed", interrupt=True)
+        client.reschedule(find("reschedule"), timedelta(hours=1))
+        client.move(find("move"), queue="default", priority=5)
+        client.freeze(find("freeze"))
+        client.unfreeze(find("unfreeze"))
+        client.erase_payload(find("erase"))
+        client.dismiss(find("dismiss"))
+        workflows.get("cancel workflow").cancel()
+        workflows.get("retry workflow").retry_failed()
+        client.signal(find("signal"), "go", version())
+        client.clear_signal(find("freeze"), "closed")
+        client.send("send", version(), key="greeting")
+        receiver.using(unique="start").send(version(), input={})
+        approvals.approve(find("answer"), by=version())
+        client.retry(find("atomic"))
 """
 INTERVENE = """
     from django_belay import approvals
-    stored = {handle.job.kind: handle for handle in client.list_jobs()}
+    stored = {handle.job.kind: handle for handle in client.list_jobs(limit=1000)}
     stored["studio.nested"].signal("answer", version())
     stored["studio.draft"].fork("stamp#2")
     approvals.approve(stored["studio.refund"].id, by=version(), data={"amount": "9.90"})
@@ -95,6 +157,7 @@ INTERVENE = """
     stored["market.race"].signal("bid 1", version())
     stored["market.task_race"].signal("c", "c")
     client.find("Oslo").cancel()
+    client.find("saga half").cancel()
     assert CleanupScanner(db.storage_for_client().storage).scan(conf.clock().now())  # See RECLAIM.
     for _ in range(2):
         recount.enqueue()
@@ -152,6 +215,8 @@ def leave_unfinished(project: Project, source: Path) -> None:
     set_clock(project, WRITTEN_AT)
     project.manage("migrate")
     project.python(ENQUEUE)
+    if project.storage == "journal":
+        project.python(ENQUEUE_OUTBOX_TARGETS)
     for _ in range(3):  # --until-empty would wait for the retry
         project.manage("belay_worker", "--once")
     project.python(INTERVENE)
@@ -165,6 +230,7 @@ def leave_unfinished(project: Project, source: Path) -> None:
     set_clock(project, WRITTEN_AT.replace(minute=59, second=45))  # shortly before the schedule is due
     worker = project.start_worker()
     notes = {"running", "hourly", "processed b", "processed c", "notified", "did refund Oslo old"}
+    notes |= {"handled undo half c old 2025", "handled serial 2 begins"}
     project.until(lambda: notes <= set(project.notes()))
     project.python('client.list_jobs(kind="shop.hourly")[0].result(timeout=60)')
     os.killpg(worker.pid, signal.SIGKILL)
@@ -172,12 +238,22 @@ def leave_unfinished(project: Project, source: Path) -> None:
     project.python('client.find("Rome").cancel()')  # No worker is left to enqueue its cleanup job.
 
 
-def write_postgres(project: Project, url: str, target: Path) -> None:
-    dump = run("pg_dump", "--inserts", "--no-owner", "--no-privileges", url).decode()
+def dump_database(url: str, *options: str) -> str:
+    dump = run("pg_dump", "--inserts", "--no-owner", "--no-privileges", *options, url).decode()
     # Without psql's commands, and without a setting that servers before 17 lack.
     skipped = ("--", "\\", "SET transaction_timeout", "\n")
-    lines = [line for line in dump.splitlines(keepends=True) if not line.startswith(skipped)]
-    (target / "postgres.sql").write_text("".join(lines))
+    return "".join(line for line in dump.splitlines(keepends=True) if not line.startswith(skipped))
+
+
+def write_outbox(project: Project, url: str, target: Path) -> None:
+    """Make each kind of write after the journal has been archived, so that the archive has received none."""
+    project.python(WRITE_OUTBOX)
+    project.manage("belay_worker", "--once", "--queue=ledger")
+    (target / "outbox.sql").write_text(dump_database(url, "--table=belay_outbox"))
+
+
+def write_postgres(project: Project, url: str, target: Path) -> None:
+    (target / "postgres.sql").write_text(dump_database(url))
     # Running jobs cannot be exported: reclaim the expired lease first.
     set_clock(project, WRITTEN_AT + timedelta(minutes=40))
     project.python(RECLAIM)
@@ -202,6 +278,8 @@ def main(commit: str) -> None:
         project.until(lambda: not (project.path / "journal/index.sqlite3-wal").exists())
         options = ("--owner=0", "--group=0", "--exclude=*.log", "--exclude=*.sock")
         run("tar", "-czf", target / "journal.tar.gz", *options, "journal", cwd=project.path)
+        with closing(project):
+            write_outbox(project, server.url, target)
 
 
 if __name__ == "__main__":

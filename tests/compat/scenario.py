@@ -11,6 +11,8 @@ RELEASES = sorted(DATA.glob("*"))
 SINCE_STEPS = [release for release in RELEASES if release.name != "0d41ca8"]
 #: The releases that have messages and the other features that the app ``market`` uses.
 SINCE_MESSAGES = [release for release in SINCE_STEPS if release.name != "65adb20"]
+#: The releases that have an outbox, compensations and the other features that the app ``depot`` uses.
+SINCE_OUTBOX = [release for release in SINCE_MESSAGES if release.name != "f8ddcde9"]
 # In the past, so that every lease, sleep and backoff has expired whenever the tests run.
 WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 
@@ -326,15 +328,204 @@ MARKET_JOBS = """
             wait_for("never")
         return first
 """
+DEPOT_SETTINGS = """
+    INSTALLED_APPS += ["depot"]
+    BELAY["QUEUES"] = {"default": 60 if BELAY["NODE_NAME"] == "old" else 10, "ledger": 1}  # --once claims one batch.
+"""
+# The models have no tables, because comparing arguments must not query the database.
+DEPOT_MODELS = """
+    import uuid
+    from django.db import models
+
+    class Shelf(models.Model):
+        name = models.CharField(max_length=20)
+
+    class Parcel(models.Model):
+        shelf = models.ForeignKey(Shelf, models.CASCADE)
+        weight = models.IntegerField()
+        token = models.UUIDField(default=uuid.uuid4)
+        due = models.DateField(null=True)
+"""
+# Each call of a step's function leaves the note "handled LABEL".
+# Don't edit the functions that lead to ctx.now(), not even their comments: b4b24e46 stored hashes of their code.
+DEPOT_JOBS = """
+    from datetime import date, timedelta
+    from django.core.mail import EmailMessage
+    from django.db.models import Count, Q
+    from django_belay import approvals, job, step
+    from depot.models import Parcel, Shelf
+    from shop.jobs import note, version
+
+    def work(label):
+        note(f"handled {label}")
+        return version()
+
+    def with_nap(ctx, first, second, third):
+        yield from (first, second)
+        ctx.sleep("nap", 3600)
+        yield third
+
+    @step
+    def handle(label: str, value=None) -> str:
+        return work(label)
+
+    @step
+    def undo(label: str, by: str, due: date) -> None:
+        if label.endswith("b") and version() == "old":
+            raise ConnectionError
+        work(f"undo {label} {by} {due.year}")
+
+    @job(backoff=[3600])
+    def saga(ctx, name: str):
+        for label in (f"{name} {letter}" for letter in "abcd"):
+            compensation = ctx.on_abort(undo, label, handle(label), due=date(2025, 2, 1))
+        compensation.withdraw()
+        if ctx.wait_signal("outcome") == "fail":
+            ctx.fail("out of stock")
+        return version()
+
+    def age(time):
+        return "old" if time.date() == date(2025, 1, 6) else "new"
+
+    def read_clock(ctx):
+        return ctx.now()
+
+    @job
+    def timed(ctx):
+        times = [ctx.now(), read_clock(ctx), read_clock(ctx)]
+        recorded = ctx.step("times", lambda: str(times))
+        ctx.sleep("nap", 3600)
+        return [recorded == str(times), *map(age, [*times, read_clock(ctx), ctx.now()])]
+
+    @job
+    def expiring(ctx):
+        times = [ctx.now()]
+        while times[-1] < times[0] + timedelta(days=1):
+            ctx.sleep("poll", 3600 if len(times) > 2 else 0)
+            times.append(ctx.now())
+        return list(map(age, times))
+
+    @job
+    def polling(ctx):
+        start = ctx.now()
+        while version() == "old" and ctx.now() < start + timedelta(days=1):
+            ctx.sleep("poll", 3600)
+        return [age(start), age(ctx.now())]
+
+    @job
+    def wrapped_polling(ctx):
+        start = read_clock(ctx)
+        while version() == "old" and read_clock(ctx) < start + timedelta(days=1):
+            ctx.sleep("poll", 3600)
+        return [age(start), age(read_clock(ctx))]
+
+    @job
+    def querysets(ctx):
+        parcels = Parcel.objects.filter(shelf__name__in=["a", "b"], due__lt=date(2025, 2, 1)).order_by("-weight")
+        return [handle(f"queryset {n}", parcels.filter(weight=n)[:10]) for n in with_nap(ctx, 1, 2, 3)]
+
+    @job
+    def aggregates(ctx):
+        return [
+            handle(f"aggregate {n}", Shelf.objects.annotate(heavy=Count("parcel", filter=Q(parcel__weight__gt=n))))
+            for n in with_nap(ctx, 1, 2, 3)
+        ]
+
+    @job
+    def instances(ctx):
+        return [
+            handle(f"instance {n}", Parcel(shelf_id=7, weight=n, due=date(2025, 2, n)))
+            for n in with_nap(ctx, 1, 2, 3)
+        ]
+
+    @job
+    def emails(ctx):
+        return [
+            handle(f"email {n}", EmailMessage(f"Parcel {n}", "It is here.", "depot@example.com", [f"{n}@example.com"]))
+            for n in with_nap(ctx, 1, 2, 3)
+        ]
+
+    class Courier:
+        def __init__(self):
+            self.route_id, self.name, self.rates = 7, "express", {"Oslo": [1, 2.5]}
+
+        @step
+        def deliver(self, number: int) -> str:
+            return work(f"method {number}")
+
+    @job
+    def methods(ctx):
+        courier = Courier()
+        return [courier.deliver(n) for n in with_nap(ctx, 1, 2, 3)]
+
+    @job
+    def objects(ctx):
+        return [handle(f"object {n}", Courier()) for n in with_nap(ctx, 1, 2, 3)]
+
+    @step
+    def read_line(file) -> list[str]:
+        line = file.readline().strip()
+        return [line, work(f"line {line}")]
+
+    @job
+    def reading(ctx):
+        with open("depot/lines.txt") as file:
+            return [read_line(file) for _ in with_nap(ctx, 1, 2, 3)]
+
+    @job(serial="account-7")
+    def serial(ctx, number: int):
+        first = handle(f"serial {number} begins")
+        if number == 2:
+            ctx.sleep("nap", 3600)
+        return [first, handle(f"serial {number} ends")]
+
+    # The rows of the outbox enqueue or change the remaining jobs.
+
+    @job(max_attempts=1)
+    def target(ctx, label: str, fails: bool = False):
+        first = handle(f"outbox {label}")
+        if fails and version() == "old":
+            raise ValueError("out of stock")
+        return [first, ctx.step("last", version)]
+
+    @job
+    def listener(ctx):
+        signal = ctx.wait_signal("go")
+        decision = approvals.request("Ship it?") if signal == "ask" else None
+        return decision.by if decision else signal
+
+    @job
+    def receiver(ctx):
+        return ctx.receive().payload
+
+    @step(atomic=True)
+    def post() -> str:
+        return work("outbox atomic")
+
+    @job(queue="ledger", max_attempts=1)
+    def ledger(ctx):
+        if ctx.job.attempt == 1:  # Only a job that has started can have a step in the outbox.
+            raise ConnectionError
+        return [post(), version()]
+"""
 
 
 def create(
-    project: Project, version: str, *, with_studio: bool = True, with_market: bool = True, **belay: object
+    project: Project,
+    version: str,
+    *,
+    with_studio: bool = True,
+    with_market: bool = True,
+    with_depot: bool = True,
+    **belay: object,
 ) -> None:
     """Write the project. Its jobs put ``version``, "old" or "new", in their results."""
     project.create(
         JOBS,
-        SETTINGS + (STUDIO_SETTINGS if with_studio else "") + (MARKET_SETTINGS if with_market else ""),
+        SETTINGS
+        + (STUDIO_SETTINGS if with_studio else "")
+        + (MARKET_SETTINGS if with_market else "")
+        + (DEPOT_SETTINGS if with_depot else ""),
         migrate=False,
         # The stored jobs get older every day.
         RETENTION={"succeeded": None, "failed": None, "cancelled": None},
@@ -348,4 +539,8 @@ def create(
     project.write("studio/jobs.py", STUDIO_JOBS)
     project.write("market/__init__.py")
     project.write("market/jobs.py", MARKET_JOBS)
+    project.write("depot/__init__.py")
+    project.write("depot/models.py", DEPOT_MODELS)
+    project.write("depot/jobs.py", DEPOT_JOBS)
+    project.write("depot/lines.txt", "a\nb\nc\nd\n")
     project.environment["VERSION"] = version

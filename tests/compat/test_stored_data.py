@@ -14,14 +14,14 @@ RESUME = """
     call_command("migrate", verbosity=0)
     if export := os.environ.get("EXPORT"):
         call_command("belay_journal", "import", export)
-    stored = {handle.job.kind: handle for handle in client.list_jobs()}
+    stored = {handle.job.kind: handle for handle in client.list_jobs(limit=1000)}
     stored["shop.awaiting"].signal("second", version())
-    [failed] = client.list_jobs(states=["failed"])
+    [failed] = client.list_jobs(kind="shop.flaky", states=["failed"])
     failed.retry()
     print(json.dumps({
         "interrupted": stored["shop.running"].state,
         "duplicate": encrypted.enqueue(Decimal(1), date.min).id == stored["shop.encrypted"].id,
-        "new id is highest": part.enqueue().id == max(handle.id for handle in client.list_jobs()),
+        "new id is highest": part.enqueue().id == max(handle.id for handle in client.list_jobs(limit=1000)),
         "paused": [queue.name for queue in queues.list() if queue.is_paused],
     }))
 """
@@ -31,7 +31,7 @@ REPORT = """
     from django_belay.models import Job
     [interrupted] = client.list_jobs(kind="shop.running")
     interrupted.result(timeout=60)
-    handles = sorted(client.list_jobs(), key=lambda handle: handle.id)
+    handles = sorted(client.list_jobs(limit=1000), key=lambda handle: handle.id)
     handles = [handle for handle in handles if handle.job.kind.startswith("shop.")]
     results = {}
     for handle in handles:
@@ -52,7 +52,8 @@ RESUME_STUDIO = f"""
     from studio.jobs import app
     [nested] = client.list_jobs(kind="studio.nested")
     nested.signal("answer", version())
-    [request] = approvals.pending()
+    [refund] = client.list_jobs(kind="studio.refund")
+    [request] = [one for one in approvals.pending() if one.job_id == refund.id]
     approvals.approve(request.job_id, by=version(), request_id=request.id, data={{"amount": "0.10"}})
     start, hour = {scenario.WRITTEN_AT.replace(minute=0)!r}, datetime.timedelta(hours=1)
     history = read_series(start, start + hour, now=start + hour)
@@ -73,7 +74,7 @@ REPORT_STUDIO = """
         stopped_at = sponsor.refresh().job.spent_usd_micros
         sponsor.retry(budget=Budget(usd=1))
     results = {}
-    for handle in sorted(client.list_jobs(), key=lambda handle: handle.id):
+    for handle in sorted(client.list_jobs(limit=1000), key=lambda handle: handle.id):
         if handle.job.kind.startswith("studio."):
             results.setdefault(handle.job.kind.removeprefix("studio."), []).append(handle.result(timeout=60))
     [recovering] = client.list_jobs(kind="studio.recovering")
@@ -86,7 +87,7 @@ REPORT_STUDIO = """
 """
 RESUME_MARKET = """
     import json, time
-    stored = {handle.job.kind: handle for handle in reversed(client.list_jobs())}
+    stored = {handle.job.kind: handle for handle in reversed(client.list_jobs(limit=1000))}
     states = [handle.state for handle in client.list_jobs(kind="market.recount")]
     for scope, name in (("auction", "closed 1"), ("auction", "closed 2"), ("series", "resume"), ("bank", "refunded")):
         client.signal(scope, name, version())
@@ -109,6 +110,43 @@ REPORT_MARKET = """
     results["events"] = [event.payload for event in client.list_jobs(kind="market.notifier")[0].events()]
     print(json.dumps(results))
 """
+RESUME_DEPOT = """
+    from depot.jobs import serial
+    client.find("saga succeeds").signal("outcome", "succeed")
+    client.find("saga fails").signal("outcome", "fail")
+    client.find("saga cancelled").cancel()
+    serial.enqueue(5)
+    print(*(handle.state for handle in reversed(client.list_jobs(kind="depot.serial"))))
+"""
+REPORT_DEPOT = """
+    import json
+    from django_belay.db import storage_for_client
+    results = {"saga": client.find("saga succeeds").result(timeout=60)}
+    results["serial"] = [one.result(timeout=60) for one in reversed(client.list_jobs(kind="depot.serial"))]
+    for kind in (
+        "timed", "expiring", "polling", "wrapped_polling", "querysets", "aggregates", "instances", "emails",
+        "methods", "objects", "reading",
+    ):
+        [handle] = client.list_jobs(kind=f"depot.{kind}")
+        results[kind] = handle.job.errors or handle.result(timeout=60)
+    results["divergences"] = [one.payload for one in storage_for_client().storage.list_signals("$diverged")]
+    print(json.dumps(results))
+"""
+REPORT_OUTBOX = """
+    import json
+    from django_belay.db import storage_for_client
+    from django_belay.records.reserved import REJECTED_SCOPE
+    storage = storage_for_client().storage
+    results = {key: client.find(key).result(timeout=60) for key in ("signal", "answer", "send", "start", "atomic")}
+    for handle in reversed(client.list_jobs(kind="depot.target")):  # A fork replaces its original.
+        label = handle.job.input.get("label", "erased")
+        has_result = label != "erased" and handle.state not in ("cancelled", "failed", "paused")
+        results[label] = handle.result(timeout=60) if has_result else handle.state
+    results["dismissed"] = "dismissed" in str(client.find("dismiss").job.errors)
+    scopes = f"job:{client.find('freeze').id}", REJECTED_SCOPE
+    results["signals"] = [one.name for scope in scopes for one in storage.list_signals(scope)]
+    print(json.dumps(results))
+"""
 
 
 @pytest.mark.parametrize("release", scenario.RELEASES, ids=lambda path: path.name)
@@ -123,12 +161,17 @@ REPORT_MARKET = """
 )
 def test_unfinished_jobs_resume(project, release, name):
     with_studio, with_market = release in scenario.SINCE_STEPS, release in scenario.SINCE_MESSAGES
+    with_depot = release in scenario.SINCE_OUTBOX
     # A reopened journal waits for LEASE_TTL before reclaiming.
-    scenario.create(project, "new", with_studio=with_studio, with_market=with_market, LEASE_TTL=4)
+    scenario.create(
+        project, "new", with_studio=with_studio, with_market=with_market, with_depot=with_depot, LEASE_TTL=4
+    )
     if name == "postgres.sql":
         project.sql((release / name).read_text())
     elif name == "journal.tar.gz":
         subprocess.run(["tar", "-xzf", release / name], cwd=project.path, check=True)
+        if with_depot:
+            project.sql((release / "outbox.sql").read_text())
     else:
         project.environment["EXPORT"] = str(release / name)
 
@@ -150,6 +193,8 @@ def test_unfinished_jobs_resume(project, release, name):
             "reply": "old",
             "published": {"by": "old"},
         }
+    if with_depot:
+        assert project.python(RESUME_DEPOT) == "succeeded ready held held held"
     project.start_worker()
     project.until(lambda: "hourly" in project.notes())
     report = json.loads(project.python(REPORT))
@@ -174,6 +219,10 @@ def test_unfinished_jobs_resume(project, release, name):
         check_studio(project)
     if with_market:
         check_market(project, has_moved=(name, project.storage) == ("export.belay", "journal"))
+    if with_depot and name == "journal.tar.gz":
+        check_outbox(project)
+    if with_depot:
+        check_depot(project)
     if with_studio and name == "journal.tar.gz":
         check_tay_schedules(project)
 
@@ -228,6 +277,54 @@ def check_market(project, has_moved):
     assert sorted(note.removeprefix("did ") for note in project.notes() if note.startswith("did ")) == [
         "recount", "refund Rome old", "release Oslo old", "release Rome old",
     ]  # fmt: skip
+
+
+def list_handled(project, prefix=""):
+    prefix = f"handled {prefix}"
+    return [note.removeprefix(prefix) for note in project.notes() if note.startswith(prefix)]
+
+
+def check_depot(project):
+    report = json.loads(project.python(REPORT_DEPOT))
+    loops = ("querysets", "aggregates", "instances", "emails", "methods", "objects")
+    assert report == {
+        **{kind: ["old", "old", "new"] for kind in loops},
+        "reading": [["a", "old"], ["b", "old"], ["c", "new"]],
+        "timed": [True, "old", "old", "old", "new", "new"],
+        "expiring": ["old", "old", "old", "new"],
+        "polling": ["old", "new"],
+        "wrapped_polling": ["old", "new"],
+        "saga": "new",
+        "serial": [["old", "old"], ["old", "new"], ["new", "new"], ["new", "new"], ["new", "new"]],
+        "divergences": [],
+    }
+    assert list_handled(project, "serial ") == [
+        "2 ends", "3 begins", "3 ends", "4 begins", "4 ends", "5 begins", "5 ends",
+    ]  # fmt: skip
+    project.until(lambda: sum(label.endswith(" a old 2025") for label in list_handled(project, "undo ")) >= 3)
+    for saga, letters in {"succeeds": "", "fails": "cba", "cancelled": "cba", "half": "ba"}.items():
+        assert list_handled(project, f"undo {saga} ") == [f"{letter} old 2025" for letter in letters]
+    others = [label for label in list_handled(project) if not label.startswith(("serial", "undo", "outbox"))]
+    assert sorted(others) == [
+        "aggregate 3", "email 3", "instance 3", "line c", "method 3", "object 3", "queryset 3",
+    ]  # fmt: skip
+
+
+def check_outbox(project):
+    started = ["enqueue", "move", "reschedule", "unfreeze", "workflow 1", "workflow 2"]
+    assert json.loads(project.python(REPORT_OUTBOX)) == {
+        **{label: ["new", "new"] for label in started},
+        **{label: ["old", "new"] for label in ("atomic", "fork", "retry", "retry workflow")},
+        **dict.fromkeys(("signal", "answer", "send", "start"), "old"),
+        "cancel": "cancelled",
+        "cancel workflow": "cancelled",
+        "freeze": "paused",
+        "erased": "succeeded",
+        "dismiss": "failed",
+        "dismissed": True,
+        "signals": [],
+    }
+    assert sorted(list_handled(project, "outbox ")) == started
 
 
 def check_tay_schedules(project):

@@ -1,0 +1,767 @@
+SET statement_timeout = 0;
+SET lock_timeout = 0;
+SET idle_in_transaction_session_timeout = 0;
+SET client_encoding = 'UTF8';
+SET standard_conforming_strings = on;
+SELECT pg_catalog.set_config('search_path', '', false);
+SET check_function_bodies = false;
+SET xmloption = content;
+SET client_min_messages = warning;
+SET row_security = off;
+SET default_tablespace = '';
+SET default_table_access_method = heap;
+CREATE TABLE public.belay_crons (
+    name text NOT NULL,
+    expression text NOT NULL,
+    worker text NOT NULL,
+    input jsonb DEFAULT '{}'::jsonb NOT NULL,
+    opts jsonb DEFAULT '{}'::jsonb NOT NULL,
+    paused boolean DEFAULT false NOT NULL,
+    updated_at timestamp with time zone
+);
+CREATE TABLE public.belay_events (
+    job_id bigint NOT NULL,
+    seq integer NOT NULL,
+    payload jsonb,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_jobs (
+    id bigint NOT NULL,
+    kind text NOT NULL,
+    queue text NOT NULL,
+    state text DEFAULT 'ready'::text NOT NULL,
+    input jsonb DEFAULT '{}'::jsonb NOT NULL,
+    meta jsonb DEFAULT '{}'::jsonb NOT NULL,
+    priority integer DEFAULT 0 NOT NULL,
+    attempt integer DEFAULT 0 NOT NULL,
+    max_attempts integer DEFAULT 20 NOT NULL,
+    partition_key text,
+    ready_at timestamp with time zone,
+    lease_until timestamp with time zone,
+    leased_by text,
+    await_scope text,
+    await_name text,
+    workflow_id text,
+    wf_name text,
+    wf_deps text[] DEFAULT '{}'::text[] NOT NULL,
+    wf_ignore text[] DEFAULT '{}'::text[] NOT NULL,
+    cron_name text,
+    cron_slot timestamp with time zone,
+    unique_key text,
+    unique_mode text,
+    parent_id bigint,
+    budget_usd_micros bigint,
+    budget_tokens bigint,
+    spent_usd_micros bigint DEFAULT 0 NOT NULL,
+    spent_tokens bigint DEFAULT 0 NOT NULL,
+    result bytea,
+    errors jsonb DEFAULT '[]'::jsonb NOT NULL,
+    cancel_requested boolean DEFAULT false NOT NULL,
+    inserted_at timestamp with time zone NOT NULL,
+    started_at timestamp with time zone,
+    finished_at timestamp with time zone
+)
+WITH (autovacuum_vacuum_scale_factor='0.01', autovacuum_vacuum_threshold='1000', autovacuum_vacuum_cost_delay='0', autovacuum_analyze_scale_factor='0.02', autovacuum_analyze_threshold='1000', fillfactor='90');
+CREATE SEQUENCE public.belay_jobs_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1;
+ALTER SEQUENCE public.belay_jobs_id_seq OWNED BY public.belay_jobs.id;
+CREATE TABLE public.belay_meta (
+    version integer NOT NULL,
+    contract_major integer DEFAULT 1 NOT NULL
+);
+CREATE TABLE public.belay_queues (
+    name text NOT NULL,
+    opts jsonb DEFAULT '{}'::jsonb NOT NULL,
+    updated_at timestamp with time zone
+);
+CREATE TABLE public.belay_rate (
+    bucket text NOT NULL,
+    window_start bigint NOT NULL,
+    count integer DEFAULT 0 NOT NULL
+)
+WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='500', fillfactor='50');
+CREATE TABLE public.belay_signals (
+    scope text NOT NULL,
+    name text NOT NULL,
+    payload jsonb,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_steps (
+    job_id bigint NOT NULL,
+    seq integer NOT NULL,
+    name text NOT NULL,
+    value bytea,
+    usd_micros bigint DEFAULT 0 NOT NULL,
+    tokens bigint DEFAULT 0 NOT NULL,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_x_cron_slots (
+    name text NOT NULL,
+    slot timestamp with time zone NOT NULL,
+    fired_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_crons (
+    name text NOT NULL,
+    timezone text,
+    catch_up text
+);
+CREATE TABLE public.belay_x_nodes (
+    incarnation text NOT NULL,
+    node text NOT NULL,
+    started_at timestamp with time zone NOT NULL,
+    beat_at timestamp with time zone NOT NULL,
+    claimed_at timestamp with time zone,
+    facts jsonb DEFAULT '{}'::jsonb NOT NULL
+);
+CREATE TABLE public.belay_x_queue_pauses (
+    name text NOT NULL,
+    node text NOT NULL,
+    updated_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_queues (
+    name text NOT NULL,
+    paused boolean DEFAULT false NOT NULL,
+    updated_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_rollup_writers (
+    writer text NOT NULL,
+    batch bigint NOT NULL,
+    written_at bigint NOT NULL
+);
+CREATE TABLE public.belay_x_rollups (
+    resolution integer NOT NULL,
+    start bigint NOT NULL,
+    queue text NOT NULL COLLATE pg_catalog."C",
+    kind text NOT NULL COLLATE pg_catalog."C",
+    counts json NOT NULL
+);
+CREATE TABLE public.belay_x_waiters (
+    job_id bigint NOT NULL,
+    wait_until timestamp with time zone NOT NULL
+);
+CREATE TABLE public.django_migrations (
+    id bigint NOT NULL,
+    app character varying(255) NOT NULL,
+    name character varying(255) NOT NULL,
+    applied timestamp with time zone NOT NULL
+);
+ALTER TABLE public.django_migrations ALTER COLUMN id ADD GENERATED BY DEFAULT AS IDENTITY (
+    SEQUENCE NAME public.django_migrations_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+ALTER TABLE ONLY public.belay_jobs ALTER COLUMN id SET DEFAULT nextval('public.belay_jobs_id_seq'::regclass);
+INSERT INTO public.belay_crons VALUES ('hourly', '0 * * * *', 'shop.hourly', '{"label": "stock"}', '{}', false, '2025-01-06 12:30:06.170289+00');
+INSERT INTO public.belay_events VALUES (26, 1, '"notified"', '2025-01-06 12:30:17.645986+00');
+INSERT INTO public.belay_events VALUES (21, 1, '{"celery": "started", "attempt": 1}', '2025-01-06 12:30:18.42389+00');
+INSERT INTO public.belay_events VALUES (20, 1, '{"celery": "started", "attempt": 1}', '2025-01-06 12:30:18.419456+00');
+INSERT INTO public.belay_events VALUES (15, 1, '"belay-15-1a9f07429681f0f2"', '2025-01-06 12:30:18.862246+00');
+INSERT INTO public.belay_events VALUES (20, 2, '{"celery": "retrying", "attempt": 1, "message": {"body": "[[{\"__type__\": \"date\", \"__value__\": \"2025-02-01\"}], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": [{\"task\": \"tasks.confirm\", \"args\": [], \"kwargs\": {}, \"options\": {\"task_id\": \"confirm\", \"reply_to\": \"c0be4b1f-e601-3010-8ab5-66200a3ee8ea\"}, \"subtask_type\": null, \"immutable\": false}], \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.checkout\", \"id\": \"checkout\", \"shadow\": null, \"eta\": \"2025-01-06T13:30:18.906360+00:00\", \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 1, \"timelimit\": [null, null], \"root_id\": \"checkout\", \"parent_id\": \"checkout\", \"argsrepr\": \"(datetime.date(2025, 2, 1),)\", \"kwargsrepr\": \"{}\", \"origin\": \"gen26235@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"origin": "gen26235@vm", "priority": null, "reply_to": "c0be4b1f-e601-3010-8ab5-66200a3ee8ea", "immediate": null, "mandatory": null, "delivery_mode": 2, "correlation_id": "checkout"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '2025-01-06 12:30:19.345773+00');
+INSERT INTO public.belay_events VALUES (62, 1, '{"by": "old"}', '2025-01-06 12:59:52.95026+00');
+INSERT INTO public.belay_jobs VALUES (6, 'shop.encrypted', 'default', 'ready', '{"$enc": "Mdn1rXQ6sQZzZhFLUx16cu2T7Q3O1v32YPhud9WxuqkbBcUqhEPXqvrjDZDl1DNHLhKCTo0pL10iUxEF4zRoIw=="}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:05.777631+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'invoice-7', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:05.777631+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (9, 'shop.part', 'default', 'held', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 12:30:05.90351+00', NULL, NULL, NULL, NULL, 'import-691fed69d97f412da892bcb28600784c', 'publish', '{clean}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:05.90351+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (12, 'shop.summary', 'default', 'held', '{"batch_id": "bf15ba0ea29a4850b04bfb36335a61ac"}', '{}', 0, 0, 20, NULL, '2025-01-06 12:30:05.947763+00', NULL, NULL, NULL, NULL, 'bf15ba0ea29a4850b04bfb36335a61ac', 'on_complete', '{0,1}', '{failed,cancelled}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:05.947763+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (4, 'shop.flaky', 'default', 'ready', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 13:30:16.613246+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:16.613246Z", "type": "ValueError", "error": "out of stock", "attempt": 1, "location": "shop.jobs:62 in flaky", "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 153, in _run_and_finish\n    value = self._run_user_code(attempt)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 181, in _run_user_code\n    return self._call(get_context(attempt))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 195, in _call_function\n    return attempt.call(partial(job_call.call, attempt, function))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/attempt.py\", line 156, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/job_call.py\", line 20, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/on_postgres/shop/jobs.py\", line 62, in flaky\n    raise ValueError(\"out of stock\")\nValueError: out of stock\n"}]', false, '2025-01-06 12:30:05.76161+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (1, 'shop.sleeping', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:17.750249+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:05.639556+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (2, 'shop.awaiting', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:2', 'second', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:05.697712+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (8, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:37.010608+00', NULL, NULL, NULL, NULL, 'import-691fed69d97f412da892bcb28600784c', 'clean', '{fetch}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:05.90351+00', '2025-01-06 12:30:36.458686+00', NULL);
+INSERT INTO public.belay_jobs VALUES (3, 'shop.parent', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:3', '$children', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:05.746555+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (30, 'market.reindex', 'default', 'ready', '{"article": 7}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:06.637672+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$debounce:cc81998239d68b633135eb40f46b7da6', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.59361+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (49, 'depot.serial', 'default', 'held', '{"number": 3}', '{"$serial": "9b4073fe69eb8dd5f491a9f68f14ad34"}', 0, 0, 20, NULL, '2025-01-06 12:30:06.793637+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.793637+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (50, 'depot.serial', 'default', 'held', '{"number": 4}', '{"$serial": "9b4073fe69eb8dd5f491a9f68f14ad34"}', 0, 0, 20, NULL, '2025-01-06 12:30:06.822582+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.822582+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (7, 'shop.part', 'default', 'succeeded', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:05.90351+00', NULL, NULL, NULL, NULL, 'import-691fed69d97f412da892bcb28600784c', 'fetch', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:05.90351+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:16.663377+00');
+INSERT INTO public.belay_jobs VALUES (10, 'shop.part', 'default', 'succeeded', '{"slow": false}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:05.947763+00', NULL, NULL, NULL, NULL, 'bf15ba0ea29a4850b04bfb36335a61ac', '0', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:05.947763+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:16.663377+00');
+INSERT INTO public.belay_jobs VALUES (5, 'shop.flaky', 'default', 'failed', '{}', '{}', 0, 1, 1, NULL, '2025-01-06 12:30:05.76965+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:16.629264Z", "type": "ValueError", "error": "out of stock", "attempt": 1, "location": "shop.jobs:62 in flaky", "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 153, in _run_and_finish\n    value = self._run_user_code(attempt)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 181, in _run_user_code\n    return self._call(get_context(attempt))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 195, in _call_function\n    return attempt.call(partial(job_call.call, attempt, function))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/attempt.py\", line 156, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/job_call.py\", line 20, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/on_postgres/shop/jobs.py\", line 62, in flaky\n    raise ValueError(\"out of stock\")\nValueError: out of stock\n"}]', false, '2025-01-06 12:30:05.76965+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:17.038146+00');
+INSERT INTO public.belay_jobs VALUES (11, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:16.995308+00', NULL, NULL, NULL, NULL, 'bf15ba0ea29a4850b04bfb36335a61ac', '1', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:05.947763+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (15, 'studio.recovering', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.911199+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.210353+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (13, 'studio.threaded', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.924272+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.186579+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (32, 'depot.timed', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.945577+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.662+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (33, 'depot.expiring', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.986888+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.665624+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (48, 'depot.serial', 'default', 'ready', '{"number": 2}', '{"$serial": "9b4073fe69eb8dd5f491a9f68f14ad34"}', 0, 0, 20, NULL, '2025-01-06 13:30:37.14233+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.777929+00', '2025-01-06 12:30:36.458686+00', NULL);
+INSERT INTO public.belay_jobs VALUES (28, 'market.trip', 'default', 'cancelled', '{"city": "Oslo"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:28', 'paid', NULL, NULL, '{}', '{}', NULL, NULL, 'Oslo', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[{"reason": "cancelled"}]', false, '2025-01-06 12:30:06.562121+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:49.263416+00');
+INSERT INTO public.belay_jobs VALUES (14, 'studio.nested', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:14', 'answer', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.199493+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (16, 'studio.refund', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:16', 'approval#2', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.213602+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (29, 'market.trip', 'default', 'cancelled', '{"city": "Rome"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:29', 'paid', NULL, NULL, '{}', '{}', NULL, NULL, 'Rome', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[{"reason": "cancelled"}]', false, '2025-01-06 12:30:06.581808+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 13:00:04.276826+00');
+INSERT INTO public.belay_jobs VALUES (17, 'studio.draft', 'default', 'succeeded', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:06.22555+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x5b226f6c64222c226f6c64225d', '[]', false, '2025-01-06 12:30:06.22555+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:18.04481+00');
+INSERT INTO public.belay_jobs VALUES (24, 'market.mailbox', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:17.95393+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'mailbox', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.325617+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (25, 'market.recount', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'series', 'resume', NULL, NULL, '{}', '{}', NULL, NULL, '$debounce:3c49b5f577b323a62f921b9b966f55ea', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.341634+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (27, 'market.series', 'default', 'succeeded', '{"seen": []}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:06.401611+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x7b2224636f6e74696e756564223a747275657d', '[]', false, '2025-01-06 12:30:06.401611+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:18.755655+00');
+INSERT INTO public.belay_jobs VALUES (35, 'depot.wrapped_polling', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.473835+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.677542+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (47, 'depot.serial', 'default', 'succeeded', '{"number": 1}', '{"$serial": "9b4073fe69eb8dd5f491a9f68f14ad34"}', 0, 1, 20, NULL, '2025-01-06 12:30:06.745618+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x5b226f6c64222c226f6c64225d', '[]', false, '2025-01-06 12:30:06.745618+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:19.086917+00');
+INSERT INTO public.belay_jobs VALUES (34, 'depot.polling', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.413616+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.667506+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (36, 'depot.querysets', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.785618+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.681525+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (37, 'depot.aggregates', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.900291+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.685536+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (39, 'depot.emails', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.888557+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.693593+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (41, 'depot.objects', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.944419+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.701525+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (26, 'market.notifier', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.873641+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.397993+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (40, 'depot.methods', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.946155+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.697532+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (42, 'depot.reading', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:18.94661+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.705528+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (38, 'depot.instances', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:19.005777+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.689529+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (43, 'depot.saga', 'default', 'awaiting', '{"name": "succeeds"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:43', 'outcome', NULL, NULL, '{}', '{}', NULL, NULL, 'saga succeeds', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.709646+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (44, 'depot.saga', 'default', 'awaiting', '{"name": "fails"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:44', 'outcome', NULL, NULL, '{}', '{}', NULL, NULL, 'saga fails', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.721786+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (45, 'depot.saga', 'default', 'awaiting', '{"name": "cancelled"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:45', 'outcome', NULL, NULL, '{}', '{}', NULL, NULL, 'saga cancelled', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.729734+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (19, 'studio.agent', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:27.473021+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 130, NULL, '[]', false, '2025-01-06 12:30:06.241545+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (18, 'studio.sponsor', 'default', 'awaiting', '{}', '{"$budget_shared": true}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:18', '$children', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, 600000, NULL, 250000, 0, NULL, '[]', false, '2025-01-06 12:30:06.233517+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (46, 'depot.saga', 'default', 'cancelled', '{"name": "half"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:46', 'outcome', NULL, NULL, '{}', '{}', NULL, NULL, 'saga half', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[{"reason": "cancelled"}]', false, '2025-01-06 12:30:06.737745+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:49.311062+00');
+INSERT INTO public.belay_jobs VALUES (23, 'market.task_race', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, '$any', '$any', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.317601+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (22, 'market.race', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, '2124-12-13 12:30:59.418382+00', NULL, NULL, '$any', '$any', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:06.313933+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (21, 'tasks.confirm', 'celery', 'succeeded', '{"args": "[[]]", "kwargs": "{}", "message": {"body": "[[[]], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": null, \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.confirm\", \"id\": \"finished\", \"shadow\": null, \"eta\": null, \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 0, \"timelimit\": [null, null], \"root_id\": \"finished\", \"parent_id\": null, \"argsrepr\": \"[[]]\", \"kwargsrepr\": \"{}\", \"origin\": \"gen26235@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"reply_to": "c0be4b1f-e601-3010-8ab5-66200a3ee8ea", "delivery_mode": 2, "correlation_id": "finished"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:06.29581+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'celery:finished', 'always', NULL, NULL, NULL, 0, 0, '\x7b22737461747573223a2253554343455353222c22726573756c74223a5b226f6c64225d2c2274726163656261636b223a6e756c6c2c226368696c6472656e223a5b5d2c22646174655f646f6e65223a22323032362d31322d33315432333a33363a34342e3635323534322b30303a3030222c227461736b5f6964223a2266696e6973686564227d', '[]', false, '2025-01-06 12:30:06.29581+00', '2025-01-06 12:30:16.481479+00', '2025-01-06 12:30:18.755655+00');
+INSERT INTO public.belay_jobs VALUES (20, 'tasks.checkout', 'celery', 'ready', '{"args": "(datetime.date(2025, 2, 1),)", "kwargs": "{}", "message": {"body": "[[{\"__type__\": \"date\", \"__value__\": \"2025-02-01\"}], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": [{\"task\": \"tasks.confirm\", \"args\": [], \"kwargs\": {}, \"options\": {\"task_id\": \"confirm\", \"reply_to\": \"c0be4b1f-e601-3010-8ab5-66200a3ee8ea\"}, \"subtask_type\": null, \"immutable\": false}], \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.checkout\", \"id\": \"checkout\", \"shadow\": null, \"eta\": null, \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 0, \"timelimit\": [null, null], \"root_id\": \"checkout\", \"parent_id\": null, \"argsrepr\": \"(datetime.date(2025, 2, 1),)\", \"kwargsrepr\": \"{}\", \"origin\": \"gen26235@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"reply_to": "c0be4b1f-e601-3010-8ab5-66200a3ee8ea", "delivery_mode": 2, "correlation_id": "checkout"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '{}', 0, 1, 20, NULL, '2025-01-06 13:30:18.90636+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'celery:checkout', 'always', NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:19.427233Z", "type": "OSError", "error": "mail is down", "attempt": 1, "expected": true, "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 153, in _run_and_finish\n    value = self._run_user_code(attempt)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 181, in _run_user_code\n    return self._call(get_context(attempt))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 195, in _call_function\n    return attempt.call(partial(job_call.call, attempt, function))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/attempt.py\", line 156, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/job_call.py\", line 20, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/contrib/celery/bridge.py\", line 189, in run_task\n    return self._worker.run(task, ctx, message, call)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/contrib/celery/worker.py\", line 102, in run\n    return runner.run(Message.from_json(message), call)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/contrib/celery/runner.py\", line 77, in run\n    self._run_message(message, last_event)\n  File \"/tmp/tmp98_9v_v8/django_belay/contrib/celery/runner.py\", line 137, in _run_message\n    self._finish(request, state, error)\n  File \"/tmp/tmp98_9v_v8/django_belay/contrib/celery/runner.py\", line 148, in _finish\n    self._retry(message, options, retry_at, (error.exc or error) if state == states.RETRY else error)\n  File \"/tmp/tmp98_9v_v8/django_belay/contrib/celery/runner.py\", line 172, in _retry\n    raise set_retry_time(error, retry_at)\nOSError: mail is down\n"}]', false, '2025-01-06 12:30:06.27489+00', '2025-01-06 12:30:16.481479+00', NULL);
+INSERT INTO public.belay_jobs VALUES (52, 'market.mail', 'default', 'succeeded', '{"label": "recorded"}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:17.175702+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x227265636f7264656422', '[]', false, '2025-01-06 12:30:17.175702+00', '2025-01-06 12:30:36.458686+00', '2025-01-06 12:30:36.521051+00');
+INSERT INTO public.belay_jobs VALUES (53, 'shop.part', 'default', 'succeeded', '{"slow": false}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:17.477979+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:3:parts:0', 'always', 3, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:17.477979+00', '2025-01-06 12:30:36.458686+00', '2025-01-06 12:30:36.521051+00');
+INSERT INTO public.belay_jobs VALUES (54, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:37.066839+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:3:parts:1', 'always', 3, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:17.477979+00', '2025-01-06 12:30:36.458686+00', NULL);
+INSERT INTO public.belay_jobs VALUES (55, 'market.series', 'default', 'awaiting', '{"seen": [["one", "old"]]}', '{"$state": {"by": "old"}, "$continues": {"job": 27, "number": 1}, "$first_job": 27}', 0, 0, 20, NULL, NULL, NULL, NULL, 'series', 'resume', NULL, NULL, '{}', '{}', NULL, NULL, '$job:27', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:18.755655+00', '2025-01-06 12:30:36.458686+00', NULL);
+INSERT INTO public.belay_jobs VALUES (51, 'studio.spender', 'default', 'ready', '{}', '{"$budget_ancestors": [18]}', 0, 0, 20, NULL, '2025-01-06 13:30:37.186914+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:18:spenders:0', 'always', 18, NULL, NULL, 250000, 0, NULL, '[]', false, '2025-01-06 12:30:17.098502+00', '2025-01-06 12:30:36.458686+00', NULL);
+INSERT INTO public.belay_jobs VALUES (59, 'market.recount', 'default', 'held', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 12:30:49.545295+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$debounce-next:3c49b5f577b323a62f921b9b966f55ea', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:49.449556+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (56, 'studio.draft', 'default', 'ready', '{}', '{"$forked_from": {"job": 17, "step": "stamp#2"}}', 0, 0, 20, NULL, '2025-01-06 13:30:59.128085+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:49.078956+00', '2025-01-06 12:30:49.078956+00', NULL);
+INSERT INTO public.belay_jobs VALUES (57, '$cleanup:market.trip', 'default', 'awaiting', '{"city": "Oslo"}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'bank', 'refunded', NULL, NULL, '{}', '{}', NULL, NULL, '$cleanup:28:1', 'always', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:49.345764+00', '2025-01-06 12:30:58.709608+00', NULL);
+INSERT INTO public.belay_jobs VALUES (58, '$cleanup:depot.saga', 'default', 'ready', '{"name": "half"}', '{}', 0, 1, 20, NULL, '2025-01-06 13:30:59.310273+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$cleanup:46:1:abort', 'always', NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:59.310273Z", "call": {"undo#2": "d2ac2686ef0fd9f6"}, "type": "ConnectionError", "error": "ConnectionError", "steps": ["undo#2"], "attempt": 1, "location": "depot.jobs:25 in undo", "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 153, in _run_and_finish\n    value = self._run_user_code(attempt)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 181, in _run_user_code\n    return self._call(get_context(attempt))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/execution/runner.py\", line 195, in _call_function\n    return attempt.call(partial(job_call.call, attempt, function))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/attempt.py\", line 156, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/job_call.py\", line 20, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/cleanup/compensations.py\", line 147, in _compensate\n    function()\n  File \"/tmp/tmp98_9v_v8/django_belay/steps.py\", line 164, in wrapper\n    return call.create_coroutine(body) if is_async else call.run(body)\n                                                        ^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/calls/step_call.py\", line 127, in run\n    return self._attempt.run_step(self._name, partial(self._perform, function))\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/attempt.py\", line 233, in run_step\n    return body() if coordinator is None else coordinator.run_step_in_thread(name, body)\n           ^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/calls/step_call.py\", line 152, in _perform\n    return self._decode(self._steps.perform(self._spec, body))\n                        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/history/steps.py\", line 79, in perform\n    return self.record_result(spec, body(), transactions)\n                                    ^^^^^^\n  File \"/tmp/tmp98_9v_v8/django_belay/engine/durable/calls/step_call.py\", line 139, in body\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmp98_9v_v8/on_postgres/depot/jobs.py\", line 25, in undo\n    raise ConnectionError\nConnectionError\n"}]', false, '2025-01-06 12:30:49.345764+00', '2025-01-06 12:30:58.709608+00', NULL);
+INSERT INTO public.belay_jobs VALUES (65, 'shop.hourly', 'default', 'succeeded', '{"label": "stock"}', '{}', 0, 1, 20, NULL, '2025-01-06 13:00:00.088894+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', 'hourly', '2025-01-06 13:00:00+00', NULL, NULL, NULL, NULL, NULL, 0, 0, '\x5b2273746f636b222c226f6c64225d', '[]', false, '2025-01-06 13:00:00.088894+00', '2025-01-06 13:00:00.157098+00', '2025-01-06 13:00:00.166243+00');
+INSERT INTO public.belay_jobs VALUES (64, 'market.mail', 'default', 'succeeded', '{"label": "unrecorded"}', '{}', 0, 1, 20, NULL, '2025-01-06 12:59:52.996417+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$enqueue:7aee8d91b57861515b942da5e4ed205d:0', 'always', NULL, NULL, NULL, 0, 0, '\x22756e7265636f7264656422', '[]', false, '2025-01-06 12:59:52.996417+00', '2025-01-06 12:59:53.087917+00', '2025-01-06 12:59:53.157488+00');
+INSERT INTO public.belay_jobs VALUES (61, 'market.killed_notifier', 'default', 'running', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:31:01.86215+00', '2025-01-06 13:00:28.225598+00', 'old:26607-a8fc47b4:1', NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:31:01.86215+00', '2025-01-06 12:59:52.468297+00', NULL);
+INSERT INTO public.belay_jobs VALUES (62, 'shop.running', 'default', 'running', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:31:01.913859+00', '2025-01-06 13:00:28.225598+00', 'old:26607-a8fc47b4:1', NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, 1000000, NULL, 250000, 10, NULL, '[]', false, '2025-01-06 12:31:01.913859+00', '2025-01-06 12:59:52.468297+00', NULL);
+INSERT INTO public.belay_jobs VALUES (63, 'studio.concurrent', 'default', 'running', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:31:01.917465+00', '2025-01-06 13:00:28.225598+00', 'old:26607-a8fc47b4:1', NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:31:01.917465+00', '2025-01-06 12:59:52.468297+00', NULL);
+INSERT INTO public.belay_meta VALUES (1, 1);
+INSERT INTO public.belay_meta VALUES (2, 1);
+INSERT INTO public.belay_meta VALUES (3, 1);
+INSERT INTO public.belay_queues VALUES ('reports', '{"limit": 3}', '2025-01-06 12:30:05.988114+00');
+INSERT INTO public.belay_signals VALUES ('job:2', 'first', '"old"', '2025-01-06 12:30:05.702074+00');
+INSERT INTO public.belay_signals VALUES ('$receipt', '92bea4d52a1d53f0c8111edf39e26a89:3fc4ccfe745870e2c0d99f71f30ff065', '{}', '2025-01-06 12:30:06.46633+00');
+INSERT INTO public.belay_signals VALUES ('$inbox', '92bea4d52a1d53f0c8111edf39e26a89:0000000000000000002:3fc4ccfe745870e2c0d99f71f30ff065', '{"id": "3fc4ccfe745870e2c0d99f71f30ff065", "to": 24, "address": "mailbox", "payload": "two"}', '2025-01-06 12:30:06.46633+00');
+INSERT INTO public.belay_signals VALUES ('$inbox', 'cca62d76f7bba2ad62cbf2e042c680e4:0000000000000000002:0822a2f4a90c07c5ea29f80668c4bd35', '{"id": "0822a2f4a90c07c5ea29f80668c4bd35", "to": 27, "address": "$job:27", "payload": "two"}', '2025-01-06 12:30:06.494169+00');
+INSERT INTO public.belay_signals VALUES ('$receipt', '92bea4d52a1d53f0c8111edf39e26a89:8b5b9db0c13db24256c829aa364aa90c', '{}', '2025-01-06 12:30:06.514153+00');
+INSERT INTO public.belay_signals VALUES ('$inbox', '92bea4d52a1d53f0c8111edf39e26a89:0000000000000000003:8b5b9db0c13db24256c829aa364aa90c', '{"id": "8b5b9db0c13db24256c829aa364aa90c", "to": 24, "address": "mailbox", "payload": "three"}', '2025-01-06 12:30:06.514153+00');
+INSERT INTO public.belay_signals VALUES ('$inbox:92bea4d52a1d53f0c8111edf39e26a89', '$message', 'null', '2025-01-06 12:30:06.514153+00');
+INSERT INTO public.belay_signals VALUES ('$inbox', 'cca62d76f7bba2ad62cbf2e042c680e4:0000000000000000003:58b5e1a33dccd2eab003f59a44632572', '{"id": "58b5e1a33dccd2eab003f59a44632572", "to": 27, "address": "$job:27", "payload": "three"}', '2025-01-06 12:30:06.542167+00');
+INSERT INTO public.belay_signals VALUES ('$inbox:cca62d76f7bba2ad62cbf2e042c680e4', '$message', 'null', '2025-01-06 12:30:06.542167+00');
+INSERT INTO public.belay_signals VALUES ('job:27', '$state', '{"by": "old"}', '2025-01-06 12:30:17.426047+00');
+INSERT INTO public.belay_signals VALUES ('$receipt', '92bea4d52a1d53f0c8111edf39e26a89:7692c3ad3540bb803c020b3aee66cd88', '{"job": 24, "reply": "old"}', '2025-01-06 12:30:17.745824+00');
+INSERT INTO public.belay_signals VALUES ('job:26', '$enqueued', '[52]', '2025-01-06 12:30:18.975471+00');
+INSERT INTO public.belay_signals VALUES ('$waiters:auction:closed 1', '22', '{}', '2025-01-06 12:30:19.086917+00');
+INSERT INTO public.belay_signals VALUES ('celery:checkout', 'state', '{"data": "{\"status\": \"RETRY\", \"result\": {\"exc_type\": \"OSError\", \"exc_message\": [\"mail is down\"], \"exc_module\": \"builtins\"}, \"traceback\": \"Traceback (most recent call last):\\n  File \\\"/tmp/tmp98_9v_v8/celery/app/trace.py\\\", line 564, in trace_task\\n    R = retval = fun(*args, **kwargs)\\n                 ^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmp98_9v_v8/celery/app/trace.py\\\", line 883, in __protected_call__\\n    return self.run(*args, **kwargs)\\n           ^^^^^^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmp98_9v_v8/on_postgres/studio/jobs.py\\\", line 146, in checkout\\n    raise self.retry(exc=OSError(\\\"mail is down\\\"), eta=conf.clock().now() + timedelta(hours=1))\\n          ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmp98_9v_v8/celery/app/task.py\\\", line 963, in retry\\n    raise ret\\ncelery.exceptions.Retry: Retry at 2025-01-06 13:30:18.906360+00:00: OSError(''mail is down'')\\n\", \"children\": [[[\"checkout\", null], null]], \"date_done\": null, \"task_id\": \"checkout\"}", "is_base64": false, "overrides_job": false}', '2025-01-06 12:30:19.224167+00');
+INSERT INTO public.belay_signals VALUES ('job:14', 'answer', '"old"', '2025-01-06 12:30:49.009626+00');
+INSERT INTO public.belay_signals VALUES ('job:16', 'approval#1', '"answered"', '2025-01-06 12:30:49.149787+00');
+INSERT INTO public.belay_signals VALUES ('job:22', 'bid 1', '"old"', '2025-01-06 12:30:49.178286+00');
+INSERT INTO public.belay_signals VALUES ('job:23', 'c', '"c"', '2025-01-06 12:30:49.218279+00');
+INSERT INTO public.belay_signals VALUES ('job:23', '$waits', '{"a": [["job:23", null]], "b": [["job:23", null]]}', '2025-01-06 12:30:59.511531+00');
+INSERT INTO public.belay_signals VALUES ('job:22', '$waits', '{"bid 2": [["job:22", null]], "closed 2": [["auction", null], ["job:22", null]]}', '2025-01-06 12:30:59.568618+00');
+INSERT INTO public.belay_signals VALUES ('$waiters:auction:closed 2', '22', '{}', '2025-01-06 12:30:59.568618+00');
+INSERT INTO public.belay_steps VALUES (18, 1, '$nested:$spawn:input:spenders', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2273746570223a2224737061776e3a7370656e64657273222c226e756d626572223a312c22696e707574223a2230643132626462613066343833393834623931613539653335316665343162336664373939336532626636326465363364636464613732323332626466313630227d7d', 0, 0, '2025-01-06 12:30:16.950144+00');
+INSERT INTO public.belay_steps VALUES (11, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31362e3939353330385a22', 0, 0, '2025-01-06 12:30:16.995602+00');
+INSERT INTO public.belay_steps VALUES (3, 1, '$nested:$spawn:input:parts', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2273746570223a2224737061776e3a7061727473222c226e756d626572223a312c22696e707574223a2239663763623738663963333836306362393739363938336437373132353630616666386431333737356236613033316232323261303132326636346236376161227d7d', 0, 0, '2025-01-06 12:30:17.059945+00');
+INSERT INTO public.belay_steps VALUES (16, 1, '$started:approval#1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22617070726f76616c2331225d2c226e616d65223a22617070726f76616c2331222c226174223a222331222c2261726773223a7b2270726f6d7074223a2263393333383362636532363534326565227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:17.099903+00');
+INSERT INTO public.belay_steps VALUES (17, 1, 'stamp#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261333232326639613032383135323139227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:17.174789+00');
+INSERT INTO public.belay_steps VALUES (22, 1, '$nested:ctx.first#1/bid/$await:bid 1:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b226374782e66697273742331222c226374782e666972737423312f626964225d7d2c2276616c7565223a7b2273746570223a222461776169743a62696420313a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:17.111146+00');
+INSERT INTO public.belay_steps VALUES (13, 1, '$started:task-fbdf48ab02db[1]', '\x7b222463616c6c223a7b2276223a322c226e616d65223a227461736b2d6662646634386162303264625b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:17.387936+00');
+INSERT INTO public.belay_steps VALUES (28, 1, '$cleanup:needed', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:17.439997+00');
+INSERT INTO public.belay_steps VALUES (29, 1, '$cleanup:needed', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:17.486256+00');
+INSERT INTO public.belay_steps VALUES (32, 1, '$now:now-0#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31372e3531313336365a222c226c6f636174696f6e223a5b5b2262383831623138396530636139653539222c22323a3133225d5d7d7d', 0, 0, '2025-01-06 12:30:17.511606+00');
+INSERT INTO public.belay_steps VALUES (33, 1, '$now:now-0#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31372e3532323637325a222c226c6f636174696f6e223a5b5b2239623363323634323530313230376634222c22323a3133225d5d7d7d', 0, 0, '2025-01-06 12:30:17.522903+00');
+INSERT INTO public.belay_steps VALUES (1, 1, 'first', '\x226f6c6422', 0, 0, '2025-01-06 12:30:17.529969+00');
+INSERT INTO public.belay_steps VALUES (16, 2, '$approval:approval#1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b2270726f6d7074223a22526566756e64206f7264657220313f222c22756e74696c223a6e756c6c2c22666f726d223a2273747564696f2e6a6f62732e526566756e64466f726d227d7d', 0, 0, '2025-01-06 12:30:17.530587+00');
+INSERT INTO public.belay_steps VALUES (24, 1, '$await:$message:1', '\x7b227061796c6f6164223a7b226964223a223736393263336164333534306262383033633032306233616565363663643838222c227061796c6f6164223a226f6e65227d2c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a30362e3430383338315a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:17.549846+00');
+INSERT INTO public.belay_steps VALUES (2, 1, '$await:first:1', '\x7b227061796c6f6164223a226f6c64222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a30352e3730323037345a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:17.581704+00');
+INSERT INTO public.belay_steps VALUES (18, 2, '$spawn:spenders', '\x5b35315d', 0, 0, '2025-01-06 12:30:17.587548+00');
+INSERT INTO public.belay_steps VALUES (22, 2, '$nested:ctx.first#1/closed/$await:closed 1:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b226374782e66697273742331222c226374782e666972737423312f636c6f736564225d7d2c2276616c7565223a7b2273746570223a222461776169743a636c6f73656420313a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:17.583198+00');
+INSERT INTO public.belay_steps VALUES (15, 1, 'quote#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2271756f74652331222c226174223a222331222c2261726773223a7b22647565223a2266373935343430353963396334383431222c226c696e6573223a2236663064316161353132653430373733227d7d2c2276616c7565223a7b22616d6f756e74223a22392e3930222c22647565223a22323032352d30322d3031227d7d', 0, 0, '2025-01-06 12:30:17.792688+00');
+INSERT INTO public.belay_steps VALUES (17, 2, 'stamp#2', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a227374616d702332222c226174223a222332222c2261726773223a7b226c6162656c223a2264643436353337646436363630393632227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:17.812759+00');
+INSERT INTO public.belay_steps VALUES (18, 3, '$await:$children:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22737061776e73223a5b227370656e64657273225d7d', 0, 0, '2025-01-06 12:30:17.809882+00');
+INSERT INTO public.belay_steps VALUES (22, 3, '$nested:ctx.first#1/expired/$sleep:deadline 1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b226374782e66697273742331222c226374782e666972737423312f65787069726564225d7d2c2276616c7565223a7b2273746570223a2224736c6565703a646561646c696e652031222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:17.804361+00');
+INSERT INTO public.belay_steps VALUES (23, 1, '$await:a:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:17.81399+00');
+INSERT INTO public.belay_steps VALUES (1, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31372e3735303234395a22', 0, 0, '2025-01-06 12:30:17.750501+00');
+INSERT INTO public.belay_steps VALUES (3, 2, '$spawn:parts', '\x5b35332c35345d', 0, 0, '2025-01-06 12:30:17.686247+00');
+INSERT INTO public.belay_steps VALUES (13, 2, '$started:task-f056b1f46206[1]', '\x7b222463616c6c223a7b2276223a322c226e616d65223a227461736b2d6630353662316634363230365b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:17.704271+00');
+INSERT INTO public.belay_steps VALUES (14, 1, '$started:interview#1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22696e746572766965772331225d2c226e616d65223a22696e746572766965772331222c226174223a222331222c2261726773223a7b7d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:17.740431+00');
+INSERT INTO public.belay_steps VALUES (16, 3, '$nested:approval#1/$await:approval#1:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b2273746570223a222461776169743a617070726f76616c23313a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:17.751298+00');
+INSERT INTO public.belay_steps VALUES (25, 1, 'do#1', '\x7b222463616c6c223a7b226d73223a33302c2276223a322c226e616d65223a22646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2238303063356633666566313737356538227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:17.62026+00');
+INSERT INTO public.belay_steps VALUES (27, 1, '$effects:2b25d0251bb14372920f47f05cdf5d9e', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b22756e66696e6973686564223a5b5d2c2273656e6473223a5b22222c7b7d5d2c22666163306462393435343735323166613a30223a2232373336636364646432373466326634227d7d', 0, 0, '2025-01-06 12:30:17.643793+00');
+INSERT INTO public.belay_steps VALUES (32, 2, '$now:now-0#2', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31372e3730333331355a222c226c6f636174696f6e223a5b5b2262383831623138396530636139653539222c22323a3234225d2c5b2265636362306462626133343632626335222c22313a3131225d5d7d7d', 0, 0, '2025-01-06 12:30:17.703485+00');
+INSERT INTO public.belay_steps VALUES (33, 2, '$sleep:poll', '\x22323032352d30312d30365431323a33303a31372e3730333931355a22', 0, 0, '2025-01-06 12:30:17.704117+00');
+INSERT INTO public.belay_steps VALUES (34, 1, '$now:now-0#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31372e3631373031365a222c226c6f636174696f6e223a5b5b2261613830356462633033323161356332222c22323a3132225d5d7d7d', 0, 0, '2025-01-06 12:30:17.618523+00');
+INSERT INTO public.belay_steps VALUES (35, 1, '$now:now-0#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31372e3635363131385a222c226c6f636174696f6e223a5b5b2239303830326339653831666462663335222c22323a3132225d2c5b2265636362306462626133343632626335222c22313a3131225d5d7d7d', 0, 0, '2025-01-06 12:30:17.656273+00');
+INSERT INTO public.belay_steps VALUES (28, 2, '$cleanup:reached:do#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a66616c73657d', 0, 0, '2025-01-06 12:30:17.879679+00');
+INSERT INTO public.belay_steps VALUES (29, 2, '$cleanup:reached:do#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a66616c73657d', 0, 0, '2025-01-06 12:30:17.882545+00');
+INSERT INTO public.belay_steps VALUES (36, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a362c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2265306530663865623966383662613664222c2276616c7565223a2238613864653832336435656433653132227d2c2264617461223a7b2276616c7565223a5b2265366338326464616632643864663831222c2235633364343763613139313862363661225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:17.907043+00');
+INSERT INTO public.belay_steps VALUES (2, 2, '$await:second:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:17.953586+00');
+INSERT INTO public.belay_steps VALUES (22, 4, '$sleep:deadline 1', '\x22323132342d31322d31335431323a33303a31372e3830343137305a22', 0, 0, '2025-01-06 12:30:17.936587+00');
+INSERT INTO public.belay_steps VALUES (24, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31372e3935333933305a22', 0, 0, '2025-01-06 12:30:17.954054+00');
+INSERT INTO public.belay_steps VALUES (34, 2, '$now:now-0#2', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31372e3935343638375a222c226c6f636174696f6e223a5b5b2261613830356462633033323161356332222c22333a3333225d5d7d7d', 0, 0, '2025-01-06 12:30:17.954781+00');
+INSERT INTO public.belay_steps VALUES (3, 3, '$await:$children:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22737061776e73223a5b227061727473225d7d', 0, 0, '2025-01-06 12:30:18.115765+00');
+INSERT INTO public.belay_steps VALUES (25, 2, '$await:resume:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.123324+00');
+INSERT INTO public.belay_steps VALUES (26, 1, '$effects:82c162504e5a4537b8c9776130a89342', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b22756e66696e6973686564223a5b5d2c2273656e6473223a5b22222c7b2230303263623834346633346231333362223a6e756c6c7d5d2c22303032636238343466333462313333623a30223a5b35322c227265616479222c66616c73652c6e756c6c5d2c22393132386433663466343436643462373a30223a6e756c6c7d7d', 0, 0, '2025-01-06 12:30:18.031036+00');
+INSERT INTO public.belay_steps VALUES (29, 3, 'do#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a22646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2264613434333262343432663734653364227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.126435+00');
+INSERT INTO public.belay_steps VALUES (35, 2, '$now:now-0#2', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31382e3036303238395a222c226c6f636174696f6e223a5b5b2239303830326339653831666462663335222c22333a3333225d2c5b2265636362306462626133343632626335222c22313a3131225d5d7d7d', 0, 0, '2025-01-06 12:30:18.060576+00');
+INSERT INTO public.belay_steps VALUES (37, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a3230322c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2261306661663761363563643763323332222c2276616c7565223a2238613864653832336435656433653132227d2c2264617461223a7b2276616c7565223a5b2262643434626133616462306430616363222c2234663533636461313863326261613063225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.149944+00');
+INSERT INTO public.belay_steps VALUES (35, 3, '$sleep:poll', '\x22323032352d30312d30365431333a33303a31382e3437333833355a22', 0, 0, '2025-01-06 12:30:18.474112+00');
+INSERT INTO public.belay_steps VALUES (39, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a322c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2264366162373433666265633933356335222c2276616c7565223a2238613864653832336435656433653132227d2c2264617461223a7b2276616c7565223a5b2231623937393532313137306337646239222c2233376666646339616238336265363830225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.035799+00');
+INSERT INTO public.belay_steps VALUES (40, 1, 'deliver#1', '\x7b222463616c6c223a7b226d73223a332c2276223a322c226e616d65223a2264656c697665722331222c226174223a222331222c2261726773223a7b2273656c66223a2233353464343833303438383437616531222c226e756d626572223a2261303332373964333436663535303939227d2c2264617461223a7b2273656c66223a5b22222c2232653731333661376337663533616139225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.155866+00');
+INSERT INTO public.belay_steps VALUES (43, 8, 'handle#4', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652334222c226174223a222334222c2261726773223a7b226c6162656c223a2235393866316232323765646637623633227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.367692+00');
+INSERT INTO public.belay_steps VALUES (44, 9, '$abort:call:undo()#4', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a226661696c732064222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.504531+00');
+INSERT INTO public.belay_steps VALUES (46, 8, 'handle#4', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652334222c226174223a222334222c2261726773223a7b226c6162656c223a2238343162383566306437643861636136227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.503692+00');
+INSERT INTO public.belay_steps VALUES (43, 11, '$await:outcome:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:19.60986+00');
+INSERT INTO public.belay_steps VALUES (46, 10, '$abort:withdrawn:undo()#4', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:19.625891+00');
+INSERT INTO public.belay_steps VALUES (27, 2, '$await:$message:1', '\x7b227061796c6f6164223a7b226964223a223037393363396631323264656139326432653031653631653466373130613966222c227061796c6f6164223a226f6e65227d2c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a30362e3433383334335a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:18.385914+00');
+INSERT INTO public.belay_steps VALUES (13, 3, 'task-f056b1f46206[1]/stamp#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a227461736b2d6630353662316634363230365b315d2f7374616d702331222c226174223a227461736b2d6630353662316634363230365b315d2331222c2261726773223a7b226c6162656c223a2266363939343565336437623438633635227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.439405+00');
+INSERT INTO public.belay_steps VALUES (23, 2, '$await:b:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.406937+00');
+INSERT INTO public.belay_steps VALUES (28, 3, 'do#1', '\x7b222463616c6c223a7b226d73223a3239392c2276223a322c226e616d65223a22646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2262333664653434376466343063336236227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.413048+00');
+INSERT INTO public.belay_steps VALUES (32, 3, '$now:now-0#3', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31382e3430393638345a222c226c6f636174696f6e223a5b5b2262383831623138396530636139653539222c22323a3431225d2c5b2265636362306462626133343632626335222c22313a3131225d5d7d7d', 0, 0, '2025-01-06 12:30:18.409921+00');
+INSERT INTO public.belay_steps VALUES (33, 3, '$now:now-0#2', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31382e3336353930345a222c226c6f636174696f6e223a5b5b2239623363323634323530313230376634222c22353a3231225d5d7d7d', 0, 0, '2025-01-06 12:30:18.366192+00');
+INSERT INTO public.belay_steps VALUES (34, 3, '$sleep:poll', '\x22323032352d30312d30365431333a33303a31382e3431333631365a22', 0, 0, '2025-01-06 12:30:18.413822+00');
+INSERT INTO public.belay_steps VALUES (41, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a312c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2235346664626437393065303531326337222c2276616c7565223a2238613864653832336435656433653132227d2c2264617461223a7b2276616c7565223a5b22222c2232653731333661376337663533616139225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.435544+00');
+INSERT INTO public.belay_steps VALUES (23, 3, '$await:c:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.819181+00');
+INSERT INTO public.belay_steps VALUES (26, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3837333634315a22', 0, 0, '2025-01-06 12:30:18.873954+00');
+INSERT INTO public.belay_steps VALUES (28, 4, '$await:paid:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.871552+00');
+INSERT INTO public.belay_steps VALUES (32, 4, 'times', '\x225b6461746574696d652e6461746574696d6528323032352c20312c20362c2031322c2033302c2031372c203531313336362c20747a696e666f3d6461746574696d652e74696d657a6f6e652e757463292c206461746574696d652e6461746574696d6528323032352c20312c20362c2031322c2033302c2031372c203730333331352c20747a696e666f3d6461746574696d652e74696d657a6f6e652e757463292c206461746574696d652e6461746574696d6528323032352c20312c20362c2031322c2033302c2031382c203430393638342c20747a696e666f3d6461746574696d652e74696d657a6f6e652e757463295d22', 0, 0, '2025-01-06 12:30:18.837306+00');
+INSERT INTO public.belay_steps VALUES (33, 5, '$now:now-0#3', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b2274696d65223a22323032352d30312d30365431323a33303a31382e3837373736355a222c226c6f636174696f6e223a5b5b2239623363323634323530313230376634222c22353a3231225d5d7d7d', 0, 0, '2025-01-06 12:30:18.877993+00');
+INSERT INTO public.belay_steps VALUES (36, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3738353631385a22', 0, 0, '2025-01-06 12:30:18.78585+00');
+INSERT INTO public.belay_steps VALUES (38, 2, 'handle#2', '\x7b222463616c6c223a7b226d73223a39352c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2261336435653931393138363733383833222c2276616c7565223a2236333831313732393562346638343935227d2c2264617461223a7b2276616c7565223a5b2230643261303062313361356238663531222c2262616331323165383239643839356162225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.880338+00');
+INSERT INTO public.belay_steps VALUES (39, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3838383535375a22', 0, 0, '2025-01-06 12:30:18.888802+00');
+INSERT INTO public.belay_steps VALUES (40, 2, 'deliver#2', '\x7b222463616c6c223a7b226d73223a312c2276223a322c226e616d65223a2264656c697665722332222c226174223a222332222c2261726773223a7b2273656c66223a2233353464343833303438383437616531222c226e756d626572223a2235663666306633656262356562323563227d2c2264617461223a7b2273656c66223a5b22222c2232653731333661376337663533616139225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.846847+00');
+INSERT INTO public.belay_steps VALUES (42, 2, 'read_line#2', '\x7b222463616c6c223a7b226d73223a32302c2276223a322c226e616d65223a22726561645f6c696e652332222c226174223a222332222c2261726773223a7b2266696c65223a2238613864653832336435656433653132227d2c2264617461223a7b2266696c65223a5b22222c2262376134396233626532313566366535225d7d2c22646964223a7b2266696c65223a7b2273747265616d73223a5b7b22746f223a342c2273697a65223a307d5d7d7d7d2c2276616c7565223a5b2262222c226f6c64225d7d', 0, 0, '2025-01-06 12:30:18.858789+00');
+INSERT INTO public.belay_steps VALUES (45, 2, '$abort:declared', '\x6e756c6c', 0, 0, '2025-01-06 12:30:18.866147+00');
+INSERT INTO public.belay_steps VALUES (46, 2, '$abort:declared', '\x6e756c6c', 0, 0, '2025-01-06 12:30:18.812143+00');
+INSERT INTO public.belay_steps VALUES (43, 10, '$abort:withdrawn:undo()#4', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:19.547259+00');
+INSERT INTO public.belay_steps VALUES (45, 9, '$abort:call:undo()#4', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2263616e63656c6c65642064222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.546009+00');
+INSERT INTO public.belay_steps VALUES (46, 9, '$abort:call:undo()#4', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2268616c662064222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.570639+00');
+INSERT INTO public.belay_steps VALUES (38, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a38342c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2238376131363263356339303935653037222c2276616c7565223a2236333831313732393562346638343935227d2c2264617461223a7b2276616c7565223a5b2266653965383461356130386334663831222c2235633364343763613139313862363661225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.466924+00');
+INSERT INTO public.belay_steps VALUES (42, 1, 'read_line#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a22726561645f6c696e652331222c226174223a222331222c2261726773223a7b2266696c65223a2238613864653832336435656433653132227d2c2264617461223a7b2266696c65223a5b22222c2262376134396233626532313566366535225d7d2c22646964223a7b2266696c65223a7b2273747265616d73223a5b7b22746f223a322c2273697a65223a307d5d7d7d7d2c2276616c7565223a5b2261222c226f6c64225d7d', 0, 0, '2025-01-06 12:30:18.447865+00');
+INSERT INTO public.belay_steps VALUES (43, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2265633234386330343532376565623066227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.476286+00');
+INSERT INTO public.belay_steps VALUES (14, 2, '$started:interview#1/ask#1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d2c226e616d65223a22696e7465727669657723312f61736b2331222c226174223a22696e7465727669657723312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:18.684978+00');
+INSERT INTO public.belay_steps VALUES (20, 1, 'stamp#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261313439386636623036316533333665227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.69172+00');
+INSERT INTO public.belay_steps VALUES (22, 5, '$await:bid 1:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.610609+00');
+INSERT INTO public.belay_steps VALUES (26, 2, 'id', '\x3532', 0, 0, '2025-01-06 12:30:18.619951+00');
+INSERT INTO public.belay_steps VALUES (29, 4, '$await:paid:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.668358+00');
+INSERT INTO public.belay_steps VALUES (39, 2, 'handle#2', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2234376561646463343737373637373631222c2276616c7565223a2238613864653832336435656433653132227d2c2264617461223a7b2276616c7565223a5b2235376536653339386138323137336235222c2233376666646339616238336265363830225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.628546+00');
+INSERT INTO public.belay_steps VALUES (44, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2265363036346135626463323961326130227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.644739+00');
+INSERT INTO public.belay_steps VALUES (45, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a32382c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2235623231613366393338633531663466227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.617603+00');
+INSERT INTO public.belay_steps VALUES (47, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a32312c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2265666239653334303861313566373539227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.685545+00');
+INSERT INTO public.belay_steps VALUES (14, 3, 'interview#1/ask#1/stamp#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d2c226e616d65223a22696e7465727669657723312f61736b23312f7374616d702331222c226174223a22696e7465727669657723312f61736b23312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.90514+00');
+INSERT INTO public.belay_steps VALUES (37, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3930303239315a22', 0, 0, '2025-01-06 12:30:18.900525+00');
+INSERT INTO public.belay_steps VALUES (44, 2, '$abort:declared', '\x6e756c6c', 0, 0, '2025-01-06 12:30:18.902565+00');
+INSERT INTO public.belay_steps VALUES (45, 7, '$abort:call:undo()#3', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2263616e63656c6c65642063222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.327952+00');
+INSERT INTO public.belay_steps VALUES (44, 8, 'handle#4', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652334222c226174223a222334222c2261726773223a7b226c6162656c223a2263323531393365353361666232313739227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.398672+00');
+INSERT INTO public.belay_steps VALUES (44, 10, '$abort:withdrawn:undo()#4', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:19.574351+00');
+INSERT INTO public.belay_steps VALUES (45, 10, '$abort:withdrawn:undo()#4', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:19.586976+00');
+INSERT INTO public.belay_steps VALUES (45, 11, '$await:outcome:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:19.658909+00');
+INSERT INTO public.belay_steps VALUES (15, 2, '$failed:decline#2', '\x7b222463616c6c223a7b2276223a322c22696e223a5b226465636c696e652332225d2c226e616d65223a226465636c696e652332222c226174223a222332222c2261726773223a7b7d7d2c2276616c7565223a7b226572726f72223a7b2274797065223a224c6f6f6b75704572726f72222c226d657373616765223a226f6c64222c22636c6173736573223a5b226275696c74696e733a4c6f6f6b75704572726f72222c226275696c74696e733a457863657074696f6e225d2c2261747472696275746573223a7b2261726773223a5b227475706c65222c5b5b22737472222c225c226f6c645c22225d5d5d2c225f62656c61795f7374657073223a5b226c697374222c5b5b22737472222c225c226465636c696e6523325c22225d5d5d7d7d7d7d', 0, 0, '2025-01-06 12:30:18.499464+00');
+INSERT INTO public.belay_steps VALUES (36, 2, 'handle#2', '\x7b222463616c6c223a7b226d73223a312c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2236323734303463386233346366306537222c2276616c7565223a2238613864653832336435656433653132227d2c2264617461223a7b2276616c7565223a5b2235663337353036366531643837616663222c2235633364343763613139313862363661225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.557999+00');
+INSERT INTO public.belay_steps VALUES (46, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a31382c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2264303033376130623564323738626539227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.592314+00');
+INSERT INTO public.belay_steps VALUES (13, 5, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3932343237325a22', 0, 0, '2025-01-06 12:30:18.924468+00');
+INSERT INTO public.belay_steps VALUES (15, 3, '$retry:charge#3:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b226368617267652333225d2c226e616d65223a226368617267652333222c226174223a222333222c2261726773223a7b2263617264223a2239346130366438353966636662663538227d7d2c2276616c7565223a7b226572726f72223a7b2274797065223a22436f6e6e656374696f6e4572726f72222c226d657373616765223a22222c22636c6173736573223a5b226275696c74696e733a436f6e6e656374696f6e4572726f72222c226275696c74696e733a4f534572726f72222c226275696c74696e733a457863657074696f6e225d2c2261747472696275746573223a7b2261726773223a5b227475706c65222c5b5d5d2c225f62656c61795f7374657073223a5b226c697374222c5b5b22737472222c225c2263686172676523335c22225d5d5d7d7d2c22756e74696c223a22323032352d30312d30365431333a33303a31382e3931313139395a227d7d', 0, 0, '2025-01-06 12:30:18.911668+00');
+INSERT INTO public.belay_steps VALUES (33, 6, '$sleep:poll#3', '\x22323032352d30312d30365431333a33303a31382e3938363838385a22', 0, 0, '2025-01-06 12:30:18.987175+00');
+INSERT INTO public.belay_steps VALUES (38, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31392e3030353737375a22', 0, 0, '2025-01-06 12:30:19.006024+00');
+INSERT INTO public.belay_steps VALUES (43, 4, 'handle#2', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2264306634306465643065363233376634227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.974527+00');
+INSERT INTO public.belay_steps VALUES (14, 5, '$await:answer:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:19.129757+00');
+INSERT INTO public.belay_steps VALUES (45, 4, 'handle#2', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2262626265316465393334343563643239227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.126595+00');
+INSERT INTO public.belay_steps VALUES (43, 6, 'handle#3', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652333222c226174223a222333222c2261726773223a7b226c6162656c223a2239396161303264643164613664366163227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.174472+00');
+INSERT INTO public.belay_steps VALUES (45, 5, '$abort:call:undo()#2', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2263616e63656c6c65642062222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.180275+00');
+INSERT INTO public.belay_steps VALUES (44, 7, '$abort:call:undo()#3', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a226661696c732063222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.32579+00');
+INSERT INTO public.belay_steps VALUES (46, 6, 'handle#3', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652333222c226174223a222333222c2261726773223a7b226c6162656c223a2261656666653464396664373561353531227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.274899+00');
+INSERT INTO public.belay_steps VALUES (44, 11, '$await:outcome:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:19.657891+00');
+INSERT INTO public.belay_steps VALUES (33, 4, '$sleep:poll#2', '\x22323032352d30312d30365431323a33303a31382e3730393733375a22', 0, 0, '2025-01-06 12:30:18.710023+00');
+INSERT INTO public.belay_steps VALUES (37, 2, 'handle#2', '\x7b222463616c6c223a7b226d73223a362c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2233396634396539383335303865343132222c2276616c7565223a2238613864653832336435656433653132227d2c2264617461223a7b2276616c7565223a5b2262623364666334316431653136353732222c2234663533636461313863326261613063225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.771104+00');
+INSERT INTO public.belay_steps VALUES (43, 2, '$abort:declared', '\x6e756c6c', 0, 0, '2025-01-06 12:30:18.750594+00');
+INSERT INTO public.belay_steps VALUES (13, 4, 'task-fbdf48ab02db[1]/stamp#1', '\x7b222463616c6c223a7b226d73223a36392c2276223a322c226e616d65223a227461736b2d6662646634386162303264625b315d2f7374616d702331222c226174223a227461736b2d6662646634386162303264625b315d2331222c2261726773223a7b226c6162656c223a2232336334376638366465633932613463227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.889622+00');
+INSERT INTO public.belay_steps VALUES (16, 4, '$await:approval#1:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.890222+00');
+INSERT INTO public.belay_steps VALUES (22, 6, '$await:closed 1:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:18.890681+00');
+INSERT INTO public.belay_steps VALUES (41, 2, 'handle#2', '\x7b222463616c6c223a7b226d73223a312c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2262653833343138393261643366643563222c2276616c7565223a2238613864653832336435656433653132227d2c2264617461223a7b2276616c7565223a5b22222c2232653731333661376337663533616139225d7d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.892876+00');
+INSERT INTO public.belay_steps VALUES (43, 3, '$abort:call:undo()#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2273756363656564732061222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:18.897516+00');
+INSERT INTO public.belay_steps VALUES (14, 4, '$nested:interview#1/ask#1/$await:answer:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d7d2c2276616c7565223a7b2273746570223a222461776169743a616e737765723a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:18.968098+00');
+INSERT INTO public.belay_steps VALUES (32, 5, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3934353537375a22', 0, 0, '2025-01-06 12:30:18.945757+00');
+INSERT INTO public.belay_steps VALUES (40, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3934363135355a22', 0, 0, '2025-01-06 12:30:18.946285+00');
+INSERT INTO public.belay_steps VALUES (41, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3934343431395a22', 0, 0, '2025-01-06 12:30:18.944615+00');
+INSERT INTO public.belay_steps VALUES (42, 3, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31382e3934363631305a22', 0, 0, '2025-01-06 12:30:18.946747+00');
+INSERT INTO public.belay_steps VALUES (44, 3, '$abort:call:undo()#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a226661696c732061222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:18.942908+00');
+INSERT INTO public.belay_steps VALUES (45, 3, '$abort:call:undo()#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2263616e63656c6c65642061222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:18.946946+00');
+INSERT INTO public.belay_steps VALUES (46, 3, '$abort:call:undo()#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2268616c662061222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:18.943946+00');
+INSERT INTO public.belay_steps VALUES (47, 2, 'handle#2', '\x7b222463616c6c223a7b226d73223a32302c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2233346662653635613437316233316465227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:18.943527+00');
+INSERT INTO public.belay_steps VALUES (43, 5, '$abort:call:undo()#2', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2273756363656564732062222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.062788+00');
+INSERT INTO public.belay_steps VALUES (44, 4, 'handle#2', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2266653066363364306535393162343361227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.054668+00');
+INSERT INTO public.belay_steps VALUES (46, 4, 'handle#2', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652332222c226174223a222332222c2261726773223a7b226c6162656c223a2231336265333738626436633539333465227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.063749+00');
+INSERT INTO public.belay_steps VALUES (44, 5, '$abort:call:undo()#2', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a226661696c732062222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.16633+00');
+INSERT INTO public.belay_steps VALUES (46, 5, '$abort:call:undo()#2', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2268616c662062222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.168258+00');
+INSERT INTO public.belay_steps VALUES (43, 7, '$abort:call:undo()#3', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2273756363656564732063222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.23887+00');
+INSERT INTO public.belay_steps VALUES (44, 6, 'handle#3', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652333222c226174223a222333222c2261726773223a7b226c6162656c223a2239653534613032356164323566363362227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.218589+00');
+INSERT INTO public.belay_steps VALUES (45, 6, 'handle#3', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652333222c226174223a222333222c2261726773223a7b226c6162656c223a2264303335303665643437373330363036227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.258152+00');
+INSERT INTO public.belay_steps VALUES (46, 7, '$abort:call:undo()#3', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2268616c662063222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.350214+00');
+INSERT INTO public.belay_steps VALUES (43, 9, '$abort:call:undo()#4', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a7b226d6f64756c65223a226465706f742e6a6f6273222c2273746570223a22756e646f222c22696e707574223a7b226c6162656c223a2273756363656564732064222c226279223a226f6c64222c22647565223a22323032352d30322d3031227d7d7d', 0, 0, '2025-01-06 12:30:19.462398+00');
+INSERT INTO public.belay_steps VALUES (45, 8, 'handle#4', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652334222c226174223a222334222c2261726773223a7b226c6162656c223a2266376533353737393439613162393730227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:19.494215+00');
+INSERT INTO public.belay_steps VALUES (46, 11, '$await:outcome:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:19.690201+00');
+INSERT INTO public.belay_steps VALUES (19, 1, 'clerk#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a22636c65726b2331222c226174223a222331222c2261726773223a7b22757365725f70726f6d7074223a2265663636326230323537346432323561222c2264657073223a2264633933376235393839323630346635227d7d2c2276616c7565223a22636c65726b2331227d', 0, 0, '2025-01-06 12:30:26.028517+00');
+INSERT INTO public.belay_steps VALUES (19, 2, 'clerk#1/model#1', '\x7b222463616c6c223a7b226d73223a3936312c2276223a322c226e616d65223a22636c65726b23312f6d6f64656c2331222c226174223a22636c65726b23312331222c2261726773223a7b7d7d2c2276616c7565223a7b227061727473223a5b7b22746f6f6c5f6e616d65223a226c6f6f6b5f7570222c2261726773223a7b227475726e223a302c226279223a226f6c64227d2c22746f6f6c5f63616c6c5f6964223a227079645f61695f6266653839643162373532363430386338376161623639396435663731306166222c22746f6f6c5f6b696e64223a6e756c6c2c2275695f7669736962696c697479223a6e756c6c2c226964223a6e756c6c2c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c22706172745f6b696e64223a22746f6f6c2d63616c6c227d5d2c227573616765223a7b22696e7075745f746f6b656e73223a35342c2263616368655f77726974655f746f6b656e73223a302c2263616368655f77726974655f31685f746f6b656e73223a302c2263616368655f726561645f746f6b656e73223a302c226f75747075745f746f6b656e73223a372c226f75747075745f726561736f6e696e675f746f6b656e73223a302c22696e7075745f617564696f5f746f6b656e73223a302c2263616368655f617564696f5f726561645f746f6b656e73223a302c226f75747075745f617564696f5f746f6b656e73223a302c22617564696f5f7365636f6e6473223a302e302c2264657461696c73223a7b7d2c22636f7374223a6e756c6c7d2c226d6f64656c5f6e616d65223a2266756e6374696f6e3a726573706f6e643a222c226d6f64656c5f6964223a6e756c6c2c2274696d657374616d70223a22323032362d31322d33315432333a33363a35322e3330313237335a222c22726571756573745f74696d657374616d70223a22323032362d31322d33315432333a33363a35322e3239393736335a222c226475726174696f6e223a225054302e30303339333353222c226b696e64223a22726573706f6e7365222c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f75726c223a6e756c6c2c2270726963696e675f70726f7669646572223a6e756c6c2c2263616e6f6e6963616c5f73797374656d223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c2270726f76696465725f726573706f6e73655f6964223a6e756c6c2c2266696e6973685f726561736f6e223a6e756c6c2c2272756e5f6964223a6e756c6c2c22636f6e766572736174696f6e5f6964223a6e756c6c2c226d65746164617461223a6e756c6c2c22776f726b73706163655f726566223a6e756c6c2c22686973746f72795f646967657374223a6e756c6c2c226661696c65645f617474656d707473223a6e756c6c2c227374617465223a22636f6d706c657465227d7d', 0, 61, '2025-01-06 12:30:27.214698+00');
+INSERT INTO public.belay_steps VALUES (19, 3, 'clerk#1/pyd_ai_bfe89d1b7526408c87aab699d5f710af/look_up#1', '\x7b222463616c6c223a7b226d73223a31302c2276223a322c226e616d65223a22636c65726b23312f7079645f61695f62666538396431623735323634303863383761616236393964356637313061662f6c6f6f6b5f75702331222c226174223a22636c65726b23312f7079645f61695f62666538396431623735323634303863383761616236393964356637313061662331222c2261726773223a7b7d7d2c2276616c7565223a7b2272657475726e5f76616c7565223a226f6c642f6f6c64222c22636f6e74656e74223a6e756c6c2c226d65746164617461223a6e756c6c2c22746f6f6c73223a6e756c6c2c226b696e64223a22746f6f6c2d72657475726e222c2269735f706c61696e223a747275657d7d', 0, 0, '2025-01-06 12:30:27.305672+00');
+INSERT INTO public.belay_steps VALUES (19, 5, '$started:clerk#1/pyd_ai_f149e2804a4e4ef7bac2480bb2ce899c/look_up#1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22636c65726b23312f7079645f61695f66313439653238303461346534656637626163323438306262326365383939632f6c6f6f6b5f75702331225d2c226e616d65223a22636c65726b23312f7079645f61695f66313439653238303461346534656637626163323438306262326365383939632f6c6f6f6b5f75702331222c226174223a22636c65726b23312f7079645f61695f66313439653238303461346534656637626163323438306262326365383939632331222c2261726773223a7b7d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:27.478389+00');
+INSERT INTO public.belay_steps VALUES (19, 7, '$sleep:nap', '\x22323032352d30312d30365431333a33303a32372e3437333032315a22', 0, 0, '2025-01-06 12:30:27.510193+00');
+INSERT INTO public.belay_steps VALUES (63, 3, '$started:process[3]', '\x7b222463616c6c223a7b2276223a322c226e616d65223a2270726f636573735b335d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:52.954736+00');
+INSERT INTO public.belay_steps VALUES (63, 4, 'process[1]/download#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2270726f636573735b315d2f646f776e6c6f61642331222c226174223a2270726f636573735b315d2331222c2261726773223a7b226e616d65223a2265333464316662373766343962626236227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:52.970458+00');
+INSERT INTO public.belay_steps VALUES (61, 1, 'do#1', '\x7b222463616c6c223a7b226d73223a312c2276223a322c226e616d65223a22646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2262333232656433343565313966306563227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:52.927727+00');
+INSERT INTO public.belay_steps VALUES (19, 4, 'clerk#1/model#2', '\x7b222463616c6c223a7b226d73223a372c2276223a322c226e616d65223a22636c65726b23312f6d6f64656c2332222c226174223a22636c65726b23312332222c2261726773223a7b7d7d2c2276616c7565223a7b227061727473223a5b7b22746f6f6c5f6e616d65223a226c6f6f6b5f7570222c2261726773223a7b227475726e223a312c226279223a226f6c64227d2c22746f6f6c5f63616c6c5f6964223a227079645f61695f6631343965323830346134653465663762616332343830626232636538393963222c22746f6f6c5f6b696e64223a6e756c6c2c2275695f7669736962696c697479223a6e756c6c2c226964223a6e756c6c2c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c22706172745f6b696e64223a22746f6f6c2d63616c6c227d5d2c227573616765223a7b22696e7075745f746f6b656e73223a35352c2263616368655f77726974655f746f6b656e73223a302c2263616368655f77726974655f31685f746f6b656e73223a302c2263616368655f726561645f746f6b656e73223a302c226f75747075745f746f6b656e73223a31342c226f75747075745f726561736f6e696e675f746f6b656e73223a302c22696e7075745f617564696f5f746f6b656e73223a302c2263616368655f617564696f5f726561645f746f6b656e73223a302c226f75747075745f617564696f5f746f6b656e73223a302c22617564696f5f7365636f6e6473223a302e302c2264657461696c73223a7b7d2c22636f7374223a6e756c6c7d2c226d6f64656c5f6e616d65223a2266756e6374696f6e3a726573706f6e643a222c226d6f64656c5f6964223a6e756c6c2c2274696d657374616d70223a22323032362d31322d33315432333a33363a35332e3433313639385a222c22726571756573745f74696d657374616d70223a22323032362d31322d33315432333a33363a35332e3432393035385a222c226475726174696f6e223a225054302e30303637313953222c226b696e64223a22726573706f6e7365222c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f75726c223a6e756c6c2c2270726963696e675f70726f7669646572223a6e756c6c2c2263616e6f6e6963616c5f73797374656d223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c2270726f76696465725f726573706f6e73655f6964223a6e756c6c2c2266696e6973685f726561736f6e223a6e756c6c2c2272756e5f6964223a6e756c6c2c22636f6e766572736174696f6e5f6964223a6e756c6c2c226d65746164617461223a6e756c6c2c22776f726b73706163655f726566223a6e756c6c2c22686973746f72795f646967657374223a6e756c6c2c226661696c65645f617474656d707473223a6e756c6c2c227374617465223a22636f6d706c657465227d7d', 0, 69, '2025-01-06 12:30:27.383615+00');
+INSERT INTO public.belay_steps VALUES (19, 6, '$nested:clerk#1/pyd_ai_f149e2804a4e4ef7bac2480bb2ce899c/look_up#1/$sleep:nap', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22636c65726b23312f7079645f61695f66313439653238303461346534656637626163323438306262326365383939632f6c6f6f6b5f75702331225d7d2c2276616c7565223a7b2273746570223a2224736c6565703a6e6170222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:27.483673+00');
+INSERT INTO public.belay_steps VALUES (8, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a33372e3031303630385a22', 0, 0, '2025-01-06 12:30:37.010968+00');
+INSERT INTO public.belay_steps VALUES (54, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a33372e3036363833395a22', 0, 0, '2025-01-06 12:30:37.067111+00');
+INSERT INTO public.belay_steps VALUES (55, 1, '$await:resume:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:37.091693+00');
+INSERT INTO public.belay_steps VALUES (48, 1, 'handle#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2268616e646c652331222c226174223a222331222c2261726773223a7b226c6162656c223a2230306563386439346266393532333463227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:37.103325+00');
+INSERT INTO public.belay_steps VALUES (51, 1, 'pay#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a227061792331222c226174223a222331222c2261726773223a7b226c6162656c223a2233356231323230646164663664393133227d7d2c2276616c7565223a226f6c64227d', 250000, 0, '2025-01-06 12:30:37.147028+00');
+INSERT INTO public.belay_steps VALUES (48, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a33372e3134323333305a22', 0, 0, '2025-01-06 12:30:37.142697+00');
+INSERT INTO public.belay_steps VALUES (51, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a33372e3138363931345a22', 0, 0, '2025-01-06 12:30:37.187131+00');
+INSERT INTO public.belay_steps VALUES (56, 1, 'stamp#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261333232326639613032383135323139227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:49.078956+00');
+INSERT INTO public.belay_steps VALUES (16, 5, '$answer:approval#1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b22617070726f766564223a747275652c226279223a226f6c64222c226174223a22323032352d30312d30365431323a33303a34392e3131393838315a222c22636f6d6d656e74223a22222c2264617461223a7b22616d6f756e74223a7b2224446563696d616c223a22392e3930227d7d2c2274696d65645f6f7574223a66616c73657d7d', 0, 0, '2025-01-06 12:30:49.120365+00');
+INSERT INTO public.belay_steps VALUES (28, 5, '$cleanup:handled:1', '\x3537', 0, 0, '2025-01-06 12:30:49.345764+00');
+INSERT INTO public.belay_steps VALUES (46, 12, '$cleanup:handled:1:abort', '\x3538', 0, 0, '2025-01-06 12:30:49.345764+00');
+INSERT INTO public.belay_steps VALUES (46, 13, '$cleanup:compensating', '\x31', 0, 0, '2025-01-06 12:30:58.995904+00');
+INSERT INTO public.belay_steps VALUES (56, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a35392e3132383038355a22', 0, 0, '2025-01-06 12:30:59.128312+00');
+INSERT INTO public.belay_steps VALUES (28, 6, '$cleanup:started', '\x31', 0, 0, '2025-01-06 12:30:59.198411+00');
+INSERT INTO public.belay_steps VALUES (57, 1, 'do#2', '\x7b222463616c6c223a7b226d73223a352c2276223a322c226e616d65223a22646f2332222c226174223a222332222c2261726773223a7b226c6162656c223a2233393661383837653931623533383839227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:59.244031+00');
+INSERT INTO public.belay_steps VALUES (58, 1, 'undo#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a22756e646f2331222c226174223a222331222c2261726773223a7b226c6162656c223a2261656666653464396664373561353531222c226279223a2235383062653965343465613237616135222c22647565223a2266373935343430353963396334383431227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:59.244778+00');
+INSERT INTO public.belay_steps VALUES (22, 7, '$await:bid 1:1', '\x7b227061796c6f6164223a226f6c64222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a34392e3137383238365a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:59.276655+00');
+INSERT INTO public.belay_steps VALUES (23, 4, '$await:c:1', '\x7b227061796c6f6164223a2263222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a34392e3231383237395a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:59.317989+00');
+INSERT INTO public.belay_steps VALUES (14, 6, '$await:answer:1', '\x7b227061796c6f6164223a226f6c64222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a34392e3030393632365a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:59.308101+00');
+INSERT INTO public.belay_steps VALUES (22, 8, 'ctx.first#1', '\x7b222463616c6c223a7b2276223a327d2c2276616c7565223a22626964227d', 0, 0, '2025-01-06 12:30:59.319307+00');
+INSERT INTO public.belay_steps VALUES (57, 2, '$await:refunded:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:59.333564+00');
+INSERT INTO public.belay_steps VALUES (14, 7, 'interview#1/ask#1', '\x7b222463616c6c223a7b226d73223a39372c2276223a322c22696e223a5b22696e746572766965772331225d2c226e616d65223a22696e7465727669657723312f61736b2331222c226174223a22696e7465727669657723312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a5b226f6c64222c226f6c64225d7d', 0, 0, '2025-01-06 12:30:59.371406+00');
+INSERT INTO public.belay_steps VALUES (16, 6, '$await:approval#1:1', '\x7b227061796c6f6164223a22616e737765726564222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a34392e3132303336355a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:59.346704+00');
+INSERT INTO public.belay_steps VALUES (22, 9, '$nested:ctx.first#2/bid/$await:bid 2:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b226374782e66697273742332222c226374782e666972737423322f626964225d7d2c2276616c7565223a7b2273746570223a222461776169743a62696420323a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:59.370048+00');
+INSERT INTO public.belay_steps VALUES (22, 10, '$nested:ctx.first#2/closed/$await:closed 2:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b226374782e66697273742332222c226374782e666972737423322f636c6f736564225d7d2c2276616c7565223a7b2273746570223a222461776169743a636c6f73656420323a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:59.406807+00');
+INSERT INTO public.belay_steps VALUES (22, 11, '$nested:ctx.first#2/expired/$sleep:deadline 2', '\x7b222463616c6c223a7b2276223a322c22696e223a5b226374782e66697273742332222c226374782e666972737423322f65787069726564225d7d2c2276616c7565223a7b2273746570223a2224736c6565703a646561646c696e652032222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:59.418483+00');
+INSERT INTO public.belay_steps VALUES (14, 8, '$started:interview#1/ask#2', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d2c226e616d65223a22696e7465727669657723312f61736b2332222c226174223a22696e7465727669657723312332222c2261726773223a7b226c6162656c223a2233383238653266343232633036623765227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:59.434664+00');
+INSERT INTO public.belay_steps VALUES (22, 12, '$sleep:deadline 2', '\x22323132342d31322d31335431323a33303a35392e3431383338325a22', 0, 0, '2025-01-06 12:30:59.43824+00');
+INSERT INTO public.belay_steps VALUES (14, 9, 'interview#1/ask#2/stamp#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d2c226e616d65223a22696e7465727669657723312f61736b23322f7374616d702331222c226174223a22696e7465727669657723312f61736b23322331222c2261726773223a7b226c6162656c223a2233383238653266343232633036623765227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:59.455987+00');
+INSERT INTO public.belay_steps VALUES (16, 7, 'approval#1', '\x7b222463616c6c223a7b226d73223a3235342c2276223a322c226e616d65223a22617070726f76616c2331222c226174223a222331222c2261726773223a7b2270726f6d7074223a2263393333383362636532363534326565227d7d2c2276616c7565223a7b22617070726f766564223a747275652c226279223a226f6c64222c226174223a22323032352d30312d30365431323a33303a34392e3131393838315a222c22636f6d6d656e74223a22222c2264617461223a7b22616d6f756e74223a7b2224446563696d616c223a22392e3930227d7d2c2274696d65645f6f7574223a66616c73657d7d', 0, 0, '2025-01-06 12:30:59.457751+00');
+INSERT INTO public.belay_steps VALUES (14, 10, '$nested:interview#1/ask#2/$await:answer:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d7d2c2276616c7565223a7b2273746570223a222461776169743a616e737765723a32222c226e756d626572223a327d7d', 0, 0, '2025-01-06 12:30:59.46575+00');
+INSERT INTO public.belay_steps VALUES (22, 13, '$await:bid 2:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:59.474385+00');
+INSERT INTO public.belay_steps VALUES (16, 8, '$started:approval#2', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22617070726f76616c2332225d2c226e616d65223a22617070726f76616c2332222c226174223a222332222c2261726773223a7b2270726f6d7074223a2238656634373138343738646162613264227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:59.492801+00');
+INSERT INTO public.belay_steps VALUES (22, 14, '$await:closed 2:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:59.50568+00');
+INSERT INTO public.belay_steps VALUES (14, 11, '$await:answer:2:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a22323032352d30312d30365431323a33303a34392e3030393632365a222c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:59.50606+00');
+INSERT INTO public.belay_steps VALUES (16, 9, '$approval:approval#2', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22617070726f76616c2332225d7d2c2276616c7565223a7b2270726f6d7074223a22526566756e64206f7264657220323f222c22756e74696c223a6e756c6c2c22666f726d223a2273747564696f2e6a6f62732e526566756e64466f726d227d7d', 0, 0, '2025-01-06 12:30:59.506444+00');
+INSERT INTO public.belay_steps VALUES (16, 10, '$nested:approval#2/$await:approval#2:1', '\x7b222463616c6c223a7b2276223a322c22696e223a5b22617070726f76616c2332225d7d2c2276616c7565223a7b2273746570223a222461776169743a617070726f76616c23323a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:59.545934+00');
+INSERT INTO public.belay_steps VALUES (16, 11, '$await:approval#2:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:59.563717+00');
+INSERT INTO public.belay_steps VALUES (63, 1, '$started:process[1]', '\x7b222463616c6c223a7b2276223a322c226e616d65223a2270726f636573735b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:52.885782+00');
+INSERT INTO public.belay_steps VALUES (62, 1, 'first', '\x226f6c6422', 250000, 10, '2025-01-06 12:59:52.898044+00');
+INSERT INTO public.belay_steps VALUES (63, 2, '$started:process[2]', '\x7b222463616c6c223a7b2276223a322c226e616d65223a2270726f636573735b325d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:52.942088+00');
+INSERT INTO public.belay_steps VALUES (63, 5, 'process[2]/download#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2270726f636573735b325d2f646f776e6c6f61642331222c226174223a2270726f636573735b325d2331222c2261726773223a7b226e616d65223a2231393865363037333131353366633366227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:52.989792+00');
+INSERT INTO public.belay_steps VALUES (63, 8, 'process[2]/translate#2', '\x7b222463616c6c223a7b226d73223a31322c2276223a322c226e616d65223a2270726f636573735b325d2f7472616e736c6174652332222c226174223a2270726f636573735b325d2332222c2261726773223a7b226e616d65223a2231393865363037333131353366633366227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:53.069474+00');
+INSERT INTO public.belay_steps VALUES (63, 6, 'process[3]/download#1', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2270726f636573735b335d2f646f776e6c6f61642331222c226174223a2270726f636573735b335d2331222c2261726773223a7b226e616d65223a2239633235666536383934366230333565227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:53.013984+00');
+INSERT INTO public.belay_steps VALUES (63, 7, 'process[3]/translate#2', '\x7b222463616c6c223a7b226d73223a302c2276223a322c226e616d65223a2270726f636573735b335d2f7472616e736c6174652332222c226174223a2270726f636573735b335d2332222c2261726773223a7b226e616d65223a2239633235666536383934366230333565227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:53.043618+00');
+INSERT INTO public.belay_x_cron_slots VALUES ('hourly', '2025-01-06 13:00:00+00', '2025-01-06 13:00:00.088894+00');
+INSERT INTO public.belay_x_crons VALUES ('hourly', 'Europe/Berlin', NULL);
+INSERT INTO public.belay_x_nodes VALUES ('old:26260-d46fcf9c', 'old', '2025-01-06 12:30:16.419101+00', '2025-01-06 12:30:26.685279+00', '2025-01-06 12:30:16.419101+00', '{"pid": 26260, "free": 100, "kinds": [1290295371, 988923582, 2964652188, 1280270274, 4063468882, 2917250887, 1074619294, 1464082526, 1790914742, 1870843941, 3885152731, 100471451, 3080015438, 4095263786, 2025302077, 2518591690, 1059646740, 406889012, 1372687200, 621099749, 3488848773, 1353413054, 4259890676, 2443143431, 2486520420, 3667434631, 747577051, 326506889, 839416178, 948692616, 1945472357, 3118792655, 258036005, 901103701, 2500453104, 1956399883, 1313535189, 624700150, 3250852204, 2999198174, 3519010139, 1151611771, 4116669482, 1568398494, 3266361403, 1187767794, 3648304755, 955986406, 1328451596, 256721032, 1649758167, 3858458366, 95873660, 1282118071, 101001350, 3211020492], "state": "stopped", "queues": {"celery": 2, "ledger": 1, "default": 60, "reports": 3}, "running": 0}');
+INSERT INTO public.belay_x_nodes VALUES ('old:26411-0954968a', 'old', '2025-01-06 12:30:36.454901+00', '2025-01-06 12:30:36.60548+00', '2025-01-06 12:30:36.454901+00', '{"pid": 26411, "free": 100, "kinds": [1290295371, 988923582, 2964652188, 1280270274, 4063468882, 2917250887, 1074619294, 1464082526, 1790914742, 1870843941, 3885152731, 100471451, 3080015438, 4095263786, 2025302077, 2518591690, 1059646740, 406889012, 1372687200, 621099749, 3488848773, 1353413054, 4259890676, 2443143431, 2486520420, 3667434631, 747577051, 326506889, 839416178, 948692616, 1945472357, 3118792655, 258036005, 901103701, 2500453104, 1956399883, 1313535189, 624700150, 3250852204, 2999198174, 3519010139, 1151611771, 4116669482, 1568398494, 3266361403, 955986406, 1649758167, 95873660, 3648304755, 256721032, 1282118071, 1187767794, 3858458366, 1328451596, 3211020492, 101001350], "state": "stopped", "queues": {"celery": 2, "ledger": 1, "default": 60, "reports": 3}, "running": 0}');
+INSERT INTO public.belay_x_nodes VALUES ('old:26481-b6aa513f', 'old', '2025-01-06 12:30:46.684851+00', '2025-01-06 12:30:46.789429+00', '2025-01-06 12:30:46.684851+00', '{"pid": 26481, "free": 100, "kinds": [1290295371, 988923582, 2964652188, 1280270274, 4063468882, 2917250887, 1074619294, 1464082526, 1790914742, 1870843941, 3885152731, 100471451, 3080015438, 4095263786, 2025302077, 2518591690, 1059646740, 406889012, 1372687200, 621099749, 3488848773, 1353413054, 4259890676, 2443143431, 2486520420, 3667434631, 747577051, 326506889, 839416178, 948692616, 1945472357, 3118792655, 258036005, 901103701, 2500453104, 1956399883, 1313535189, 624700150, 3250852204, 2999198174, 3519010139, 1151611771, 4116669482, 1568398494, 3266361403, 3858458366, 95873660, 101001350, 1282118071, 955986406, 3648304755, 256721032, 1328451596, 3211020492, 1187767794, 1649758167], "state": "stopped", "queues": {"celery": 2, "ledger": 1, "default": 60, "reports": 3}, "running": 0}');
+INSERT INTO public.belay_x_nodes VALUES ('old:26531-a1ef000a', 'old', '2025-01-06 12:30:58.702058+00', '2025-01-06 12:30:59.117284+00', '2025-01-06 12:30:58.702058+00', '{"pid": 26531, "free": 100, "kinds": [1290295371, 988923582, 2964652188, 1280270274, 4063468882, 2917250887, 1074619294, 1464082526, 1790914742, 1870843941, 3885152731, 100471451, 3080015438, 4095263786, 2025302077, 2518591690, 1059646740, 406889012, 1372687200, 621099749, 3488848773, 1353413054, 4259890676, 2443143431, 2486520420, 3667434631, 747577051, 326506889, 839416178, 948692616, 1945472357, 3118792655, 258036005, 901103701, 2500453104, 1956399883, 1313535189, 624700150, 3250852204, 2999198174, 3519010139, 1151611771, 4116669482, 1568398494, 3266361403, 101001350, 3858458366, 1328451596, 3648304755, 955986406, 3211020492, 1649758167, 256721032, 95873660, 1187767794, 1282118071], "state": "stopped", "queues": {"celery": 2, "ledger": 1, "default": 60, "reports": 3}, "running": 0}');
+INSERT INTO public.belay_x_nodes VALUES ('old:26607-a8fc47b4', 'old', '2025-01-06 12:59:52.419153+00', '2025-01-06 12:59:57.795768+00', '2025-01-06 12:59:57.097918+00', '{"pid": 26607, "ran": 1, "free": 97, "kinds": [1290295371, 988923582, 2964652188, 1280270274, 4063468882, 2917250887, 1074619294, 1464082526, 1790914742, 1870843941, 3885152731, 100471451, 3080015438, 4095263786, 2025302077, 2518591690, 1059646740, 406889012, 1372687200, 621099749, 3488848773, 1353413054, 4259890676, 2443143431, 2486520420, 3667434631, 747577051, 326506889, 839416178, 948692616, 1945472357, 3118792655, 258036005, 901103701, 2500453104, 1956399883, 1313535189, 624700150, 3250852204, 2999198174, 3519010139, 1151611771, 4116669482, 1568398494, 3266361403, 1649758167, 3858458366, 3648304755, 101001350, 256721032, 1282118071, 3211020492, 95873660, 1187767794, 955986406, 1328451596], "state": "ready", "steps": {"63 old:26607-a8fc47b4:1": "process[1]/translate#2"}, "stuck": 0, "queues": {"celery": 2, "ledger": 1, "default": 60, "reports": 3}, "running": 3, "running_by_queue": {"default": 3}}');
+INSERT INTO public.belay_x_queues VALUES ('reports', true, '2025-01-06 12:30:06.048348+00');
+INSERT INTO public.belay_x_rollup_writers VALUES ('63bcfd218e60fe6dba40600f262eea15', 3, 1736166627);
+INSERT INTO public.belay_x_rollup_writers VALUES ('c82d213ab4b2025c3a1f057688670ad2', 2, 1736166637);
+INSERT INTO public.belay_x_rollup_writers VALUES ('e6bdd99d56d5536addaaa6532b976a5f', 2, 1736166659);
+INSERT INTO public.belay_x_rollup_writers VALUES ('f61098f8b09bb13f180aecf40d6371f5', 2, 1736168402);
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', '', '{"r23": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', 'tasks.confirm', '{"r23": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.aggregates', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.emails', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.expiring', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.instances', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.methods', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.objects', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.polling', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.querysets', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.reading', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.saga', '{"r33": 4, "w41": 4}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.timed', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.wrapped_polling', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.mailbox', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.notifier', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.recount', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.trip', '{"r33": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.awaiting', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.parent', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.sleeping', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.recovering', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.sponsor', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.threaded', '{"r35": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', '', '{"r23": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', 'tasks.confirm', '{"r23": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.aggregates', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.emails', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.expiring', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.instances', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.methods', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.objects', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.polling', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.querysets', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.reading', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.saga', '{"r33": 4, "w41": 4}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.timed', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.wrapped_polling', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.mailbox', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.notifier', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.recount', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.trip', '{"r33": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.awaiting', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.parent', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.sleeping', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.recovering', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.sponsor', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.threaded', '{"r35": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', '', '{"r23": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', 'tasks.confirm', '{"r23": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.aggregates', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'depot.serial', '{"r28": 1, "r29": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.series', '{"r29": 1, "r32": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r30": 1, "w41": 3, "w44": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'depot.serial', '{"r28": 1, "r29": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.series', '{"r29": 1, "r32": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r30": 1, "w41": 3, "w44": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.task_race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.draft', '{"r27": 1, "r32": 1, "w41": 2, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.nested', '{"r30": 1, "r35": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.refund', '{"r30": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.task_race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.draft', '{"r27": 1, "r32": 1, "w41": 2, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.nested', '{"r30": 1, "r35": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.refund', '{"r30": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.emails', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.expiring', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.instances', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.methods', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.objects', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.polling', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.querysets', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.reading', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.saga', '{"r33": 4, "w41": 4}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.timed', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.wrapped_polling', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.mailbox', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.notifier', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.recount', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.trip', '{"r33": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.awaiting', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.parent', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.sleeping', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.recovering', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.sponsor', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.threaded', '{"r35": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', '', '{"r23": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', 'tasks.confirm', '{"r23": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.aggregates', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.emails', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.expiring', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.instances', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.methods', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.objects', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.polling', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.querysets', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.reading', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.saga', '{"r33": 4, "w41": 4}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.timed', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.wrapped_polling', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.mailbox', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.notifier', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.recount', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.trip', '{"r33": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.awaiting', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.parent', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.sleeping', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.recovering', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.sponsor', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.threaded', '{"r35": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', '', '{"r23": 1, "r31": 1, "w41": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', 'tasks.checkout', '{"r31": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', 'tasks.confirm', '{"r23": 1, "w41": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.aggregates', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.emails', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.expiring', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.instances', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.methods', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.objects', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.polling', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.querysets', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.reading', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.saga', '{"r33": 4, "w41": 4}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'depot.serial', '{"r28": 1, "r29": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.series', '{"r29": 1, "r32": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r30": 1, "w41": 3, "w44": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'depot.serial', '{"r28": 1, "r29": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.series', '{"r29": 1, "r32": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r30": 1, "w41": 3, "w44": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.task_race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.draft', '{"r27": 1, "r32": 1, "w41": 2, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.nested', '{"r30": 1, "r35": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.refund', '{"r30": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.timed', '{"r33": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.wrapped_polling', '{"r31": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.mailbox', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.notifier', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.recount', '{"r32": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.trip', '{"r33": 2, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.awaiting', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.flaky', '{"r0": 2, "w41": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.parent', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.sleeping', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.recovering', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.sponsor', '{"r34": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.threaded', '{"r35": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.agent', '{"r41": 1, "w41": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.agent', '{"r41": 1, "w41": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.agent', '{"r41": 1, "w41": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.agent', '{"r41": 1, "w41": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.agent', '{"r41": 1, "w41": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, '', '', '{"r0": 8, "r23": 1, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 2, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w19": 1, "w21": 1, "w41": 48, "w43": 2, "w44": 4, "failed": 1, "tokens": 140, "retried": 3, "succeeded": 10, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', '', '{"r0": 8, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 1, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w19": 1, "w21": 1, "w41": 46, "w43": 2, "w44": 4, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 9, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'market.mail', '{"r0": 1, "w44": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.spender', '{"r29": 1, "w44": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'market.mail', '{"r0": 2, "w21": 1, "w44": 1, "succeeded": 2}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, '', '', '{"r0": 8, "r23": 1, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 2, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w19": 1, "w21": 1, "w41": 48, "w43": 2, "w44": 4, "failed": 1, "tokens": 140, "retried": 3, "succeeded": 10, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'market.mail', '{"r0": 1, "w44": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.spender', '{"r29": 1, "w44": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', '', '{"r0": 8, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 1, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w19": 1, "w21": 1, "w41": 46, "w43": 2, "w44": 4, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 9, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.mail', '{"r0": 2, "w21": 1, "w44": 1, "succeeded": 2}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.spender', '{"r29": 1, "w44": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.spender', '{"r29": 1, "w44": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, '', '', '{"r0": 6, "r23": 1, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 2, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w41": 48, "w43": 2, "w44": 4, "failed": 1, "tokens": 130, "retried": 3, "succeeded": 8, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', '', '{"r0": 6, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 1, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w41": 46, "w43": 2, "w44": 4, "failed": 1, "tokens": 130, "retried": 2, "succeeded": 7, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, '', '', '{"r0": 6, "r23": 1, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 2, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w41": 48, "w43": 2, "w44": 4, "failed": 1, "tokens": 130, "retried": 3, "succeeded": 8, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', '', '{"r0": 6, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 1, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w41": 46, "w43": 2, "w44": 4, "failed": 1, "tokens": 130, "retried": 2, "succeeded": 7, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.task_race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'depot.serial', '{"r28": 1, "r29": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.series', '{"r29": 1, "r32": 1, "w41": 1, "w43": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.part', '{"r0": 3, "r29": 2, "r30": 1, "w41": 3, "w44": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.spender', '{"r29": 1, "w44": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', '$cleanup:depot.saga', '{"r27": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', '$cleanup:market.trip', '{"r27": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', '$cleanup:depot.saga', '{"r27": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', '$cleanup:market.trip', '{"r27": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', '$cleanup:depot.saga', '{"r27": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', '$cleanup:market.trip', '{"r27": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', '$cleanup:depot.saga', '{"r27": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', '$cleanup:market.trip', '{"r27": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'market.task_race', '{"r29": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.draft', '{"r27": 1, "r32": 1, "w41": 2, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.nested', '{"r30": 1, "r35": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.refund', '{"r30": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', '$cleanup:depot.saga', '{"r27": 1, "w41": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', '$cleanup:market.trip', '{"r27": 1, "w41": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.draft', '{"r27": 1, "r32": 1, "w41": 2, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.nested', '{"r30": 1, "r35": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.refund', '{"r30": 1, "r34": 1, "w41": 2}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, '', '', '{"r0": 2, "w19": 1, "w21": 1, "tokens": 10, "succeeded": 2, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', '', '{"r0": 2, "w19": 1, "w21": 1, "tokens": 10, "succeeded": 2, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', 'market.mail', '{"r0": 1, "w21": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', 'shop.hourly', '{"r0": 1, "w19": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, '', '', '{"r0": 2, "w19": 1, "w21": 1, "tokens": 10, "succeeded": 2, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', '', '{"r0": 2, "w19": 1, "w21": 1, "tokens": 10, "succeeded": 2, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', 'market.mail', '{"r0": 1, "w21": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', 'shop.hourly', '{"r0": 1, "w19": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.hourly', '{"r0": 1, "w19": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.hourly', '{"r0": 1, "w19": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, '', '', '{"r0": 8, "r23": 1, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 2, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w19": 1, "w21": 1, "w41": 48, "w43": 2, "w44": 4, "failed": 1, "tokens": 140, "retried": 3, "succeeded": 10, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', '', '{"r0": 8, "r27": 3, "r28": 1, "r29": 7, "r30": 3, "r31": 1, "r32": 12, "r33": 8, "r34": 9, "r35": 2, "r41": 1, "w19": 1, "w21": 1, "w41": 46, "w43": 2, "w44": 4, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 9, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'market.mail', '{"r0": 2, "w21": 1, "w44": 1, "succeeded": 2}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.hourly', '{"r0": 1, "w19": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.django_migrations VALUES (1, 'belay', '0001_initial', '2026-12-31 23:36:30.459887+00');
+INSERT INTO public.django_migrations VALUES (2, 'belay', '0002_step_sequence_index', '2026-12-31 23:36:30.503247+00');
+INSERT INTO public.django_migrations VALUES (3, 'belay', '0003_admin_pages', '2026-12-31 23:36:30.543174+00');
+INSERT INTO public.django_migrations VALUES (4, 'belay', '0004_rollups', '2026-12-31 23:36:30.577547+00');
+INSERT INTO public.django_migrations VALUES (5, 'belay', '0005_unresolved_failures', '2026-12-31 23:36:30.633545+00');
+INSERT INTO public.django_migrations VALUES (6, 'belay', '0006_outbox', '2026-12-31 23:36:30.640047+00');
+INSERT INTO public.django_migrations VALUES (7, 'belay', '0007_serial_jobs', '2026-12-31 23:36:30.702549+00');
+SELECT pg_catalog.setval('public.belay_jobs_id_seq', 65, true);
+SELECT pg_catalog.setval('public.django_migrations_id_seq', 7, true);
+ALTER TABLE ONLY public.belay_crons
+    ADD CONSTRAINT belay_crons_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_events
+    ADD CONSTRAINT belay_events_pkey PRIMARY KEY (job_id, seq);
+ALTER TABLE ONLY public.belay_jobs
+    ADD CONSTRAINT belay_jobs_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY public.belay_queues
+    ADD CONSTRAINT belay_queues_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_rate
+    ADD CONSTRAINT belay_rate_pkey PRIMARY KEY (bucket, window_start);
+ALTER TABLE ONLY public.belay_signals
+    ADD CONSTRAINT belay_signals_pkey PRIMARY KEY (scope, name);
+ALTER TABLE ONLY public.belay_steps
+    ADD CONSTRAINT belay_steps_pkey PRIMARY KEY (job_id, name);
+ALTER TABLE ONLY public.belay_x_cron_slots
+    ADD CONSTRAINT belay_x_cron_slots_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_crons
+    ADD CONSTRAINT belay_x_crons_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_nodes
+    ADD CONSTRAINT belay_x_nodes_pkey PRIMARY KEY (incarnation);
+ALTER TABLE ONLY public.belay_x_queue_pauses
+    ADD CONSTRAINT belay_x_queue_pauses_pkey PRIMARY KEY (name, node);
+ALTER TABLE ONLY public.belay_x_queues
+    ADD CONSTRAINT belay_x_queues_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_rollup_writers
+    ADD CONSTRAINT belay_x_rollup_writers_pkey PRIMARY KEY (writer);
+ALTER TABLE ONLY public.belay_x_rollups
+    ADD CONSTRAINT belay_x_rollups_pkey PRIMARY KEY (resolution, start, queue, kind);
+ALTER TABLE ONLY public.belay_x_waiters
+    ADD CONSTRAINT belay_x_waiters_pkey PRIMARY KEY (job_id);
+ALTER TABLE ONLY public.django_migrations
+    ADD CONSTRAINT django_migrations_pkey PRIMARY KEY (id);
+CREATE INDEX belay_jobs_await_due_idx ON public.belay_jobs USING btree (queue, ready_at) WHERE ((state = 'awaiting'::text) AND (ready_at IS NOT NULL));
+CREATE INDEX belay_jobs_await_wake_idx ON public.belay_jobs USING btree (await_scope, await_name) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_jobs_claim_idx ON public.belay_jobs USING btree (queue, priority, ready_at, id) WHERE (state = 'ready'::text);
+CREATE UNIQUE INDEX belay_jobs_cron_slot_idx ON public.belay_jobs USING btree (cron_name, cron_slot) WHERE (cron_name IS NOT NULL);
+CREATE INDEX belay_jobs_lease_idx ON public.belay_jobs USING btree (lease_until) WHERE (state = 'running'::text);
+CREATE INDEX belay_jobs_parent_idx ON public.belay_jobs USING btree (parent_id) WHERE (parent_id IS NOT NULL);
+CREATE INDEX belay_jobs_prune_idx ON public.belay_jobs USING btree (state, finished_at) WHERE (finished_at IS NOT NULL);
+CREATE UNIQUE INDEX belay_jobs_unique_incomplete_idx ON public.belay_jobs USING btree (unique_key) WHERE ((unique_key IS NOT NULL) AND (unique_mode = 'incomplete'::text) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE UNIQUE INDEX belay_jobs_unique_window_idx ON public.belay_jobs USING btree (unique_key) WHERE ((unique_key IS NOT NULL) AND (unique_mode = ANY (ARRAY['window'::text, 'always'::text])));
+CREATE INDEX belay_jobs_workflow_idx ON public.belay_jobs USING btree (workflow_id) WHERE (workflow_id IS NOT NULL);
+CREATE INDEX belay_x_jobs_await_name_idx ON public.belay_jobs USING btree (await_name, id) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_x_jobs_awaiting_idx ON public.belay_jobs USING btree (queue, priority, ready_at, id) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_x_jobs_failed_idx ON public.belay_jobs USING btree (queue, id) WHERE (state = 'failed'::text);
+CREATE INDEX belay_x_jobs_failed_members_idx ON public.belay_jobs USING btree (workflow_id) WHERE ((workflow_id IS NOT NULL) AND (state = ANY (ARRAY['failed'::text, 'cancelled'::text])));
+CREATE INDEX belay_x_jobs_held_deps_idx ON public.belay_jobs USING gin ((
+CASE
+    WHEN ((cardinality(wf_deps) > 16) OR (wf_deps[1] IS NULL)) THEN ARRAY[(hashtext(workflow_id) & 1048575)]
+    ELSE array_remove(ARRAY[((hashtext(wf_deps[1]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[2]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[3]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[4]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[5]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[6]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[7]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[8]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[9]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[10]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[11]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[12]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[13]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[14]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[15]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[16]) # hashtext(workflow_id)) & 1048575)], NULL::integer)
+END)) WITH (fastupdate=off) WHERE (((state || ''::text) = 'held'::text) AND (cardinality(wf_deps) > 0));
+CREATE INDEX belay_x_jobs_key_idx ON public.belay_jobs USING btree (unique_key, id) WHERE (unique_key IS NOT NULL);
+CREATE INDEX belay_x_jobs_line_aborted_idx ON public.belay_jobs USING btree (((meta ->> '$serial'::text)) COLLATE "C", finished_at) WHERE ((state = ANY (ARRAY['failed'::text, 'cancelled'::text])) AND (started_at IS NOT NULL) AND ((meta ->> '$serial'::text) IS NOT NULL));
+CREATE UNIQUE INDEX belay_x_jobs_line_idx ON public.belay_jobs USING btree (((meta ->> '$serial'::text)) COLLATE "C", (
+CASE
+    WHEN (state <> 'held'::text) THEN 0
+    WHEN starts_with(kind, '$cleanup:'::text) THEN 1
+    ELSE 2
+END), (
+CASE
+    WHEN (state = 'held'::text) THEN id
+    ELSE (0)::bigint
+END)) WHERE ((state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])) AND ((meta ->> '$serial'::text) IS NOT NULL));
+CREATE INDEX belay_x_jobs_list_idx ON public.belay_jobs USING btree (state COLLATE "C", queue COLLATE "C", kind COLLATE "C", id) WHERE (state <> 'running'::text);
+CREATE INDEX belay_x_jobs_member_idx ON public.belay_jobs USING btree (((hashtext(wf_name) # hashtext(COALESCE(workflow_id, ''::text))))) WHERE (wf_name IS NOT NULL);
+CREATE INDEX belay_x_jobs_open_children_idx ON public.belay_jobs USING btree (parent_id) WHERE ((parent_id IS NOT NULL) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE INDEX belay_x_jobs_open_members_idx ON public.belay_jobs USING btree (workflow_id, state) WHERE ((workflow_id IS NOT NULL) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE INDEX belay_x_jobs_parked_idx ON public.belay_jobs USING btree (queue, state, id) WHERE (state = ANY (ARRAY['held'::text, 'paused'::text]));
+CREATE INDEX belay_x_jobs_ready_idx ON public.belay_jobs USING btree (queue, priority, ready_at NULLS FIRST, id) WHERE (state = 'ready'::text);
+CREATE INDEX belay_x_jobs_retrying_idx ON public.belay_jobs USING btree (id) WHERE ((state = 'ready'::text) AND (attempt > 0));
+CREATE INDEX belay_x_jobs_unresolved_idx ON public.belay_jobs USING btree (finished_at) INCLUDE (id, kind, queue) WHERE ((state = 'failed'::text) AND ((errors @? '$[last]?(@."dismissed" == true || @."expected" == true)'::jsonpath) IS NOT TRUE));
+CREATE INDEX belay_x_signals_age_idx ON public.belay_signals USING btree (inserted_at);
+CREATE INDEX belay_x_steps_cost_idx ON public.belay_steps USING btree (inserted_at) INCLUDE (usd_micros, tokens) WHERE ((usd_micros <> 0) OR (tokens <> 0));
+CREATE INDEX belay_x_steps_seq_idx ON public.belay_steps USING btree (job_id, seq) WHERE (seq > 32);
