@@ -52,6 +52,7 @@ class CodeOptions(TypedDict, total=False):
     give_up_on: Errors
     timeout: Duration | None
     expires: Duration | None
+    wait_in_place: Duration | None
     isolation: Literal["thread", "process"] | Isolation
     on_failure: str | JobFunction[..., Any] | None
 
@@ -123,6 +124,15 @@ def _check_seconds(label: str, value: object) -> float | None:
     seconds = as_seconds(value)
     if seconds is None or seconds <= 0:
         raise _invalid(label, "a positive number of seconds or a timedelta", value)
+    return seconds
+
+
+def _check_seconds_or_zero(label: str, value: object) -> float | None:
+    if value is None:
+        return None
+    seconds = as_seconds(value)
+    if seconds is None or seconds < 0:
+        raise _invalid(label, "a non-negative number of seconds or a timedelta", value)
     return seconds
 
 
@@ -257,6 +267,7 @@ _CHECKS: dict[str, Callable[[str, Any], Any]] = {
     "give_up_on": _check_errors,
     "timeout": _check_seconds,
     "expires": _check_seconds,
+    "wait_in_place": _check_seconds_or_zero,
     "unique": _check_unique,
     "debounce": _check_debounce,
     "serial": _check_serial,

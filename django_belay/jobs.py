@@ -247,6 +247,8 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``timeout``: The time limit of each attempt, in seconds or as a ``timedelta``.
     - ``expires``: Cancel the job if it has not started this long after it became due, in seconds or as a
       ``timedelta``. Ignored for workflow members that have dependencies.
+    - ``wait_in_place``: How long the job may stay in memory during each wait before it parks, in seconds or
+      as a ``timedelta``. Code outside steps does not run again after a wait that ends sooner.
     - ``unique``: ``True`` to deduplicate by kind and arguments, a key that all kinds share, a callable that
       computes such a key from the arguments, or a ``Unique``.
     - ``debounce``: Collapse calls with the same arguments into one job, which starts this many seconds after
@@ -290,6 +292,10 @@ def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunc
     merged = merge_options(JobOptions(), overrides, where=where, allowed=(*OF_THE_ROW, *OF_THE_CODE))
     if merged.chunk is not None and merged.is_isolated:
         raise ConfigurationError(f"{where}: chunk cannot be combined with process isolation.")
+    if merged.wait_in_place and (merged.chunk is not None or merged.is_isolated):
+        raise ConfigurationError(
+            f"{where}: wait_in_place cannot be combined with chunk or process isolation."
+        )
     codec, item_type, takes_context = _inspect_inputs(function, merged, where)
     codec.hints = HINTS
     definition = JobDefinition(

@@ -87,6 +87,7 @@ class JobOptions:
     give_up_on: tuple[type[BaseException], ...] = ()
     timeout: float | None = None
     expires: float | None = None
+    wait_in_place: float | None = None
     unique: Unique | None = None
     debounce: Debounce | None = None
     serial: str | Callable[..., str] | Literal[True] | None = None

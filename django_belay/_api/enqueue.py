@@ -24,8 +24,8 @@ from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls import enqueues
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.concurrency.tasks import find_frame
-from django_belay.engine.durable.waits.in_place import ignore_queries
 from django_belay.engine.keys import Decode, get_identity, keep_former_keys, qualify
+from django_belay.engine.legacy.in_place import ignore_queries
 from django_belay.engine.rows import RowBuilder, collect_meta, wrap_insert
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput, Unavailable
@@ -105,7 +105,7 @@ class JobBuilder:
             yield self.make((), check_mapping(kwargs, path), path)
 
 
-@ignore_queries()
+@ignore_queries
 def insert_many(
     jobs: Sequence[NewJob], now: datetime, *, is_random_id: bool = False, **options: Any
 ) -> Insertion:

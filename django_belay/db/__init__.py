@@ -18,7 +18,7 @@ from django_belay import conf
 from django_belay._compat.django import is_test_run
 from django_belay.db.transactions import CallersTransaction as CallersTransaction
 from django_belay.deferred import Deferred
-from django_belay.engine.durable.waits.in_place import note_query
+from django_belay.engine.legacy.in_place import note_query
 from django_belay.engine.run import active_run
 from django_belay.storage.base import Inserted, Storage
 from django_belay.storage.base.rollups import RollupStore

@@ -60,6 +60,10 @@ class Resource:
         """Return whether this is a connection with an open transaction. Any thread may ask."""
         return False
 
+    def is_scarce(self) -> bool:
+        """Return whether another job would have to wait for such a resource. Any thread may ask."""
+        return False
+
     def prepare_to_stop(self) -> None:
         """Record the work in progress, before the job's code is interrupted and starts to clean up."""
 
@@ -92,8 +96,9 @@ class Run:
         charged_at: The time at which the rate limit counts the job's estimate.
         is_first: Whether this is the job's first run, in which case it has no recorded steps.
         prefetched_steps: The step history, if the claim loop has already read it.
-        parks_until: The steps that must finish before the run can wait in place. An empty name, which stands for
-            code outside steps, never does.
+        parks_until: If ``WAIT_IN_PLACE`` applies to the run, the steps that must finish before it can wait in
+            place. An empty name, which stands for code outside steps, never does.
+        steps_with_timeout: The names of the steps with a timeout that the run has started.
         running_steps: The names of the steps whose functions are running, in the order in which they began.
         in_place_s: The total time for which the run has waited in place.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
@@ -134,6 +139,7 @@ class Run:
         "prefetched_steps",
         "resources",
         "running_steps",
+        "steps_with_timeout",
         "timed_steps",
     )
 
@@ -159,7 +165,8 @@ class Run:
         self.pending: Interruption | None = None
         self._sent = False
         self.has_ended = False
-        self.parks_until: set[str] = set()
+        self.parks_until: set[str] | None = None
+        self.steps_with_timeout: set[str] = set()
         self.running_steps: dict[str, None] = {}
         self.in_place_s = 0.0
         self.resources: dict[object, Resource] = {}

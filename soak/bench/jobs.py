@@ -99,7 +99,7 @@ def echo(ctx, turns: int) -> None:
     ctx.continue_as_new(turns=turns)
 
 
-@job(queue="bench")
+@job(queue="bench", wait_in_place=1)
 def open_chat(ctx: JobContext) -> None:
     """Keep a 10 kB step for each message, and reply with a token that identifies the run."""
     token, answers = secrets.token_hex(8), []

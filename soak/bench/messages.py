@@ -28,9 +28,9 @@ from soak.bench.site import add_postgres_option, bench_site, start_worker
 TURNS = 100
 #: The worker's slots for --memory. A run waits in place only while another slot is free.
 CONCURRENCY = 100
-#: The number of conversations that open together, and how many of those get long enough to wait in place.
+#: The number of conversations that open together, and how many of those get further turns.
 GROUP, LONG_PER_GROUP = 200, 20
-#: The turns that give a conversation the ten records that it must replay before it can wait in place.
+#: The turns that such a conversation gets before it parks.
 HISTORY_TURNS = 5
 TIMEOUT_S = 120
 

@@ -32,7 +32,7 @@ OTHER_OUTCOMES: Final = {
     "Soak.FailedSaga": "failed",
     "Soak.FailedEntry": "failed",
 }
-#: The kinds that have enough history to wait in place.
+#: The kinds that wait in place.
 LONG_KINDS: Final = ("Soak.Loop", "Soak.Conversation")
 #: The most rounds of a job that waits in place.
 LONG_ROUNDS: Final = 9

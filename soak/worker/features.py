@@ -20,7 +20,6 @@ from django_belay import client, job, step
 from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.context.async_context import AsyncJobContext
 from django_belay.engine.durable.context.sync_context import JobContext
-from django_belay.engine.durable.waits.in_place import MIN_RECORDS
 from django_belay.exceptions import Cancel
 
 from .effects import record_effect
@@ -195,11 +194,7 @@ def atomic(ctx: JobContext, rounds: int) -> None:
 
 
 class Rounds:
-    """The steps of one run. Their effects identify the run and show whether it has waited in place.
-
-    To wait in place, a job must replay ``MIN_RECORDS`` records, which its filler steps provide. It must record no
-    effect outside a step, because a query there makes it park.
-    """
+    """The steps of one run. Their effects identify the run and show whether it has waited in place."""
 
     def __init__(self, ctx: JobContext | AsyncJobContext) -> None:
         self._ctx, self._token = ctx, uuid4().hex
@@ -220,15 +215,13 @@ def is_past(until: float) -> bool:
     return time.time() > until
 
 
-@feature_job(kind="Soak.Loop", queue="stays")
+@feature_job(kind="Soak.Loop", queue="stays", wait_in_place=1)
 def loop(ctx: JobContext, total: int, until: float) -> list[str]:
     """Wait and run a step in each round. Every third wait is for a child job, and the others are sleeps.
 
     The job stops early after ``until``, but only once it has had the chance to wait in place.
     """
     rounds, halves, child = Rounds(ctx), [], half.using(queue="stays")
-    for number in range(MIN_RECORDS):
-        ctx.step(f"filler {number}", int)
     for number in range(total):
         if number % 3 == 0:
             if number and is_past(until):
@@ -240,12 +233,10 @@ def loop(ctx: JobContext, total: int, until: float) -> list[str]:
     return halves
 
 
-@feature_job(kind="Soak.Conversation", queue="stays")
+@feature_job(kind="Soak.Conversation", queue="stays", wait_in_place=1)
 async def conversation(ctx: AsyncJobContext) -> list[str]:
     """Reply to each message with its position, up to the message "bye"."""
     rounds, received = Rounds(ctx), []
-    for number in range(MIN_RECORDS):
-        await ctx.step(f"filler {number}", int)
     while "bye" not in received:
         message, number = await ctx.receive(), len(received)
         await ctx.reply(message, await ctx.step(f"round {number}", rounds.record, number))

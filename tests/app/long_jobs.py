@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from django_belay import approvals, client, job, step
 from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.context.sync_context import get_context
-from django_belay.engine.durable.waits.in_place import MIN_RECORDS
+from django_belay.engine.legacy.in_place import MIN_RECORDS
 from django_belay.exceptions import SignalTimeout
 
 
@@ -30,7 +30,7 @@ def mail() -> None:
 
 
 def resume(ctx) -> None:
-    """Make the job continue in a run that has replayed enough to wait in place."""
+    """Make the job continue in a run that has replayed enough for ``WAIT_IN_PLACE`` to apply."""
     for number in range(MIN_RECORDS):
         work(number)
     ctx.sleep("resume", 0.05)
@@ -53,6 +53,17 @@ def in_transaction(ctx) -> None:
         pause(ctx)
 
 
+def without_autocommit(ctx) -> None:
+    transaction.set_autocommit(False)
+    Group.objects.exists()
+    pause(ctx)
+
+
+def iterates(ctx) -> None:
+    for _ in Group.objects.iterator(chunk_size=1):
+        pause(ctx)
+
+
 def sends(ctx) -> None:
     client.signal(mail.enqueue().id, "go")
     client.send(ctx.id, "hello")
@@ -70,6 +81,7 @@ CASES = {
     "steering": lambda ctx: (ctx.steering(), pause(ctx)),
     "query in the waiting step": lambda ctx: reads_and_pauses(),
     "transaction": in_transaction,
+    "manual transaction": without_autocommit,
     "approval": lambda ctx: approvals.request("Go on?"),
 }
 
@@ -81,6 +93,14 @@ def stays(ctx, case: str) -> bool:
     resume(ctx)
     before = ctx.step("token", lambda: token)
     CASES[case](ctx)
+    return before == token
+
+
+@job(queue="work", wait_in_place=600)
+def asks_to_stay(ctx, case: str) -> bool:
+    token = uuid.uuid4().hex
+    before = ctx.step("token", lambda: token)
+    {**CASES, "iterator": iterates}[case](ctx)
     return before == token
 
 
@@ -102,7 +122,7 @@ def holds_lock(ctx) -> None:
     ctx.wait_signal("go")
 
 
-@job(queue="work", backoff=[0.1])
+@job(queue="work", backoff=[0.1], wait_in_place=600)
 async def chat(ctx) -> list[int]:
     """Reply to each message with the number so far and this run's identity, until one is ``None``."""
     token, seen = uuid.uuid4().hex, []
@@ -112,9 +132,8 @@ async def chat(ctx) -> list[int]:
     return seen
 
 
-@job(queue="work")
+@job(queue="work", wait_in_place=600)
 def waits(ctx) -> str:
-    resume(ctx)
     try:
         return ctx.wait_signal("go", timeout=3600)
     except SignalTimeout:

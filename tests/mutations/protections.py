@@ -147,7 +147,7 @@ PROTECTIONS: Final = (
         "tests/integration/storage/test_pool.py::test_one_lost_connection_discards_the_others",
     ),
     Protection(
-        "no waiting in place after a query outside steps",
+        "WAIT_IN_PLACE does not apply after a query outside steps",
         "db/job_connections/binding.py",
         "            note_query(run)\n",
         "",

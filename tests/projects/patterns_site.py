@@ -206,6 +206,9 @@ FILES = {
         def is_idle():
             jobs = client.list_jobs(states=["ready", "awaiting", "running"])
             rows = [handle.job for handle in jobs]
+            for row in rows:
+                if (row.kind, row.state) == ("chat.chat", "running"):
+                    client.move(row.id, queue=row.queue)  # This makes it park if it is waiting in place.
             soon = timezone.now() + timedelta(minutes=1)
             return all(
                 row.state != "running" and (row.ready_at > soon if row.ready_at else row.state == "awaiting")

@@ -89,6 +89,14 @@ def test_duplicate_kind_is_rejected() -> None:
         job(kind="y.work", aliases=["x.work"])(other)
 
 
+def test_wait_in_place_is_a_duration_for_jobs_in_the_worker_process() -> None:
+    assert define(kind="x.work", wait_in_place=timedelta(minutes=1)).definition.options.wait_in_place == 60
+    assert define(kind="x.work", wait_in_place=0, isolation="process").definition.options.wait_in_place == 0
+    for other in ({"isolation": "process"}, {"chunk": Chunk()}):
+        with pytest.raises(ConfigurationError, match="wait_in_place cannot be combined"):
+            define(kind="x.work", wait_in_place=1, **other)
+
+
 def test_aliases_find_the_job() -> None:
     renamed = define(kind="x.new", aliases="old.name")
     assert registry.get("old.name") is registry.get("x.new") is renamed.definition
@@ -100,6 +108,7 @@ def test_aliases_find_the_job() -> None:
         {"quue": "x"}, {"queue": ""}, {"queue": "a\0b"}, {"queue": 3}, {"queue": "x" * 256},
         {"priority": 1.5}, {"priority": 2**31}, {"priority": True},
         {"max_attempts": 0}, {"timeout": 0}, {"timeout": "1"}, {"expires": -1}, {"backoff": []},
+        {"wait_in_place": -1}, {"wait_in_place": True}, {"wait_in_place": float("inf")},
         {"backoff": ["a"]}, {"backoff": 3}, {"retry_on": ValueError()}, {"give_up_on": ["x"]},
         {"unique": 3}, {"unique": ""}, {"unique": Unique("k", within=timedelta(milliseconds=5))},
         {"unique": Unique("k", scope="always", within=timedelta(1))}, {"budget": 3},

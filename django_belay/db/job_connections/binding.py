@@ -18,7 +18,7 @@ from django_belay._compat.django import (
     prioritize_last_callback,
 )
 from django_belay.engine.durable.calls.frames import list_handled
-from django_belay.engine.durable.waits.in_place import note_query
+from django_belay.engine.legacy.in_place import note_query
 from django_belay.engine.run import Resource, Run, active_run
 from django_belay.exceptions import Interrupt
 from django_belay.utils.log import get_logger
@@ -116,6 +116,10 @@ class Binding:
                 self.connection.alias,
             )
 
+    def is_scarce(self) -> bool:
+        """Return whether the connection counts against a budget that is full."""
+        return False
+
     def release(self) -> None:
         """Prepare the connection for the next job."""
         if self.was_interrupted:  # It may be in a transaction that Django does not know of.
@@ -144,7 +148,12 @@ class _ConnectionResource(Resource):
     cursors_before_stop: int = 0
 
     def is_in_transaction(self) -> bool:
-        return self.binding.run is self.run and self.binding.connection.in_atomic_block
+        connection = self.binding.connection
+        is_manual = connection.connection is not None and not connection.autocommit
+        return self.binding.run is self.run and (connection.in_atomic_block or is_manual)
+
+    def is_scarce(self) -> bool:
+        return self.binding.run is self.run and self.binding.is_scarce()
 
     def prepare_to_stop(self) -> None:
         self.cursors_before_stop = self.binding.cursors

@@ -82,6 +82,10 @@ class Budget:
         """Return whether to keep a new connection when this fraction of the server's is in use."""
         return usage <= HIGH_WATER or self.in_use <= MINIMUM or bool(self._configured)
 
+    def is_full(self) -> bool:
+        """Return whether a job is waiting for a connection, or the next one would have to."""
+        return bool(self._waiters) or not self._has_room(1) or self.in_use >= self._pool_size
+
     def note_full(self) -> None:
         """Lower the limit to the connections in use. It then grows by one per second."""
         self._full_at, self._held_when_full = time.monotonic(), self.in_use + self._reserved

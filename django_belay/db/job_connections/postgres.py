@@ -62,6 +62,9 @@ class PostgresBinding(Binding):
         # Django also gets here at the end of an atomic() block, before it runs the on_commit() callbacks.
         self._transactions.update(expects_query=self.connection.in_atomic_block)
 
+    def is_scarce(self) -> bool:
+        return self._is_counted and self._pool.budget.is_full()
+
     def release(self) -> None:
         if self._is_counted:
             self._is_releasing = True

@@ -33,6 +33,7 @@ from django_belay.engine.durable.waits.base import (
     leave_branch,
     prepare_to_park,
 )
+from django_belay.engine.legacy.in_place import note_unrecorded_error
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
@@ -258,8 +259,8 @@ class Attempt:
                 yield
         except BaseException as error:
             note_step(error, frame.parents)
-            if frame.header is None and isinstance(error, Exception):  # A new run calls this step again.
-                self.run.parks_until.add(frame.path)
+            if frame.header is None and isinstance(error, Exception):
+                note_unrecorded_error(self.run, frame.path)
             self.steps.untrack_name(frame.path)
             if isinstance(error, Exception) and self.steps.defers_cancel and frame.header is None:
                 self._keep_error(frame, error)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from math import inf
 from time import monotonic
 
@@ -15,11 +17,14 @@ from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import Awaiting
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import StorageError
 from django_belay.records.reserved import IN_PLACE, PARK_REQUEST
 
 #: How long a run keeps its marker after a wait.
 MARKER_S = 0.1
+#: The number of avoidable replays of a kind at which a process suggests ``wait_in_place``.
+SUGGEST_AFTER = 10
 
 
 @dataclass(eq=False)
@@ -38,7 +43,7 @@ class InPlaceWaits:
     """The runs of a worker process that are waiting in place. Each keeps its lease and its slot.
 
     One storage call checks them all, as often as the claim loop would look for them if they were parked. A run
-    waits only while another job could still start in its queue, so that no job needs its slot.
+    waits only while another job could still start in its queue, so that no job needs its slot or connections.
 
     Attributes:
         has_room: Returns whether a queue has a free slot.
@@ -48,6 +53,7 @@ class InPlaceWaits:
         self._services = services
         self._entries: set[_Entry] = set()
         self._marked: dict[Run, float] = {}  # When each run that has a marker was last seen waiting.
+        self._replays: defaultdict[str, Iterator[int]] = defaultdict(lambda: count(1))
         self._changed = threading.Event()
         self._backoff = ExponentialBackoff(services.options.busy_poll_s, services.options.idle_poll_s)
         self._is_paused = self._is_closed = False
@@ -56,7 +62,7 @@ class InPlaceWaits:
     def add(
         self, run: Run, signal: Awaiting | None, limit_s: float, due_s: float | None, records: int
     ) -> Future[bool]:
-        """Let a run that replayed ``records`` wait for a signal, or until ``due_s`` have passed.
+        """Let a run that has ``records`` wait for a signal, or until ``due_s`` have passed.
 
         The result is true if the wait may have ended. It is false if the run must park, as it must after
         ``limit_s``. The caller may cancel it.
@@ -66,11 +72,26 @@ class InPlaceWaits:
         self._entries.add(entry := _Entry(run, signal, until, is_due, records))
         entry.result.add_done_callback(lambda _: self._entries.discard(entry))
         # Check after adding the entry, so that a concurrent claim or shutdown finds it.
-        if (signal or is_due) and self._may_continue(run) and self.has_room(run.job.queue):
+        if (signal or is_due) and self._may_continue(run) and not self._is_blocking(run):
             self.poke()  # The signal may have arrived since the run looked for it.
         else:
             _resolve([entry], False)
         return entry.result
+
+    def count_replay(self, run: Run, records: int) -> None:
+        """Suggest ``wait_in_place`` once for a kind that keeps replaying, if its queue would let it wait."""
+        if not self._may_continue(run) or self._is_blocking(run):
+            return
+        if next(self._replays[run.definition.kind]) == SUGGEST_AFTER:
+            worker_log.warning(
+                "Jobs of kind %r keep replaying a long step history after short waits (%s records in job %s). "
+                "Unless they rely on code outside steps running again, set @job(wait_in_place=seconds) to keep "
+                "them in memory. wait_in_place=0 silences this message.",
+                run.definition.kind,
+                f"{records:,}",
+                run.job.id,
+                extra=job_log_fields(run.job),
+            )
 
     def poke(self) -> None:
         """Check the runs now, because a signal has been sent."""
@@ -78,8 +99,8 @@ class InPlaceWaits:
             self._changed.set()
 
     def park_if_full(self) -> None:
-        """If the queue of a waiting run is full, park the one with the shortest history."""
-        if blocking := [entry for entry in list(self._entries) if not self.has_room(entry.run.job.queue)]:
+        """If the next job would need the slot or connection of a waiting run, park the one with the shortest history."""
+        if blocking := [entry for entry in list(self._entries) if self._is_blocking(entry.run)]:
             _resolve([min(blocking, key=lambda entry: entry.records)], False)
 
     def set_paused(self, is_paused: bool) -> None:
@@ -136,9 +157,12 @@ class InPlaceWaits:
                 parking.append(entry)
             elif index in signalled or (entry.is_due and entry.until <= checked_at):
                 _resolve([entry], True)
-            elif not entry.is_due and entry.until <= monotonic():
+            elif _holds_scarce_resource(run) or (not entry.is_due and entry.until <= monotonic()):
                 parking.append(entry)
         return parking
+
+    def _is_blocking(self, run: Run) -> bool:
+        return not self.has_room(run.job.queue) or _holds_scarce_resource(run)
 
     def _may_continue(self, run: Run) -> bool:
         """Return whether a run may continue without a claim, which is where pauses and shared limits apply."""
@@ -146,6 +170,10 @@ class InPlaceWaits:
         is_served = queue in queues.served and queue not in queues.paused
         is_stopped = self._is_paused or self._is_closed or run.is_interrupted
         return is_served and not (is_stopped or queues.served[queue].limits.is_limited)
+
+
+def _holds_scarce_resource(run: Run) -> bool:
+    return any(resource.is_scarce() for resource in list(run.resources.values()))
 
 
 def _get_park_request(run: Run) -> Awaiting:

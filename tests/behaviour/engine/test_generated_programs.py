@@ -22,7 +22,6 @@ from django_belay.contract import envelope
 from django_belay.contract.actions import Cancel, Retry
 from django_belay.engine.durable.history import steps
 from django_belay.engine.durable.replay import replay
-from django_belay.engine.durable.waits import in_place
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.exceptions import ChildrenFailed, LeaseLost, SignalTimeout
@@ -334,7 +333,7 @@ def run_program(store, clock, program, is_async, crash_at, interruption):
             failed_children.add(ctx.id)
             ctx.fail("out of stock")
 
-    bench.define(async_job if is_async else lambda ctx: finish(async_job(ctx)))
+    bench.define(async_job if is_async else lambda ctx: finish(async_job(ctx)), wait_in_place=3600)
     bench.define(lambda value: value, "echo")
     bench.define(fail_once, "fail")
     world = World(
@@ -403,8 +402,6 @@ def test_interrupted_program_returns_the_uninterrupted_result(
     request, monkeypatch, backend, clock, seed, is_async, interruption
 ):
     monkeypatch.setattr(steps, "STATUS_GAP_S", math.inf)  # Make the reuse of a status independent of timing.
-    monkeypatch.setattr(in_place, "MIN_RECORDS", 1)
-    monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", math.inf)
     store = request.getfixturevalue(f"{backend}_store")
     program = generate(random.Random(seed))
     for crash_at in itertools.count(1):

@@ -1,4 +1,4 @@
-"""A run with a long history waits in place, and parks whenever the job or anyone else could tell."""
+"""A job waits in place if it has the option, or if the rules of ``WAIT_IN_PLACE`` allow it."""
 
 import asyncio
 import itertools
@@ -18,9 +18,12 @@ from django_belay.contract.admission import Limits
 from django_belay.contract.job import Lease
 from django_belay.engine.durable.context.sync_context import get_attempt
 from django_belay.engine.durable.waits import in_place
+from django_belay.engine.legacy import in_place as legacy
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.rollups import Recorder
+from django_belay.engine.run import Resource
 from django_belay.engine.services import Services
+from django_belay.engine.worker import in_place_waits
 from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
 from django_belay.engine.worker.in_place_waits import InPlaceWaits
 from django_belay.exceptions import SignalTimeout, Unavailable
@@ -31,24 +34,36 @@ from tests.behaviour.supervised import DEADLINE_S, eventually
 
 LONG_S = 10 * DEADLINE_S
 NO_POLLS = {"busy_poll_s": LONG_S, "idle_poll_s": LONG_S}
+SETTING = {"wait_in_place": None, "wait_in_place_s": LONG_S, "records": 10}
 
 
 class Job:
-    """A job in a worker process. It has ``records`` in its history, and its first run counts as a resume."""
+    """A job in a worker process. With ``records`` in its history, its first run counts as a resume."""
 
     def __init__(
-        self, make_child, function, definition=None, *, records=10, max_attempts=5, copies=1, **options
+        self,
+        make_child,
+        function,
+        definition=None,
+        *,
+        wait_in_place=LONG_S,
+        records=0,
+        max_attempts=5,
+        copies=1,
+        **options,
     ):
         self.runs = 0
         hooks = {"wants_start": lambda: True, "job_started": self.count_run}
-        self.worker = make_child(function, definition, hooks=hooks, **{"wait_in_place_s": LONG_S, **options})
+        definition = {"wait_in_place": wait_in_place, **(definition or {})}
+        self.worker = make_child(function, definition, hooks=hooks, **options)
         self.worker.bench.define(lambda value: value, "echo")
         self.store, self.now = self.worker.bench.storage, self.worker.bench.clock.now
         ids = [self.worker.add(max_attempts=max_attempts) for _ in range(copies)]
         self.id = ids[0]
         for job_id, number in itertools.product(ids, range(records)):
             self.store.put_step(job_id, NewStep(name=f"earlier {number}", value=b"null"), now=self.now())
-        self.store.release([Lease.from_job(self.worker.bench.claim()[0]) for _ in ids], now=self.now())
+        if records:
+            self.store.release([Lease.from_job(self.worker.bench.claim()[0]) for _ in ids], now=self.now())
         claimed_at = self.now()  # A claim in the same millisecond would look like the job's first.
         eventually(lambda: self.now() - claimed_at > timedelta(milliseconds=1))
         self.worker.start()
@@ -74,7 +89,7 @@ class Job:
 
 @pytest.fixture
 def start(make_child, monkeypatch):
-    monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", LONG_S)
+    monkeypatch.setattr(legacy, "TOTAL_S_PER_RECORD", LONG_S)
     return lambda *args, **options: Job(make_child, *args, **options)
 
 
@@ -98,8 +113,9 @@ WAITS = pytest.mark.parametrize("function", [waits, waits_async, waits_in_tasks,
 
 
 @WAITS
-def test_run_continues_when_it_is_notified_of_its_signal(start, function):
-    job = start(function, **NO_POLLS)
+@pytest.mark.parametrize("options", [{}, SETTING], ids=["option", "setting"])
+def test_run_continues_when_it_is_notified_of_its_signal(start, function, options):
+    job = start(function, **options, **NO_POLLS)
     eventually(job.is_in_place)
     job.signal()
     job.worker.channel.send({"t": "poke", "q": [SIGNAL_POKE]})
@@ -140,15 +156,27 @@ def test_message_arrives_without_a_notification(start):
 @pytest.mark.parametrize(
     "options",
     [
-        {"records": 9},
+        {"wait_in_place": None, "records": 10},
+        {**SETTING, "records": 9},
+        {**SETTING, "wait_in_place_s": 0.05},
         {"max_attempts": 1},
-        {"wait_in_place_s": 0},
-        {"wait_in_place_s": 0.05},
+        {**SETTING, "wait_in_place": 0},
+        {**SETTING, "wait_in_place": 0.05},
         {"queues": {"default": QueueOptions(limit=1)}},
         {"concurrency": 1},
         {"queues": {"default": QueueOptions(limits=Limits(global_limit=5))}},
     ],
-    ids=["short", "last attempt", "off", "too long", "one slot", "one thread", "shared limit"],
+    ids=[
+        "default",
+        "short for the setting",
+        "too long for the setting",
+        "last attempt",
+        "off",
+        "too long",
+        "one slot",
+        "one thread",
+        "shared limit",
+    ],
 )
 def test_run_parks(start, options):
     job = start(waits, **options)
@@ -174,9 +202,14 @@ def waits_in_a_thread(ctx):
 
 
 @pytest.mark.parametrize("function", [sleeps_twice, catches_an_error, waits_in_a_thread])
-def test_sleep_parks(start, function):
-    job = start(function)
+def test_sleep_parks_under_the_setting(start, function):
+    job = start(function, **SETTING)
     eventually(lambda: job.runs and job.state == "ready")
+
+
+@pytest.mark.parametrize("function", [sleeps_twice, catches_an_error])
+def test_option_replaces_the_rules_of_the_setting(start, function):
+    eventually(start(function, wait_in_place_s=0.01).is_in_place)
 
 
 def test_sleep_beyond_the_limit_parks_at_once(start):
@@ -196,7 +229,7 @@ def test_run_that_has_left_its_history_parks_and_is_reported(start):
     eventually(lambda: job.state == "awaiting" and job.store.find_signal([f"job:{job.id}"], DIVERGED))
 
 
-def test_code_outside_steps_runs_again_eventually(start, monkeypatch):
+def test_code_outside_steps_runs_again_eventually_under_the_setting(start, monkeypatch):
     def main(ctx):
         is_ready = bool(started)
         started.append(None)
@@ -205,8 +238,8 @@ def test_code_outside_steps_runs_again_eventually(start, monkeypatch):
                 ctx.wait_signal("never", timeout=0.01)
 
     started = []
-    monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", 0.005)
-    job = start(main)
+    monkeypatch.setattr(legacy, "TOTAL_S_PER_RECORD", 0.005)
+    job = start(main, **SETTING)
     assert (job.result(), job.runs) == (None, 2)
 
 
@@ -247,6 +280,11 @@ def pause_queue(job):
     job.worker.sync()
 
 
+def need_connection(job):
+    [run] = job.worker.process.executor.active()
+    run.resources["connection"] = mock.Mock(Resource, is_scarce=lambda: True)
+
+
 def lose_storage(job):
     job.store.check_waits = mock.Mock(side_effect=Unavailable("down"))
 
@@ -257,9 +295,10 @@ def lose_storage(job):
         lambda job: job.worker.channel.send({"t": "drain"}),
         lambda job: job.worker.channel.send({"t": "hold", "on": True}),
         pause_queue,
+        need_connection,
         lose_storage,
     ],
-    ids=["shutdown", "paused process", "paused queue", "outage"],
+    ids=["shutdown", "paused process", "paused queue", "scarce connection", "outage"],
 )
 @pytest.mark.parametrize("function", [waits, waits_in_tasks])
 def test_waiting_run_parks_without_using_an_attempt(start, function, event):
@@ -284,7 +323,7 @@ def test_run_gives_its_slot_to_other_jobs(start, options):
 def test_run_with_the_shortest_history_gives_way():
     waits = InPlaceWaits(Services(storage=None, clock=None, registry=None))
     waits.has_room = lambda queue: True
-    run = mock.Mock(is_interrupted=False, **{"job.queue": "default"})
+    run = mock.Mock(is_interrupted=False, resources={}, **{"job.queue": "default"})
     results = [waits.add(run, None, LONG_S, LONG_S, records) for records in (20, 10, 30)]
     waits.has_room = lambda queue: False
     waits.park_if_full()
@@ -320,10 +359,46 @@ def test_wait_inside_a_step_with_a_timeout_parks(start):
     eventually(lambda: job.state == "awaiting")
 
 
+def test_run_waits_in_place_after_a_step_with_a_timeout_has_failed(start):
+    def main(ctx):
+        with suppress(ValueError):
+            step(name="timed", timeout=LONG_S)(lambda: int("x"))()
+        ctx.wait_signal("go")
+
+    eventually(start(main).is_in_place)
+
+
+@pytest.mark.parametrize(
+    ("options", "short_s", "expected"),
+    [
+        pytest.param({}, LONG_S, 1, id="helpful"),
+        pytest.param({}, -1, 0, id="long pauses"),
+        pytest.param({"records": 0}, LONG_S, 0, id="short history"),
+        pytest.param({"wait_in_place": 0}, LONG_S, 0, id="declined"),
+        pytest.param({"max_attempts": 1}, LONG_S, 0, id="last attempt"),
+        pytest.param({"concurrency": 1}, LONG_S, 0, id="one thread"),
+        pytest.param(
+            {"queues": {"default": QueueOptions(limits=Limits(global_limit=5))}}, LONG_S, 0, id="limit"
+        ),
+    ],
+)
+def test_option_is_suggested_once_where_it_would_help(start, monkeypatch, caplog, options, short_s, expected):
+    monkeypatch.setattr(in_place, "MANY_RECORDS", 10)
+    monkeypatch.setattr(in_place, "SHORT_PAUSE", timedelta(seconds=short_s))
+    monkeypatch.setattr(in_place_waits, "SUGGEST_AFTER", 2)
+    options = {"wait_in_place": None, "records": 10, **options}
+    job = start(lambda ctx: [ctx.wait_signal(name) for name in "abcd"], **options)
+    for name in "abcd":
+        eventually(lambda: job.state == "awaiting")
+        job.signal(name)
+    assert job.result() == list("abcd")
+    assert caplog.text.count("@job(wait_in_place=") == expected
+
+
 def test_wake_ups_do_not_extend_the_limit_of_a_wait(start, store):
     check_waits = store.check_waits
     with mock.patch.object(store, "check_waits", lambda *args: (check_waits(*args)[0], [0])):
-        job = start(waits, wait_in_place_s=0.05)
+        job = start(waits, wait_in_place=0.05)
         eventually(lambda: job.state == "awaiting")
 
 

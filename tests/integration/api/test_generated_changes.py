@@ -17,7 +17,6 @@ from django.contrib.auth.models import Group
 from django.core.mail import EmailMessage
 
 from django_belay import client, step
-from django_belay.engine.durable.waits import in_place
 from django_belay.testing import _drain, drain
 from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, finish
@@ -148,7 +147,7 @@ class Durable(Plain):
 
 @pytest.fixture(autouse=True)
 def stays(monkeypatch, clock):
-    """Let resumed runs wait in place for half of their waits, chosen at random."""
+    """Let runs wait in place for half of their waits, chosen at random."""
     rng, stayed = random.Random(0), []
 
     def stay(run, signal, limit_s, due_s, records):
@@ -168,8 +167,6 @@ def stays(monkeypatch, clock):
         else:
             client.signal(job_id, signal.name)
 
-    monkeypatch.setattr(in_place, "MIN_RECORDS", 1)
-    monkeypatch.setattr(in_place, "TOTAL_S_PER_RECORD", 3600)
     monkeypatch.setattr(_drain, "Services", partial(_drain.Services, in_place_waits=mock.Mock(add=stay)))
     yield
     assert len(set(stayed)) >= len(SEEDS) / 40
@@ -182,7 +179,7 @@ def run(seed, is_deterministic):
     program, plain, durable = generate(random.Random(seed)), Plain(seed), Durable(seed, is_deterministic)
     plain.run(program)
     handle = deploy(
-        lambda ctx: durable.main(ctx, program), max_attempts=9, retry_on=ConnectionError
+        lambda ctx: durable.main(ctx, program), max_attempts=9, retry_on=ConnectionError, wait_in_place=3600
     ).enqueue()
     while (state := finish(handle, interrupt=is_deterministic and seed % 4 == 0)) == "awaiting":
         handle.signal(handle.job.await_name)

@@ -22,7 +22,6 @@ from django_belay import Budget, Cost, JobContext, Workflow, client, conf, db, j
 from django_belay.db.job_connections import JobConnections
 from django_belay.engine.clock import SystemClock
 from django_belay.engine.durable.history import step_records
-from django_belay.engine.durable.waits.in_place import MIN_RECORDS
 from django_belay.engine.ipc import Channel
 from django_belay.engine.services import Services
 from django_belay.engine.worker.process import WorkerProcess, new_incarnation
@@ -53,7 +52,6 @@ CONSTANTS = {
     "django_belay.storage.postgres.coalescing.MAX_BATCH_SIZE": 1,
     "django_belay.engine.worker.acks.DEFER_S": 600,
     "django_belay.engine.worker.in_place_waits.MARKER_S": 600,
-    "django_belay.engine.durable.waits.in_place.TOTAL_S_PER_RECORD": 600,
     "django_belay.engine.durable.history.steps.STATUS_GAP_S": 600,
     "django_belay.engine.durable.history.steps.STATUS_MAX_AGE": timedelta(minutes=10),
     "django_belay.db.job_connections.pool.IDLE_S": 600,
@@ -95,11 +93,8 @@ def echo(ctx: JobContext) -> None:
         ctx.reply(message, message.payload)
 
 
-@job(kind="lockstep.long", queue="plain")
+@job(kind="lockstep.long", queue="plain", wait_in_place=600)
 def long(ctx: JobContext, shape: str) -> None:
-    for number in range(MIN_RECORDS):
-        double(number)
-    ctx.wait_signal("go")
     for number in range(TURNS):
         if shape == "chat":
             message = ctx.receive()
@@ -212,7 +207,7 @@ def measure_turns(services: Services, distance: Distance, shape: str) -> tuple[f
     """Return a long job's round trips per turn, including the client's, and the records that all its runs read."""
     clock = FreezableClock()
     services = replace(services, clock=clock)
-    process = create_process(services, "plain", wait_in_place_s=600, busy_poll_s=600, idle_poll_s=600)
+    process = create_process(services, "plain", busy_poll_s=600, idle_poll_s=600)
 
     def settle() -> int:
         """Wait until every job has finished or waits in place, and return how many wait."""
@@ -230,9 +225,6 @@ def measure_turns(services: Services, distance: Distance, shape: str) -> tuple[f
 
     with mock.patch.object(step_records, "History", wraps=step_records.History) as history:
         handle = long.enqueue(shape)
-        claim()
-        write_acks()
-        handle.signal("go")
         if shape == "polls":  # In real time, a sleep could be over before the job has started to wait.
             clock.frozen_at = clock.now()
         claim()

@@ -44,4 +44,4 @@ def test_workloads_stay_within_their_round_trips(start_worker: StartWorker) -> N
     for shape, bound in TURN_BOUNDS.items():
         round_trips, records = turns[shape]
         assert 0 < round_trips <= bound, (turns, counts)
-        assert records == lockstep.MIN_RECORDS + 1, turns  # One resume reads its history, and no turn does.
+        assert records == 0, turns  # No turn reads the history.

@@ -17,7 +17,7 @@ from tests.integration.workers import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
-PATIENT = {"WAIT_IN_PLACE": 600, "constants": {"engine.durable.waits.in_place.TOTAL_S_PER_RECORD": 600}}
+PATIENT = {"WAIT_IN_PLACE": 600, "constants": {"engine.legacy.in_place.TOTAL_S_PER_RECORD": 600}}
 
 
 def waits_in_place(handle):
@@ -42,10 +42,33 @@ def test_only_a_run_whose_queries_a_replay_would_skip_waits_in_place(start_worke
     assert polling.result(timeout=60) == "ready"
 
 
+def test_option_waits_in_place_except_in_a_transaction_or_for_an_approval(start_worker):
+    Group.objects.create(name="waiting")
+    start_worker()
+    parking_cases = ["transaction", "manual transaction", "approval"]
+    for case in ["query", "client", "steering", "query in the waiting step", "iterator", *parking_cases]:
+        handle = long_jobs.asks_to_stay.enqueue(case)
+        eventually(lambda handle=handle: handle.refresh().state == "awaiting" or waits_in_place(handle))
+        if case == "approval":
+            approvals.approve(handle.id, by="test")
+        else:
+            handle.signal("go")
+        assert handle.result(timeout=60) == (case not in parking_cases), case
+
+
+@pytest.mark.postgres
+def test_waiting_runs_never_keep_the_last_connection(start_worker):
+    start_worker(JOB_CONNECTIONS=2)
+    first = long_jobs.asks_to_stay.enqueue("query")
+    eventually(lambda: waits_in_place(first))
+    handles = [first, *(long_jobs.asks_to_stay.enqueue("query") for _ in range(3))]
+    eventually(lambda: sum(handle.refresh().state == "awaiting" for handle in handles) >= 3)
+
+
 def test_actions_treat_a_job_that_waits_in_place_as_parked(start_worker, monkeypatch):
     monkeypatch.setattr(parking, "TIMEOUT_S", 60)
     handles = [long_jobs.waits.using(unique=f"key {n}").enqueue() for n in range(5)]
-    start_worker(**PATIENT)
+    start_worker()
     eventually(lambda: all(map(waits_in_place, handles)))
     cancelled, frozen, moved, rescheduled, deferred = (handle.id for handle in handles)
     assert client.cancel(cancelled).state == "cancelled"
@@ -60,7 +83,7 @@ def test_actions_treat_a_job_that_waits_in_place_as_parked(start_worker, monkeyp
 
 
 @pytest.mark.postgres
-def test_waiting_run_releases_its_connection(start_worker):
+def test_setting_releases_the_connection_of_a_waiting_run(start_worker):
     def try_lock():
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_try_advisory_xact_lock(48)")
@@ -79,15 +102,14 @@ def test_conversation_survives_a_kill_and_a_shutdown_while_it_waits_in_place(sta
 
     def talk_until_it_stays():
         tokens = []
-        while len(tokens) < 3 or len(set(tokens[-3:])) > 1 or len(sent) < 15:
-            eventually(lambda: handle.refresh().state == "awaiting" or len(sent) > 3)
+        while len(tokens) < 3 or len(set(tokens[-3:])) > 1:
             sent.append(len(sent))
             tokens.append(handle.send(sent[-1]).reply(timeout=60))
 
-    worker = start_worker(**PATIENT)
+    worker = start_worker()
     talk_until_it_stays()
     worker.kill_all()
-    worker = start_worker(**PATIENT, SHUTDOWN_GRACE=600)
+    worker = start_worker(SHUTDOWN_GRACE=600)
     talk_until_it_stays()
     worker.terminate()
     assert (worker.wait(), handle.refresh().state, len(handle.job.errors)) == (0, "awaiting", 1)

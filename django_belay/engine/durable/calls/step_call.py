@@ -225,7 +225,7 @@ class StepCall:
 
     def _new_frame(self) -> Frame:
         if self._definition.retries.timeout:  # Only a new run starts the step's timeout again.
-            self._run.parks_until.add(self._name)
+            self._run.steps_with_timeout.add(self._name)
         step = RunningStep(self._name, self._number, self._make_idempotency_key)
         header = self._inner_header
         return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)

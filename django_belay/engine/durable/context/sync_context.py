@@ -148,8 +148,8 @@ class JobContext(DeprecatedMethods):
 
         If the signal has not been sent yet, the job parks: it stops and frees its thread, slot and
         connection. When the signal arrives, the job runs again from the start and this call returns. The
-        deadline and the outcome are recorded, so later runs get the same result. A job with a long
-        history first waits in place for up to ``WAIT_IN_PLACE`` seconds.
+        deadline and the outcome are recorded, so later runs get the same result. A job with the
+        ``wait_in_place`` option first stays in memory for up to that long.
 
         A signal remains until it is cleared or replaced, so a second wait for the same name returns it again.
         A second wait after a timeout has its own deadline.
@@ -214,7 +214,7 @@ class JobContext(DeprecatedMethods):
         """Suspend the job without holding a thread or consuming an attempt.
 
         The job records its wake-up time and stops. It then runs again from the start and this call returns.
-        A job with a long history may wait in place instead if the sleep is shorter than ``WAIT_IN_PLACE``.
+        It may stay in memory instead if the sleep is no longer than its ``wait_in_place`` option.
 
         Args:
             name: A name for the step history. Calls with the same name are numbered, so each one sleeps.

@@ -15,8 +15,8 @@ from django_belay.contract.job import JSON, Signal
 from django_belay.contract.outcome import iso
 from django_belay.contract.payloads import check_payload
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.waits.in_place import ignore_queries
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
+from django_belay.engine.legacy.in_place import ignore_queries
 from django_belay.exceptions import NoRecipient, SignalTimeout, Snooze
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE, RETURNED
@@ -151,7 +151,7 @@ def reply(attempt: Attempt, message: Message, value: JSON) -> None:
             effects.replies[call] = False
 
 
-@ignore_queries()
+@ignore_queries
 def send_once(
     attempt: Attempt, description: str, content: str, send: Callable[[str], T], skip: Callable[[str], T]
 ) -> T:

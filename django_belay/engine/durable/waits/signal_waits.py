@@ -15,7 +15,7 @@ from django_belay.contract.outcome import Awaiting, iso
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.steps import Steps, foreign_step_error
 from django_belay.engine.durable.waits.base import Wait, as_timeout
-from django_belay.engine.durable.waits.in_place import note_query
+from django_belay.engine.legacy.in_place import note_query
 from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
 from django_belay.records.reserved import AWAIT, CLEAR, FORCED_TIMEOUT, WOKE
 from django_belay.records.step_history import await_step, await_until_step, clear_step

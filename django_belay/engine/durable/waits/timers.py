@@ -10,7 +10,8 @@ from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
 from django_belay.engine.durable.waits.base import Wait, as_timeout
-from django_belay.records.reserved import SLEEP, WOKE
+from django_belay.engine.legacy.in_place import may_be_polling
+from django_belay.records.reserved import WOKE
 from django_belay.records.step_history import VERSION, Header
 from django_belay.records.wait_record import parse_utc_timestamp
 
@@ -50,8 +51,7 @@ class Sleep(Timer):
         self.name = WOKE + self.start
         self._header = Header(parents=attempt.calls.frame.parents)
         step = steps.find(self.start)
-        # Consecutive sleeps may be a polling loop, which relies on a new run to read its data again.
-        self.must_park = step is None and steps.history.get_last_call().startswith(SLEEP)
+        self.must_park = step is None and may_be_polling(attempt.run, steps.history)
         # The job may have got past this call under a version that did not repeat sleeps.
         may_be_old = (
             occurrence > 1 and steps.history.version != VERSION and not attempt.run.definition.is_async

@@ -100,7 +100,7 @@ def child(number: int) -> int:
     return number
 
 
-@job
+@job(wait_in_place=1)
 def chat(ctx: JobContext, count: int) -> int:
     total = 0
     for _ in range(count):
@@ -110,12 +110,12 @@ def chat(ctx: JobContext, count: int) -> int:
     return total
 
 
-@job
+@job(wait_in_place=1)
 def calls(ctx: JobContext, count: int) -> int:
     return sum(ctx.call(child, number) for number in range(count))
 
 
-@job
+@job(wait_in_place=1)
 def polls(ctx: JobContext, count: int) -> int:
     total = 0
     for number in range(count):
