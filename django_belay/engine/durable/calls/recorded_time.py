@@ -7,51 +7,74 @@ from inspect import currentframe
 from itertools import islice
 from traceback import walk_stack
 
+from django_belay._compat.call_sites import Caller, CallSite, list_call_sites
+from django_belay.contract.job import JSON
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.concurrency.tasks import find_frame
-from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.legacy import recorded_time as legacy
 from django_belay.records.reserved import NOW
 from django_belay.records.step_history import Header, read_value
 
-#: The functions that led to a call, outermost first: a fingerprint of each one's code, and the position in it.
-Location = list[tuple[str, str]]
+#: The version of the rule that identifies a call. The records of version 1 do not state it.
+_VERSION = 2
 # The packages that call a job's code.
 _CALLERS = ("django_belay.", "asyncio.", "asgiref.", "concurrent.", "threading")
 
 
-def locate_call() -> Location:
-    """Return where the job's code has called ``ctx.now()``."""
-    location: Location = []
-    for caller, line in islice(walk_stack(currentframe()), 2, None):
-        if caller.f_globals.get("__name__", "").startswith(_CALLERS):
+def locate_call() -> list[Caller]:
+    """Return the frames of the job's code that have led to ``ctx.now()``, outermost first."""
+    stack: list[Caller] = []
+    for frame, line in islice(walk_stack(currentframe()), 2, None):
+        if frame.f_globals.get("__name__", "").startswith(_CALLERS):
             break
-        code = caller.f_code
-        column = next(islice(code.co_positions(), caller.f_lasti // 2, None))[2]
-        position = f"{line - code.co_firstlineno}:{column}"
-        location.insert(0, (fingerprint([code.co_code, code.co_linetable]), position))
-    return location
+        stack.insert(0, Caller(frame.f_code, frame.f_lasti, line))
+    return stack
 
 
-def now(attempt: Attempt, location: Location) -> datetime:
+def now(attempt: Attempt, stack: list[Caller]) -> datetime:
     """Return the time at which the job first made this call.
 
     A polling loop can end without replaying its calls. A later call must not get their times, so it passes over
-    the records that another part of the same code made.
+    the records that other calls made.
     """
-    calls, steps = attempt.calls, attempt.steps
+    calls, steps, sites = attempt.calls, attempt.steps, list_call_sites(stack)
     with calls.durable(), attempt.run.engine():
         while True:
             name = NOW + calls.local_name(f"now-{find_frame(calls.frame).steps}")
-            if (record := steps.find(name)) is None:
-                value = {"time": iso(attempt.services.clock.now()), "location": location}
+            record = steps.find(name)
+            if record is None:
+                value = {"time": iso(attempt.services.clock.now()), **_identify(sites)}
                 record = steps.record_step(name, Header(parents=calls.frame.parents).wrap(value))
-            if not _is_elsewhere((recorded := read_value(record))["location"], location):
+            recorded = read_value(record)
+            if recorded.get("v") == _VERSION:
+                is_elsewhere = _is_elsewhere(recorded, sites)
+            else:
+                is_elsewhere = legacy.is_elsewhere(recorded, stack)
+            if not is_elsewhere:
                 return datetime.fromisoformat(recorded["time"])
 
 
-def _is_elsewhere(recorded: Location, location: Location) -> bool:
-    for (old_code, old_position), (code, position) in zip(recorded, location, strict=False):
-        if (old_code, old_position) != (code, position):
-            return old_code == code  # Positions cannot be compared across a change to the function.
+def _identify(sites: list[CallSite]) -> dict[str, JSON]:
+    """Describe a call. ``[["poll()", 1, 1], ["ctx.now()", 2, 3]]`` is the second of three in the only ``poll()``."""
+    return {
+        "v": _VERSION,
+        "calls": [_identify_site(site) for site in sites],
+        "loop": any(site.is_in_loop for site in sites),
+        **legacy.REQUIRED_FIELDS,
+    }
+
+
+def _identify_site(site: CallSite) -> JSON:
+    return [site.name, site.number, site.totals[site.name]] if site.name else ["", 0, 0]
+
+
+def _is_elsewhere(recorded: JSON, sites: list[CallSite]) -> bool:
+    """Return whether another call made a record."""
+    for (name, number, total), site in zip(recorded["calls"], sites, strict=False):
+        if not site.name or site.totals.get(name) != total:
+            # The recorded call cannot be found. Renaming or extracting a function leaves a call in its loop.
+            return recorded["loop"] and not any(one.is_in_loop for one in sites)
+        if (name, number) != (site.name, site.number):
+            return True
     return False

@@ -1,0 +1,151 @@
+"""Describe a running call in the terms of its source code, such as "the second of three ``ctx.now()`` calls".
+
+The descriptions are stored, so they must be the same for every layout of the source and every version of Python.
+They are read from the loaded code, because a deployment may have replaced the source file.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import pairwise
+from types import CodeType
+from typing import NamedTuple
+
+#: A line and a column.
+_Point = tuple[int, int]
+
+_CALLS = ("PRECALL", "CALL", "CALL_KW", "CALL_FUNCTION_EX")
+_ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+_VARIABLES = ("LOAD_FAST", "STORE_FAST_LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
+_NO_FALL_THROUGH = (
+    "JUMP_FORWARD",
+    "JUMP_BACKWARD",
+    "RETURN_VALUE",
+    "RETURN_CONST",
+    "RAISE_VARARGS",
+    "RERAISE",
+)
+# Only Python 3.11 runs these in frames of their own.
+_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>")
+
+
+class Caller(NamedTuple):
+    """A snapshot of a stack frame."""
+
+    code: CodeType
+    offset: int
+    line: int
+
+
+class CallSite(NamedTuple):
+    """The call that a function is making.
+
+    Attributes:
+        name: The call as it is written, without arguments. It is empty if there is none, as in ``await result``.
+        number: Its place among the function's calls with that name, starting at 1.
+        totals: The number of the function's calls with each name.
+        is_in_loop: Whether the function can come back to the call.
+    """
+
+    name: str
+    number: int
+    totals: Mapping[str, int]
+    is_in_loop: bool
+
+
+def list_call_sites(stack: Sequence[Caller]) -> list[CallSite]:
+    """Return the call that each function is making. Both lists start with the outermost."""
+    functions: list[list[Caller]] = []
+    for caller in stack:
+        if functions and caller.code.co_name in _COMPREHENSIONS:
+            functions[-1].append(caller)
+        else:
+            functions.append([caller])
+    return [_describe(frames[0].code, frames[-1].code, frames[-1].offset) for frames in functions]
+
+
+@lru_cache(maxsize=1024)
+def _describe(function: CodeType, code: CodeType, offset: int) -> CallSite:
+    """Describe the call at an offset in ``code``, which is the function or a comprehension in it."""
+    # The compiler copies ``while`` conditions and ``finally`` blocks. The copies end at the same point.
+    ends: defaultdict[str, set[_Point]] = defaultdict(set)
+    for block in _list_blocks(function):
+        for _, name, end in _list_calls(block):
+            ends[name].add(end)
+    running = [one for one in dis.get_instructions(code) if one.offset <= offset][-1]
+    first, last = _get_span(running)
+    found = "", 0
+    # The running instruction is the call itself, or the ``await``, ``with`` or ``for`` around it.
+    for call_offset, name, end in _list_calls(code):
+        if call_offset <= offset and first < end <= last:
+            found = name, sorted(ends[name]).index(end) + 1
+    totals = {name: len(points) for name, points in ends.items()}
+    return CallSite(*found, totals, _is_in_loop(code, running))
+
+
+def _list_blocks(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType) and constant.co_name in _COMPREHENSIONS:
+            yield from _list_blocks(constant)
+
+
+def _list_calls(code: CodeType) -> Iterator[tuple[int, str, _Point]]:
+    """Yield the offset, name and end of each call and of each attribute, which may be a property."""
+    name = ""
+    names: dict[_Point, tuple[str, _Point]] = {}  # The name that starts at each point, and its end.
+    for instruction in dis.get_instructions(code):
+        operation, argument = instruction.opname, instruction.argval
+        start, end = _get_span(instruction)
+        if operation.startswith(_VARIABLES):
+            name = argument[-1] if isinstance(argument, tuple) else argument
+        elif operation in _ATTRIBUTES:
+            name = f".{argument}" if operation == "LOAD_SUPER_ATTR" else f"{name}.{argument}"
+            yield instruction.offset, name, end
+        elif operation not in ("PUSH_NULL", "EXTENDED_ARG"):
+            name = ""
+        if operation in _CALLS:
+            # A call starts with its name and is longer. The compiler's own calls, as of __exit__(), are not.
+            callee, callee_end = names.get(start, ("", end))
+            yield instruction.offset, f"{callee}()" if callee_end < end else "", end
+            if operation != "PRECALL":
+                names.pop(start, None)
+        elif name and operation != "EXTENDED_ARG":
+            names[start] = name, end
+
+
+def _get_span(instruction: dis.Instruction) -> tuple[_Point, _Point]:
+    line, end_line, column, end_column = instruction.positions or dis.Positions()
+    return (line or 0, column or 0), (end_line or 0, end_column or 0)
+
+
+def _is_in_loop(code: CodeType, running: dis.Instruction) -> bool:
+    """Return whether an instruction, or a copy of it, can lead back to itself."""
+    return any(
+        one.offset in _find_reachable(code, one)
+        for one in dis.get_instructions(code)
+        if (one.opname, one.positions) == (running.opname, running.positions)
+    )
+
+
+def _find_reachable(code: CodeType, start: dis.Instruction) -> set[int]:
+    """Return the offsets of the instructions that can run after this one."""
+    bytecode = dis.Bytecode(code)
+    instructions = {one.offset: one for one in bytecode}
+    following = dict(pairwise(instructions))
+    handlers = getattr(bytecode, "exception_entries", ())
+    pending = [start]
+    seen: set[int] = set()
+    while pending:
+        one = pending.pop()
+        targets = {handler.target for handler in handlers if handler.start <= one.offset < handler.end}
+        if one.offset in following and not one.opname.startswith(_NO_FALL_THROUGH):
+            targets.add(following[one.offset])
+        if one.opcode in dis.hasjrel and instructions[one.argval].opname != "SEND":  # An await is not a loop.
+            targets.add(one.argval)
+        pending += [instructions[target] for target in targets - seen]
+        seen |= targets
+    return seen

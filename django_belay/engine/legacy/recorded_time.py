@@ -1,0 +1,24 @@
+"""Match the ``ctx.now()`` records of version 1, which identify a call by its callers' bytecode."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+
+from django_belay._compat.call_sites import Caller
+from django_belay.contract.job import JSON
+from django_belay.engine.durable.history.fingerprints import fingerprint
+
+#: The fields without which a worker that only knows version 1 cannot read a record. It matches these in order.
+REQUIRED_FIELDS: dict[str, JSON] = {"location": []}
+
+
+def is_elsewhere(recorded: JSON, stack: Sequence[Caller]) -> bool:
+    """Return whether another part of the same code made a record."""
+    for (old_code, old_position), (code, offset, line) in zip(recorded["location"], stack, strict=False):
+        if old_code != fingerprint([code.co_code, code.co_linetable]):
+            return False  # Positions cannot be compared across a change to the function.
+        column = next(islice(code.co_positions(), offset // 2, None))[2]
+        if old_position != f"{line - code.co_firstlineno}:{column}":
+            return True
+    return False
