@@ -14,6 +14,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from inspect import getattr_static
 from pathlib import Path
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, NoReturn
@@ -27,6 +28,8 @@ _MAX_VALUES = 200_000
 _MAX_MESSAGE = 8_000
 _MAX_DEPTH = 24
 _MAX_BASES = 200
+#: The attributes in which an HTTP error holds its response. The second one backs a property.
+_RESPONSES = ("response", "_response")
 
 #: Maps a stored tag to its type, encoder and decoder. Subclasses come before their bases.
 _SCALARS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], object]]] = {
@@ -54,6 +57,27 @@ class _NotStored:
 
     def __repr__(self) -> str:
         return "<not stored>"
+
+
+class _Response:
+    """The response of a restored HTTP error."""
+
+    def __init__(self, status_code: int, is_true: bool) -> None:
+        self.status_code = status_code
+        self._is_true = is_true
+
+    def __bool__(self) -> bool:
+        """Let ``if error.response`` take the same branch again. It is false in Requests and true in HTTPX."""
+        return self._is_true
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"The response was restored from the step history and has no attribute {name!r}. "
+            "Only its status_code is stored. Read the attribute inside the step instead."
+        )
+
+    def __repr__(self) -> str:
+        return f"<Response [{self.status_code}]>"
 
 
 def encode_exception(error: Exception) -> dict[str, JSON]:
@@ -98,6 +122,9 @@ class _Encoder:
                 [name for name in state if isinstance(name, str) and name.isidentifier()][:200]
             ),
         }
+        responses = original.get("responses", {}) | _encode_responses(state)
+        if responses:  # Earlier releases ignore this key, but would misread a new tag among the attributes.
+            data["responses"] = responses
         self.size += len(json.dumps(data))
         for name in data["attributes"]:
             size = self.size
@@ -139,6 +166,18 @@ class _Encoder:
                 items = value.items() if base is dict else value
                 return [tag, [self.value(item, owner, (*parents, value)) for item in items]]
         return None
+
+
+def _encode_responses(state: dict[str, Any]) -> dict[str, JSON]:
+    """Return the status code and truth value of the HTTP response among an exception's attributes, if any."""
+    responses: dict[str, JSON] = {}
+    for name in _RESPONSES:
+        with suppress(Exception):
+            response = state[name]
+            getattr_static(response, "status_code")  # This raises for a lazy object, without evaluating it.
+            if isinstance(response.status_code, int) and 0 <= response.status_code <= 999:
+                responses[name] = [int(response.status_code), bool(response)]
+    return responses
 
 
 def _read_state(error: Any) -> dict[str, object]:
@@ -223,6 +262,7 @@ def _substitute(bases: list[Any], data: dict[str, JSON]) -> type:
     module, _, qualname = data["classes"][0].partition(":")
     namespace = {
         **{name: property(partial(raise_missing, name=name)) for name in missing if name != "exceptions"},
+        **{name: _Response(*fields) for name, fields in data.get("responses", {}).items() if name in missing},
         "_belay_stored": data,
         "__module__": module,
         "__qualname__": qualname,
