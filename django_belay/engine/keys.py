@@ -21,7 +21,8 @@ from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.engine.options import BaseSettings
 from django_belay.exceptions import InvalidInput
-from django_belay.inputs.signatures import call_with_accepted
+from django_belay.inputs.legacy import list_withheld
+from django_belay.inputs.signatures import read_defaults, select_accepted
 from django_belay.records.reserved import IDENTITY_PREFIX, SERIAL_KEY
 from django_belay.registry import JobDefinition, Registry
 
@@ -35,7 +36,7 @@ KeyOption: TypeAlias = str | Callable[..., str] | Literal[True] | None
 
 
 class MovedKey(str):
-    """A key, with the ``former`` keys that the same call had before a rename or key rotation."""
+    """A key, with the ``former`` keys that the same call had before a rename, key rotation or upgrade."""
 
     former: Mapping[str, str]
 
@@ -52,6 +53,11 @@ def with_former(key: str, former: Mapping[str, str]) -> str:
         key = MovedKey(key)
         key.former = former
     return key
+
+
+def list_versions(key: str) -> list[str]:
+    """Return a key, followed by its former keys."""
+    return [str(key), *key.former] if isinstance(key, MovedKey) else [key]
 
 
 def keep_former_keys(jobs: Sequence[NewJob], find_held: Callable[[list[str]], list[str]]) -> Sequence[NewJob]:
@@ -129,13 +135,25 @@ class CallKeys:
                 f"the key is {size:,} bytes long, but the limit is {MAX_KEY_BYTES:,}; use a hash instead",
                 path=name,
             )
+        if isinstance(key, MovedKey):
+            former = [qualify(old, self._identity) for old in key.former]
+            return with_former(qualify(key, self._identity), {old: old for old in former})
         return key and qualify(key, self._identity)
 
+    def list_former_keys(self, option: KeyOption, key: str, input: dict[str, Any]) -> list[str]:
+        """Like ``list_former()``, for the options whose chosen keys are shared by all kinds."""
+        if option is True:
+            return [old for _, old in self.list_former(option, key, input)]
+        return list_versions(key)[1:]
+
     def list_former(self, option: KeyOption, key: str, input: dict[str, Any]) -> list[tuple[str, str]]:
-        """Return the kind and key of a call under each alias and older encryption key, given its current key."""
+        """Return the kind and key of a call under each alias, older encryption key and earlier release.
+
+        ``key`` is the result of ``get()``.
+        """
         kinds = self._get_kinds()
         if option is not True:
-            return [(kind, key) for kind in kinds[1:]]
+            return [*product(kinds, list_versions(key))][1:]
         secrets = [[secret] for secret in self._secrets] if self._is_secret(input) else [[]]
         return [(kind, self._derive(kind, input, one)) for kind, one in [*product(kinds, secrets)][1:]]
 
@@ -166,17 +184,38 @@ class CallKeys:
 
     def evaluate(self, name: str, key: str | Callable[..., str] | None, input: dict[str, Any]) -> str | None:
         """Return a string or the result of a callable, which may be ``None`` for no key."""
-        if callable(key):
-            arguments, definition = self._decode(input), self._definition
-            arguments = definition.codec.list_arguments(arguments) if definition else arguments
-            key = resolve_lazy(call_with_accepted(key, arguments))
-            if key is not None and not (isinstance(key, str) and key):
-                actual = "an empty string" if isinstance(key, str) else type(key).__name__
-                raise InvalidInput(
-                    f"the callable must return a non-empty string or None, got {actual}", path=name
-                )
-        text: str | None = None if key is None else check_json(key, path=name)
-        return text
+        if not callable(key):
+            text: str | None = None if key is None else check_json(key, path=name)
+            return text
+        arguments, *older = self._list_arguments(key, input)
+        result = _call(name, key, arguments)
+        if result is None or name == "partition_key":  # No job holds a partition key.
+            return result
+        former = {}
+        for arguments in older:
+            with suppress(Exception):  # That release could not enqueue the call.
+                old = _call(name, key, arguments)
+                if old and old != result:
+                    former[old] = old
+        return with_former(result, former)
+
+    def _list_arguments(self, function: Callable[..., str], input: dict[str, Any]) -> list[Mapping[str, Any]]:
+        """Return the arguments for a key function, followed by any others that earlier releases passed to it.
+
+        An omitted argument gets the job's default, unless that is ``None`` and the function has its own.
+        """
+        decoded, definition = self._decode(input), self._definition
+        if definition is None:
+            return [select_accepted(function, decoded)]
+        passed = definition.codec.list_arguments(decoded)
+        complete = select_accepted(function, definition.codec.list_defaults() | passed)
+        omitted = complete.keys() - passed.keys()
+        if not omitted:
+            return [complete]
+        own = read_defaults(function)
+        replaced = {name for name in omitted if complete[name] is None and own.get(name) is not None}
+        choices = dict.fromkeys([frozenset(replaced), *list_withheld(definition.codec, omitted, own)])
+        return [{name: complete[name] for name in complete if name not in withheld} for withheld in choices]
 
     def _decode_input(self, input: dict[str, Any]) -> Mapping[str, Any]:
         if self._definition is None:
@@ -198,3 +237,13 @@ class CallKeys:
         data = json_text([kind, arguments, *self._identity]).encode()
         digest = keyed_digest(data, secrets) if self._is_secret(input) else hashlib.sha256(data).hexdigest()
         return DERIVED_PREFIX + digest
+
+
+def _call(name: str, function: Callable[..., str], arguments: Mapping[str, Any]) -> str | None:
+    """Call the key function of the option ``name``, and validate its result."""
+    key = resolve_lazy(function(**arguments))
+    if key is not None and not (isinstance(key, str) and key):
+        actual = "an empty string" if isinstance(key, str) else type(key).__name__
+        raise InvalidInput(f"the callable must return a non-empty string or None, got {actual}", path=name)
+    text: str | None = None if key is None else check_json(key, path=name)
+    return text

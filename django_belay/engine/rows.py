@@ -140,7 +140,7 @@ class RowBuilder:
         return job
 
     def _make_unique(self, job: NewJob, unique: Unique, key: str, value: dict[str, Any]) -> NewJob:
-        former = [old for _, old in self._keys.list_former(True, key, value)] if unique.key is True else []
+        former = self._keys.list_former_keys(unique.key, key, value)
         if unique.within is not None:
             key, *former = (window_key(one, window=unique.within, now=self._now) for one in (key, *former))
         job.unique_key = with_former(key, {old: old for old in former})
@@ -148,8 +148,8 @@ class RowBuilder:
         return job
 
     def _make_serial(self, job: NewJob, key: str, value: dict[str, Any]) -> NewJob:
-        pairs = self._keys.list_former(True, key, value) if self._options.serial is True else []
-        former = {SERIAL_LINE + digest_key(old): digest_key(old) for _, old in pairs}
+        keys = self._keys.list_former_keys(self._options.serial, key, value)
+        former = {SERIAL_LINE + digest_key(old): digest_key(old) for old in keys}
         return join_line(replace(job, meta={**job.meta, SERIAL_KEY: with_former(digest_key(key), former)}))
 
     def _make_call(self, job: NewJob, debounce: Debounce, key: str, value: dict[str, Any]) -> NewJob:

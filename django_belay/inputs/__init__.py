@@ -156,9 +156,14 @@ class InputCodec:
         return self.encode((), omit_defaults(self._signature, self.decode(input)))
 
     def list_arguments(self, decoded: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a decoded call's arguments by name, including the defaults that it omits."""
-        parameters = self.call_signature.parameters.values()
-        return {**{p.name: p.default for p in parameters if p.default is not p.empty}, **decoded}
+        """Return the arguments that a decoded call passes, by name."""
+        return dict(decoded)
+
+    def list_defaults(self) -> dict[str, Any]:
+        """Return the defaults of the arguments that a call may omit."""
+        return {
+            p.name: p.default for p in self.call_signature.parameters.values() if p.default is not p.empty
+        }
 
     def get_argument(self, input: Mapping[str, Any], name: str) -> Any:
         """Return the JSON value of an argument or of its default. Raise ``KeyError`` if it has neither."""

@@ -59,13 +59,21 @@ def _format_annotation(annotation: Any) -> str:
     return repr(annotation) if isinstance(annotation, str) else inspect.formatannotation(annotation)
 
 
-def call_with_accepted(function: Callable[..., Any], arguments: Mapping[str, Any]) -> Any:
-    """Call a function with those of the keyword arguments that it accepts."""
+def select_accepted(function: Callable[..., Any], arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return those of the keyword arguments that a function accepts."""
     with suppress(ValueError):  # A built-in, such as str.format(), has no signature.
         parameters = read_signature(function).parameters
         if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters.values()):
-            arguments = {name: value for name, value in arguments.items() if name in parameters}
-    return function(**arguments)
+            return {name: value for name, value in arguments.items() if name in parameters}
+    return arguments
+
+
+def read_defaults(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the defaults of a function's parameters."""
+    with suppress(ValueError):
+        parameters = read_signature(function).parameters.values()
+        return {p.name: p.default for p in parameters if p.default is not p.empty}
+    return {}
 
 
 def omit_defaults(signature: inspect.Signature, arguments: Mapping[str, Any]) -> dict[str, Any]:

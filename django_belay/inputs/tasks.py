@@ -53,7 +53,7 @@ class TaskCodec(InputCodec):
         """Also include ``args`` and ``kwargs``, which released versions pass to key functions."""
         args, kwargs = decoded.get("args", ()), decoded.get("kwargs", {})
         named = self.call_signature.bind_partial(*args).arguments
-        return super().list_arguments({**named, **kwargs, **decoded})
+        return {**named, **kwargs, **decoded}
 
     def get_argument(self, input: Mapping[str, Any], name: str) -> Any:
         try:

@@ -12,7 +12,7 @@ from django_belay.contract.names import job_scope, spawn_key_prefix, spawn_step
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.step_records import find_foreign_step
-from django_belay.engine.keys import CallKeys
+from django_belay.engine.keys import CallKeys, list_versions
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
 from django_belay.records.cleanup import list_compensations
@@ -97,8 +97,9 @@ def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
     )
     if callable(serial := definition.options.serial) and SERIAL_KEY in meta:
         keys = CallKeys(definition.kind, services.registry, meta, services.options, encrypted=False)
-        old, new = (digest_key(keys.get("serial", serial, one) or "") for one in (job.input, value))
-        if meta[SERIAL_KEY] == old != new:  # Otherwise using() has chosen the key.
+        old, new = (list_versions(keys.get("serial", serial, one) or "") for one in (job.input, value))
+        is_computed = meta[SERIAL_KEY] in map(digest_key, old)  # Otherwise using() has chosen the key.
+        if is_computed and set(old).isdisjoint(new):
             raise ConfigurationError(
                 f"Job {job.id} cannot continue as a new job with another serial key, because it would not wait "
                 "for that key's turn. Use enqueue() instead."
