@@ -1,7 +1,7 @@
 """The actions that an operator can apply to a job (§8.6).
 
-Each class describes one action, and its fields are the action's parameters. The journal's RPC sends the class
-name and the fields in order, so neither may change after a release, except through ``legacy.fields.ADDED``.
+Each class describes one action, and its fields are the action's parameters. The journal's outbox stores the
+class name and the fields. See ``storage.journal.store.layouts`` before you change either.
 """
 
 from __future__ import annotations

@@ -32,12 +32,11 @@ from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
 from django_belay.storage.base import Inserted, Storage
-from django_belay.storage.base.writes import Enqueue
+from django_belay.storage.base.writes import Enqueue, Entry
 from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.frames import TooMuch
 from django_belay.storage.journal.store.ids import first_id_at
-from django_belay.storage.journal.store.outbox import Entry
 from django_belay.storage.journal.store.store import JournalOperations
 
 #: The journal stores the results of an enqueue in one record.

@@ -43,7 +43,7 @@ RECLAIM = """
     assert Sweeper(Services(storage=storage, clock=conf.clock(), registry=registry, options=options)).reconcile()
     storage.close()
 """
-DESCRIBE = "import django, json; django.setup(); import surface; print(json.dumps(surface.{}()))"
+DESCRIBE = "import django, json; django.setup(); import samples, surface; print(json.dumps({}()))"
 ENQUEUE = """
     sleeping.enqueue()
     awaiting.enqueue().signal("first", version())
@@ -196,9 +196,14 @@ def set_clock(project: Project, now: datetime) -> None:
 
 
 def write_surface(source: Path, target: Path) -> None:
-    shutil.copy(Path(__file__).with_name("surface.py"), source)
+    for module in ("surface.py", "samples.py"):
+        shutil.copy(Path(__file__).with_name(module), source)
     environment = {**os.environ, "PYTHONPATH": str(source), "DJANGO_SETTINGS_MODULE": "tests.settings"}
-    for name, function in (("surface.json", "describe"), ("integrations.json", "describe_integrations")):
+    for name, function in (
+        ("surface.json", "surface.describe"),
+        ("integrations.json", "surface.describe_integrations"),
+        ("samples.json", "samples.describe"),
+    ):
         surface = json.loads(
             run(sys.executable, "-c", DESCRIBE.format(function), cwd=source, env=environment)
         )

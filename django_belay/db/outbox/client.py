@@ -31,7 +31,7 @@ from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
 from django_belay.exceptions import BelayError, JournalError, JournalLocked, NoRecipient, Unavailable
-from django_belay.storage.base.writes import REVIVING_NAMES, BaseWrite, Enqueue, Send, Write
+from django_belay.storage.base.writes import REVIVING_NAMES, BaseWrite, Enqueue, Entry, Send, Write
 from django_belay.storage.journal.files.filesystem import RESERVE_BYTES
 from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.errors import decode_error, encode_error
@@ -39,7 +39,6 @@ from django_belay.storage.journal.rpc.handshake import ConnectionRejected
 from django_belay.storage.journal.rpc.owner import ensure_store
 from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.capacity import JOB_BYTES
-from django_belay.storage.journal.store.outbox import Entry
 from django_belay.storage.journal.store.store import JournalOperations
 from django_belay.utils.log import get_logger
 

@@ -17,7 +17,7 @@ from django.db import DatabaseError, OperationalError
 from django_belay._compat.django import keep_execute_wrapper, remove_execute_wrapper
 from django_belay.db.outbox import table
 from django_belay.deferred import list_pending_writes
-from django_belay.storage.journal.store.outbox import Entry
+from django_belay.storage.base.writes import Entry
 
 
 @dataclass

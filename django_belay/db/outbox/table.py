@@ -23,9 +23,10 @@ from django.db import DatabaseError, connections, models, transaction
 
 from django_belay import conf
 from django_belay.conf._default_journal import sqlite_file
+from django_belay.storage.base.writes import Entry
 from django_belay.storage.journal.rpc.codec import build_codec
 from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, TooMuch, encode_frame
-from django_belay.storage.journal.store.outbox import Entry, OutboxRow
+from django_belay.storage.journal.store.outbox import OutboxRow
 
 #: How long rows are kept, so that a journal that is restored from an older backup can receive them again.
 KEEP_S: Final = 3600

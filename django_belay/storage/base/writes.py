@@ -1,7 +1,7 @@
 """The changes that application code can request, as values that any storage can apply.
 
-The journal's outbox stores a write's class name and its fields in order, and the journal stores its result, so
-neither may change after a release. The journal owner applies each write in one transaction.
+The journal's outbox stores writes, and the journal stores their results. See ``journal.store.layouts`` before you
+change one. The journal owner applies each write in one transaction.
 """
 
 from __future__ import annotations
@@ -281,6 +281,19 @@ class RecordStep(BaseWrite[None]):
 Write: TypeAlias = (
     Enqueue | Control | CancelWorkflow | RetryWorkflow | PutSignal | ClearSignal | Send | Answer | RecordStep
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A write and its identity. The journal keeps the result of each sender's latest request."""
+
+    sender: str
+    request: int
+    write: Write
+
+    @property
+    def key(self) -> str:
+        return f"{self.sender}/{self.request}"
 
 
 def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datetime) -> list[Controlled]:

@@ -22,7 +22,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.records.cleanup import DECLARED, Cancellation
 from django_belay.storage.base import CronRow, NewStep
-from django_belay.storage.base.writes import Enqueue
+from django_belay.storage.base.writes import Enqueue, Entry
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index import indexer as module
@@ -34,7 +34,7 @@ from django_belay.storage.journal.index.indexer import Indexer, start_index
 from django_belay.storage.journal.index.pending import REREAD, PendingChanges
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
-from django_belay.storage.journal.store.outbox import Entry, OutboxRow
+from django_belay.storage.journal.store.outbox import OutboxRow
 from django_belay.storage.journal.store.row import JobChanges, TableChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock

@@ -8,11 +8,10 @@ from django_belay.contract.job import NewJob
 from django_belay.db.outbox import table
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import JobFilter
-from django_belay.storage.base.writes import Enqueue
+from django_belay.storage.base.writes import Enqueue, Entry
 from django_belay.storage.journal.rpc import connection
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.frames import MAX_VALUES, TooMuch, encode_frame
-from django_belay.storage.journal.store.outbox import Entry
 from django_belay.testing.clock import SimClock
 
 

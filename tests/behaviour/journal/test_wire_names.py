@@ -4,18 +4,14 @@ Older processes and existing journals depend on it. When renaming a method or a 
 mark's ``wire_name`` or in ``responses._RECORDS``.
 """
 
-from dataclasses import fields
 from datetime import UTC, datetime
-from typing import get_args
 
 from django_belay.contract.job import Lease
 from django_belay.storage.base import NewStep, Storage
 from django_belay.storage.base.marks import get_mark
-from django_belay.storage.base.writes import Write
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.operations import METHODS, OPERATIONS, Operation, prepare_call
 from django_belay.storage.journal.store import responses
-from django_belay.storage.journal.store.outbox import Entry
 
 #: The resend rule and the arguments, in order, of each wire name.
 RELEASED = {
@@ -114,22 +110,6 @@ def describe(operation: Operation) -> tuple[str, str]:
 def test_released_names_are_unchanged() -> None:
     assert {name: describe(OPERATIONS[name]) for name in RELEASED} == RELEASED
     assert set(responses._RECORDS) == set(responses._STORED_NAMES.values()) == RESPONSE_NAMES
-
-
-def test_fields_of_stored_writes_are_unchanged() -> None:
-    """A row of the outbox can be written before an upgrade and delivered after it."""
-    assert {cls.__name__: " ".join(one.name for one in fields(cls)) for cls in (Entry, *get_args(Write))} == {
-        "Entry": "sender request write",
-        "Enqueue": "jobs workflow_id history is_key_optional ids",
-        "Control": "target action",
-        "CancelWorkflow": "workflow_id action keep",
-        "RetryWorkflow": "workflow_id cancelled",
-        "PutSignal": "target name payload",
-        "ClearSignal": "target name",
-        "Send": "target start message_id payload is_keyed",
-        "Answer": "job_id call value",
-        "RecordStep": "job_id step ancestor_ids",
-    }
 
 
 def test_added_parameter_is_sent_only_when_used() -> None:

@@ -8,15 +8,12 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from django_belay.contract.actions import Cancel
 from django_belay.contract.admission import Rate
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting
 
 #: Fields that released versions do not know. See ``encode_wait()`` and ``claim_sliced()``.
 SENT_SEPARATELY: Final = frozenset({(Awaiting, "others"), (Rate, "strict"), (Rate, "per_key")})
-#: The default of each class's last field that released versions do not know. It is sent only with another value.
-ADDED: Final[dict[type, Any]] = {Cancel: False}
 #: An older journal owner resumes a job that waits for several signals after this long.
 _POLL_INTERVAL: Final = timedelta(seconds=5)
 
@@ -40,15 +37,6 @@ def decode_wait(decode: Callable[[Any], Awaiting], error: type[Exception], data:
     except (TypeError, ValueError, RecursionError):
         raise error("Awaiting: expected a list of waits") from None
     return replace(first, others=tuple(others))
-
-
-def encode_added(encode: Callable[[Any], Any], default: Any, value: Any) -> Any:
-    data = encode(value)
-    return data[:-1] if data[-1] == default else data
-
-
-def decode_added(decode: Callable[[Any], Any], default: Any, length: int, data: Any) -> Any:
-    return decode([*data, default] if type(data) is list and len(data) == length - 1 else data)
 
 
 def build_wake_up(job_id: int) -> tuple[str, str, Any]:

@@ -1,8 +1,8 @@
 """JSON codecs for RPC arguments and results, derived from type hints.
 
 Timestamps are encoded as microseconds since the Unix epoch, bytes as base64, and dataclasses as lists of
-their fields. A member of a union of dataclasses is tagged with its class name, which is only ever looked
-up among that union's members.
+their fields (see ``store.layouts``). A member of a union of dataclasses is tagged with its class name, which is
+only ever looked up among that union's members.
 
 The journal owner validates everything it decodes. Clients skip validation, because responses are produced by
 these same codecs and validation would dominate the cost of decoding a claim.
@@ -20,14 +20,8 @@ from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
 
 from django_belay.contract.outcome import Awaiting
-from django_belay.storage.journal.legacy.fields import (
-    ADDED,
-    SENT_SEPARATELY,
-    decode_added,
-    decode_wait,
-    encode_added,
-    encode_wait,
-)
+from django_belay.storage.journal.legacy.fields import decode_wait, encode_wait
+from django_belay.storage.journal.store.layouts import Layout, get_default, get_layout
 
 Convert: TypeAlias = Callable[[Any], Any]
 
@@ -226,11 +220,12 @@ def _mapping_codec(key_hint: Any, key: Codec, value: Codec) -> Codec:
 
 
 @cache
-def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
+def _dataclass_codec(cls: type, trusted: bool) -> Codec:
     """Return a codec that encodes a dataclass as the list of its fields."""
     name = cls.__name__
     hints = get_type_hints(cls)
-    names = tuple(field.name for field in fields(cls) if (cls, field.name) not in SENT_SEPARATELY)
+    layout = get_layout(cls)
+    names = layout.names
     codecs = [build_codec(hints[field], where=f"{name}.{field}", trusted=trusted) for field in names]
     encoders = [(index, codec.encode) for index, codec in enumerate(codecs) if codec.encode is not None]
     decoders = [
@@ -239,7 +234,7 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
     plain = [(index, codec.plain) for index, codec in enumerate(codecs) if codec.plain]
     get_values = attrgetter(*names) if names else lambda value: ()
     is_single = len(names) == 1
-    is_positional = not any(field.kw_only for field in fields(cls))
+    is_positional = names == tuple(field.name for field in fields(cls) if not field.kw_only)
 
     def encode(value: Any) -> list[Any]:
         values = [get_values(value)] if is_single else list(get_values(value))
@@ -270,14 +265,27 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
         return make(data)
 
     codec = Codec(encode, decode_trusted if trusted else decode)
-    if cls in ADDED:
-        return Codec(
-            partial(encode_added, encode, ADDED[cls]),
-            partial(decode_added, codec.from_json, ADDED[cls], len(names)),
-        )
+    if layout.added:
+        return _omit_added_defaults(codec, layout, dict(zip(names, codecs, strict=True)))
     if cls is Awaiting:
         return Codec(partial(encode_wait, codec.to_json), partial(decode_wait, codec.from_json, DecodeError))
     return codec
+
+
+def _omit_added_defaults(codec: Codec, layout: Layout, field_codecs: Mapping[str, Codec]) -> Codec:
+    """Wrap the codec of a dataclass, so that it leaves off the added fields that have their defaults."""
+    shortest = len(layout.names) - len(layout.added)
+
+    def encode(value: Any) -> Any:
+        return codec.to_json(value)[: layout.count_needed(value)]
+
+    def decode(data: Any) -> Any:
+        if type(data) is list and len(data) >= shortest:
+            missing = layout.added[len(data) - shortest :]
+            data = data + [field_codecs[field.name].to_json(get_default(field)) for field in missing]
+        return codec.from_json(data)
+
+    return Codec(encode, decode)
 
 
 def _union_codec(members: tuple[Any, ...], build: Callable[[Any], Codec], where: str, trusted: bool) -> Codec:

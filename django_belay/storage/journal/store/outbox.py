@@ -19,7 +19,7 @@ from django_belay.exceptions import JournalError, StorageError
 from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE
 from django_belay.storage.base import Storage
 from django_belay.storage.base.marks import read, write
-from django_belay.storage.base.writes import Enqueue, Write
+from django_belay.storage.base.writes import Enqueue, Entry, Write
 from django_belay.utils.log import get_logger
 
 from . import responses
@@ -38,19 +38,6 @@ _TEMPORARY: Final = ("insufficient_space", "mutation_not_admitted")
 _LOST: Final = (
     "Some writes are lost, because their rows were deleted from the outbox before this journal got them."
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """A write and its identity. The journal keeps the result of each sender's latest request."""
-
-    sender: str
-    request: int
-    write: Write
-
-    @property
-    def key(self) -> str:
-        return f"{self.sender}/{self.request}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ its attempt number.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Any, Final
 
 from django_belay.contract.job import RunStatus
@@ -16,12 +16,14 @@ from django_belay.records.messages import Inbox
 from django_belay.storage.base import Applied, Controlled, Inserted, Stale, StepWritten
 from django_belay.storage.base.writes import Sent
 
+from .layouts import get_layout
+
 TABLE: Final = "answers"
 #: A stored response is deleted after this long.
 IDLE_MS: Final = 3_600_000
 
-# The keys, and the order of each class's fields, are part of the stored format.
-_RECORDS: Final[dict[str, type[Any]]] = {
+# The keys are part of the stored format. Each class also needs an entry in ``layouts.STORED_FIELDS``.
+_RECORDS: Final[dict[str, type]] = {
     "Applied": Applied,
     "Controlled": Controlled,
     "Inbox": Inbox,
@@ -65,7 +67,9 @@ def find_expired_keys(table: Mapping[str, Mapping[str, Any]], *, now_ms: int) ->
 def pack(value: Any) -> Any:
     """Return a result as JSON."""
     if name := _STORED_NAMES.get(type(value)):
-        return {"of": name, "is": [pack(getattr(value, field.name)) for field in fields(value)]}
+        layout = get_layout(_RECORDS[name])
+        needed = layout.names[: layout.count_needed(value)]
+        return {"of": name, "is": [pack(getattr(value, field)) for field in needed]}
     if isinstance(value, list):
         return [pack(item) for item in value]
     if isinstance(value, bytes):
@@ -79,6 +83,6 @@ def unpack(packed: Any) -> Any:
     """Return the result that a row's ``answer`` holds."""
     if isinstance(packed, dict):
         record = _RECORDS[packed["of"]]
-        names = (field.name for field in fields(record))
+        names = get_layout(record).names[: len(packed["is"])]
         return record(**dict(zip(names, map(unpack, packed["is"]), strict=True)))
     return [unpack(item) for item in packed] if isinstance(packed, list) else packed

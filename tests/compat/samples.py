@@ -1,0 +1,70 @@
+"""Samples of every outbox row and stored response. ``generate.py`` runs this module with a release's code."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import MISSING, fields, is_dataclass
+from datetime import UTC, datetime
+from types import NoneType, UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from zlib import crc32
+
+from django_belay.db.outbox import table
+from django_belay.storage.journal.store import responses
+
+TYPES = {"row": [table.Entry], "response": list(responses._RECORDS.values())}
+
+
+def list_samples(hint, name=""):
+    """Return values that cover each alternative and default in a type. Those of two fields differ."""
+    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    if is_dataclass(hint):
+        hints = get_type_hints(hint)
+        choices = {field.name: list_samples(hints[field.name], field.name) for field in fields(hint)}
+        first = {key: values[0] for key, values in choices.items()}
+        changed = [{**first, key: value} for key, values in choices.items() for value in values[1:]]
+        required = {
+            one.name: first[one.name] for one in fields(hint) if one.default is one.default_factory is MISSING
+        }
+        return [hint(**values) for values in (first, *changed, required)]
+    if origin in (Union, UnionType):
+        return [value for member in arguments for value in list_samples(member, name)]
+    if origin in (list, tuple, Sequence):
+        return [[value] for value in list_samples(arguments[0], name)]
+    number = crc32(name.encode())
+    return {
+        Literal: list(arguments),
+        Any: [{name: [1, None]}, None],
+        dict: [{name: [1, None]}],
+        str: [name],
+        bytes: [name.encode()],
+        int: [number],
+        float: [number + 0.5],
+        bool: [False, True],
+        datetime: [datetime.fromtimestamp(number, UTC)],
+        NoneType: [None],
+    }[origin]
+
+
+def encode(kind, value):
+    return json.loads(table.encode(value)) if kind == "row" else responses.pack(value)
+
+
+def decode(kind, data):
+    if kind == "response":
+        return responses.unpack(data)
+    entry, error = table._decode(json.dumps(data).encode())
+    assert error is None, error
+    return entry
+
+
+def describe_value(value):
+    """Return a value as JSON that names its fields."""
+    if is_dataclass(value):
+        return {field.name: describe_value(getattr(value, field.name)) for field in fields(value)}
+    return list(map(describe_value, value)) if isinstance(value, list | tuple) else repr(value)
+
+
+def describe():
+    """Map the stored text of each sample to its kind and its meaning."""
+    stored = [(kind, encode(kind, one)) for kind in TYPES for cls in TYPES[kind] for one in list_samples(cls)]
+    return {json.dumps(data): [kind, describe_value(decode(kind, data))] for kind, data in stored}
