@@ -62,7 +62,6 @@ RECORDED_FAILURE = (
     "that failed, or from the first step whose work those calls undid. To keep retries, use ctx.on_abort()."
 )
 _RETRY_AT = "_belay_retry_at"
-_CALL = "_belay_call"
 _EXPECTED = "_belay_expected"
 
 
@@ -75,11 +74,6 @@ def set_retry_time(error: BaseException, retry_at: datetime | None) -> BaseExcep
 def set_expected(error: BaseException, is_expected: bool) -> None:
     """Set whether to keep an error out of the error log and Sentry, and to store it as ``"expected"``."""
     vars(error)[_EXPECTED] = is_expected
-
-
-def set_call(error: BaseException, call: JSON) -> None:
-    """Identify the step call that raised an error, so that an automatic retry can be compared with it."""
-    vars(error)[_CALL] = call
 
 
 def is_expected(error: BaseException | None) -> bool:
@@ -118,8 +112,6 @@ def classify_exception(
     if is_final(error, job, options):
         return Failed(error=entry)
     delay = delay_after(error, options.backoff or default_backoff, job, now=now)
-    if call := vars(error).pop(_CALL, None):
-        entry["call"] = call
     return Retried(ready_at=now + delay, error=entry)
 
 

@@ -132,10 +132,6 @@ def changed_by_a_step(ctx):
     ctx.sleep("pause", 5)
 
 
-def other_retry(ctx):
-    step(name="send")(lambda number: fail_once() or done.append(number))(ctx.attempt)
-
-
 def repeated_insert(ctx):
     Group.objects.create(name=Group.objects.count())
     ctx.sleep("pause", 5)
@@ -160,7 +156,6 @@ async def async_guard(ctx):
         (changed_object, "different data in 'invoice'", [0]),
         (unsaved_change, "changed its argument 'group'", []),
         (changed_by_a_step, "changed its argument 'invoice'", []),
-        (other_retry, "retried 'send#1' with different arguments", [2]),
         (repeated_insert, "created a row of auth.Group", []),
         (skipped_spawn, "returned without reaching 'all'", ["child"]),
         (changed_spawn, "other inputs to spawn 'all'", [0]),

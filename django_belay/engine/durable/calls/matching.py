@@ -12,7 +12,6 @@ from itertools import takewhile
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal
 
-from django_belay.contract.encryption import is_encrypted
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
@@ -25,7 +24,7 @@ from django_belay.engine.durable.history.steps import RecordedValue, Steps, chec
 from django_belay.engine.durable.history.streams import SkippedStreams
 from django_belay.engine.durable.waits.base import Blocked
 from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
-from django_belay.engine.outcomes import RECORDED_FAILURE, set_call
+from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
@@ -155,9 +154,6 @@ class Calls:
             return
         if isinstance(error, Exception | Cancel | Fail | Park | Snooze) and not self._run.is_interrupted:
             self.root.unawaited.check("ctx.on_abort")  # Other calls may only have been interrupted.
-        for record in list(self._deferred):
-            if record.error is error and record.header.arguments and not is_encrypted(self._run.job.input):
-                set_call(error, path_checks.identify_call(record.header))
         handlers.check_retry(self, error)
         if self.is_recorded(error):
             vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.

@@ -6,11 +6,10 @@ import re
 from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job
-from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import AWAIT, CHILDREN_WAIT
-from django_belay.records.step_history import Header, without_until
+from django_belay.records.step_history import without_until
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
@@ -81,19 +80,6 @@ def check_transaction(calls: Calls) -> None:
             f"It waited inside atomic(), which rolls back the finished step {step!r} and makes it run again.",
             "End the block before the wait, or move the transaction into the step.",
         )
-
-
-def identify_call(header: Header) -> dict[str, str]:
-    """Return what the error entry of an attempt says about the ``@step`` call that failed."""
-    hashes = {name: pair[0] for name, pair in (header.hashes or {}).items() if pair[0]}
-    return {header.call: fingerprint([header.arguments, hashes])}
-
-
-def check_retried_call(calls: Calls, job: Job, header: Header) -> None:
-    """Report a call that takes the place of the one that failed, whose work is then never done."""
-    match job.errors:
-        case [*_, {"call": dict(failed)}] if header.call in failed and failed != identify_call(header):
-            calls.diverge(f"It retried {header.call!r} with different arguments.", CURE)
 
 
 def note_insert(calls: Calls, job: Job, model: str) -> None:

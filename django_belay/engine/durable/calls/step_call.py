@@ -15,7 +15,6 @@ from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
@@ -102,8 +101,6 @@ class StepCall:
             history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
             history.unreached.get(position, set()).discard(name)
             self._check_history()
-        if self._run.job.errors and position not in history.calls:
-            path_checks.check_retried_call(calls, self._run.job, self._header)
         calls.note_reached(name)
 
     def get_waited_s(self) -> float:
