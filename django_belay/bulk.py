@@ -84,12 +84,14 @@ def where(**parts: Any) -> JobFilter:
     return jobs
 
 
-def retry(jobs: JobFilter, *, budget: Budget | None = None, limit: int | None = None) -> Iterator[Controlled]:
+def retry(
+    jobs: JobFilter, *, budget: Budget | None = None, force: bool = False, limit: int | None = None
+) -> Iterator[Controlled]:
     """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents.
 
-    ``budget`` applies to each job. See ``client.retry()``.
+    ``budget`` and ``force`` apply to each job. See ``client.retry()``.
     """
-    yield from apply(Retry.with_budget(budget), jobs, limit=limit)
+    yield from apply(Retry.with_budget(budget, force=force), jobs, limit=limit)
 
 
 def cancel(

@@ -186,7 +186,7 @@ def cancel(
 
 
 def retry(
-    job_id: int, *, budget: Budget | None = None, join: bool = False
+    job_id: int, *, budget: Budget | None = None, force: bool = False, join: bool = False
 ) -> Controlled | Deferred[Controlled]:
     """Retry a failed or cancelled job, allowing it at least one more attempt.
 
@@ -196,9 +196,11 @@ def retry(
         job_id: The job's ID.
         budget: New limits, which include what the job has already spent. An omitted limit is unchanged. If
             the job's budget includes its children, the descendants that it stopped are retried too.
+        force: Continue a job that is not retried because its exception handler called a step. Its earlier
+            steps do not run again. If the failed work cannot run again either, ``reason`` names the fork to use.
         join: Inside ``atomic()``, retry as part of the transaction instead of after the commit.
     """
-    return control.apply(Retry.with_budget(budget), job_id, join=join)
+    return control.apply(Retry.with_budget(budget, force=force), job_id, join=join)
 
 
 def reschedule(

@@ -188,9 +188,11 @@ class JobHandle(Generic[R_co]):
         """Cancel the job, and its descendants if ``tree`` is true. See ``client.cancel()``."""
         return self._control(Cancel(reason=reason, tree=tree, interrupt=interrupt), join)
 
-    def retry(self, *, budget: Budget | None = None, join: bool = False) -> Controlled | Deferred[Controlled]:
+    def retry(
+        self, *, budget: Budget | None = None, force: bool = False, join: bool = False
+    ) -> Controlled | Deferred[Controlled]:
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""
-        return self._control(Retry.with_budget(budget), join)
+        return self._control(Retry.with_budget(budget, force=force), join)
 
     def fork(self, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle[R_co]:
         """Enqueue a copy of the job that keeps the steps before ``from_step``. See ``client.fork()``."""

@@ -307,9 +307,9 @@ class Job(ReadOnlyModel):
         """The total cost of the job's steps, in dollars."""
         return to_dollars(self.spent_usd_micros)
 
-    def retry(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+    def retry(self, *, force: bool = False, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Run a failed or cancelled job again; see ``django_belay.client.retry()``."""
-        return client.retry(self.pk, join=join)
+        return client.retry(self.pk, force=force, join=join)
 
     def cancel(
         self, reason: str = "", *, tree: bool = False, interrupt: bool = False, join: bool = False

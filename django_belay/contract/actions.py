@@ -99,7 +99,8 @@ class Subject(NamedTuple):
 class Retry(Transition):
     """Run a job again, clearing its cancel flag and allowing one more attempt.
 
-    A job is skipped if another job now has its unique key, or if it has begun to undo its work.
+    A job is skipped if another job now has its unique key, or if it has begun to undo its work. Without ``force``,
+    so is a job whose exception handler made durable calls. See ``records.handled_error``.
 
     New limits are set in the same transaction. If the budget is shared, the descendants that it stopped are
     retried too. If there are any, the action succeeds even if the job itself cannot be retried.
@@ -114,15 +115,19 @@ class Retry(Transition):
     usd_micros: int | None = None
     tokens: int | None = None
     include_children: bool = False
+    force: bool = False
 
     @classmethod
-    def with_budget(cls, budget: Budget | None) -> Retry:
+    def with_budget(cls, budget: Budget | None, *, force: bool = False) -> Retry:
         """Return a retry that sets the limits of ``budget``, if there is one."""
         if budget is None:
-            return cls()
+            return cls(force=bool(force))
         check_budget(budget)
         return cls(
-            usd_micros=budget.usd_micros, tokens=budget.tokens, include_children=budget.include_children
+            usd_micros=budget.usd_micros,
+            tokens=budget.tokens,
+            include_children=budget.include_children,
+            force=bool(force),
         )
 
     @property

@@ -57,10 +57,7 @@ PERMANENT_ERRORS = (
 
 MAX_DELAY = timedelta(days=366)
 #: The note on a recorded failure that ends a job. Such a job is not retried.
-RECORDED_FAILURE = (
-    "The job made further durable calls after this error, so it cannot be retried. Fork the job from the step "
-    "that failed, or from the first step whose work those calls undid. To keep retries, use ctx.on_abort()."
-)
+RECORDED_FAILURE = "The job made further durable calls after this error, so it is not retried."
 _RETRY_AT = "_belay_retry_at"
 _EXPECTED = "_belay_expected"
 

@@ -186,16 +186,18 @@ class Tools:
         counts = Counter(member["state"] for member in members)
         return output.dump({"counts": counts, "members": members[:MAX_ROWS]})
 
-    def retry_jobs(self, job_ids: JobIds) -> str:
+    def retry_jobs(self, job_ids: JobIds, force: bool = False) -> str:
         """Run failed, cancelled or retrying jobs again now. Their recorded steps are kept.
 
         Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
+        force continues a job whose exception handler called a step. That step could be a refund, so ask the user first.
         """
         at, job_ids = timezone.now(), list(map(resolve_id, job_ids))
-        results = list(map(failures.report_cancelled_again, failures.retry_now(Retry(), job_ids)))
+        results = list(map(failures.report_cancelled_again, failures.retry_now(Retry(force=force), job_ids)))
         dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
+        message = "Retried with force through MCP." if force else "Retried through MCP."
         return self._report(
-            job_ids, results, "Retried through MCP.", at, cancelled_dependents=[row.id for row in dependents]
+            job_ids, results, message, at, cancelled_dependents=[row.id for row in dependents]
         )
 
     def cancel_jobs(self, job_ids: JobIds, reason: str = "", interrupt: bool = False) -> str:

@@ -27,7 +27,7 @@ ERROR: Final = CLEANUP + "error:"
 REACHED: Final = CLEANUP + "reached:"
 #: The step that shows that the cleanup began in code that was interrupted and that a replay would run to its end.
 INTERRUPTED: Final = CLEANUP + "interrupted"
-#: The step that shows that the job failed after its own handler had called steps.
+#: The step that shows that the job failed after its own handler had called steps. See ``handled_error``.
 UNDONE: Final = CLEANUP + "undone"
 #: The step that precedes a job's first ``ctx.on_abort()`` record.
 DECLARED: Final = ABORT + "declared"
@@ -37,7 +37,9 @@ WITHDRAWN: Final = ABORT + "withdrawn:"
 #: The step that precedes the first compensation. Its value is the cancellation's number.
 COMPENSATING: Final = CLEANUP + "compensating"
 #: A job that has one of these steps cannot be retried, because its history no longer describes its work.
-NOT_RESUMABLE: Final = (STARTED, UNDONE, COMPENSATING)
+CLEANED_UP: Final = (STARTED, COMPENSATING)
+#: The steps that prevent a retry without ``force``.
+NOT_RESUMABLE: Final = (*CLEANED_UP, UNDONE)
 #: The end of the unique key of a cleanup job that runs compensations instead of replaying the job.
 _ABORT: Final = ":abort"
 

@@ -10,6 +10,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
 from django_belay.exceptions import InvalidInput
 from django_belay.records import cleanup
+from django_belay.records.handled_error import CURES, find_handled_error
 from django_belay.records.reserved import (
     ANSWER,
     AWAIT,
@@ -61,15 +62,15 @@ def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str 
                 f"Job {job.id} ran its cleanup, so it may have undone earlier steps. "
                 "Fork from the first step that was undone."
             )
+        if handled := find_handled_error(job, steps):
+            raise InvalidInput(
+                f"Name the step to fork job {job.id} from, because its exception handler {handled.action}. "
+                f"{handled.advise(job.id)} {CURES}"
+            )
         if failed := next((call for call in failed_steps(job) if FAILED + call in recorded), None):
             raise InvalidInput(
-                f"Job {job.id} continued after step {failed!r} failed, so it may have undone earlier steps. "
-                f"Fork from {failed!r} or from the first step that was undone."
-            )
-        if cleanup.UNDONE in recorded:
-            raise InvalidInput(
-                f"Job {job.id} continued after its error, so it may have undone earlier steps. "
-                "Fork from the first step that must run again."
+                f"Job {job.id} continued after step {failed!r} failed, so that failure is recorded. "
+                f"Fork from {failed!r} or from an earlier step that must run again."
             )
     else:
         points = list_points(job, steps)

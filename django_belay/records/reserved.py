@@ -101,6 +101,7 @@ RETURNED = _step("$returned:<wait>", "A cancelled task returned the message that
 REQUEST = _step("$approval:<call>", "An approval request's prompt, deadline, form and initial values.")
 ANSWER = _step("$answer:<call>", "The decision on an approval request.")
 CLEANUP = _step("$cleanup:<stage>", "Whether a cleanup is needed, and how far it got.", _HIDDEN, _NOT_FORKED)
+FORCED = _step("$forced:<n>", "The calls of an exception handler that a forced retry passes over.", _HIDDEN)
 ABORT = _step("$abort:<stage>", "A call that `ctx.on_abort()` stored, or its withdrawal.", _HIDDEN)
 NOW = _step("$now:<call>", "The result of `ctx.now()`.", _HIDDEN)
 ATTEMPT_STEP = _step("$attempt:<n>", "The worker that ran an attempt of a Django task.", _NOT_FORKED)

@@ -19,7 +19,7 @@ from django_belay.admin.history import entries_since
 from django_belay.contract.outcome import Succeeded
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
-from django_belay.records.cleanup import UNDONE
+from django_belay.records.cleanup import COMPENSATING
 from django_belay.storage.base import NewStep
 from django_belay.testing import override_belay
 from tests.admin.helpers import (
@@ -337,5 +337,7 @@ def test_confirmation_pages_escape_names(admin_client: Client) -> None:
 
 
 def test_retry_of_undone_job_points_to_a_fork(admin_client: Client) -> None:
-    storage().put_step(job_id := make_failed_job(), NewStep(name=UNDONE, value=b"1"), now=timezone.now())
+    storage().put_step(
+        job_id := make_failed_job(), NewStep(name=COMPENSATING, value=b"1"), now=timezone.now()
+    )
     assert f"undone: {job_id}. Fork it instead." in " ".join(run_action(admin_client, "retry", job_id))

@@ -209,6 +209,27 @@ _ALL: Final = (
         batch_size=100,
     ),
     Action(
+        name="retry_force",
+        label=_("Force retry"),
+        permission=actions.Retry.permission,
+        effects=_effects(
+            actions.Retry.states,
+            _("Runs again even if its exception handler called a step. Completed steps are kept."),
+        ),
+        title=ngettext_lazy("Force a retry of %(count)s job", "Force a retry of %(count)s jobs", "count"),
+        success_message=ngettext_lazy("%(count)s job was retried.", "%(count)s jobs were retried.", "count"),
+        perform=partial(repair.retry, force=True),
+        log_message=lambda params: gettext("Retried with force."),
+        form=repair.RetryForm,
+        note=_(
+            "Check what the handler did first. If it reversed an earlier step, as a refund reverses a charge, "
+            "that step will not run again. In that case, fork the job instead."
+        ),
+        describe_impact=repair.describe_handler,
+        order="dependencies first",
+        batch_size=100,
+    ),
+    Action(
         name="retry_budget",
         label=_("Retry with a higher budget"),
         permission=actions.Retry.permission,

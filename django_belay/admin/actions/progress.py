@@ -26,6 +26,7 @@ from django_belay.failures import CANCELLED_AGAIN, PAYLOAD_ERASED
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import Controlled, ReasonCode
+from django_belay.storage.base.control import HANDLER_REASON
 
 from .definitions import NO_SIGNAL, Action, with_links
 from .forms import ActionParams
@@ -33,7 +34,8 @@ from .replay import DIVERGED
 
 Log = Callable[[list[Job]], object]
 SkipCode = (
-    ReasonCode | Literal["dependency_failed", "erased", "no_signal", "replay_diverged", "state_changed"]
+    ReasonCode
+    | Literal["dependency_failed", "erased", "handled", "no_signal", "replay_diverged", "state_changed"]
 )
 
 #: The codes of the reasons that have their own message, but that the storage does not know.
@@ -310,6 +312,8 @@ def _process_batch(run: ActionRun, action: Action, batch: Sequence[Job]) -> list
     changed = []
     for result in results:
         code = _SKIP_CODES.get(result.reason, result.code)
+        if (result.reason or "").startswith(HANDLER_REASON):
+            code = "handled"
         if code is None:
             run.done += not result.requested
             run.requested += result.requested

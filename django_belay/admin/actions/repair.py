@@ -22,7 +22,8 @@ from django_belay._api.formatting import format_number
 from django_belay.admin.approval_query import can_answer
 from django_belay.admin.error_display import MISMATCHES, has_error
 from django_belay.admin.formatting import format_dollars, format_tokens
-from django_belay.admin.job_query import IdRange
+from django_belay.admin.handled_errors import explain, read_handled_error
+from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.payload import sanitize
 from django_belay.admin.timers import is_due_at
 from django_belay.admin.typed_fields import ParsedField
@@ -37,6 +38,7 @@ from django_belay.failures import find_cancelled_dependents, find_workflows, rep
 from django_belay.models import Job, Step
 from django_belay.parsing import parse_integer, parse_money
 from django_belay.records.fork import cut_history, list_points
+from django_belay.records.handled_error import HandledError, find_handled_error
 from django_belay.records.reserved import RETRY, SLEEP, SPAWN
 from django_belay.records.shared_budget import get_ancestors
 from django_belay.storage.base import Controlled
@@ -178,9 +180,12 @@ class ForkForm(_BudgetForm):
         if not can_answer(self.request):
             points = self._omit_decided(points, count_undecided(steps))
         choices = _label_points(points, steps)
-        if self.initial["step"] in ("", _UNCHOSEN) and (advice := self._advise(steps)):
+        handled = find_handled_error(self.job, steps)
+        if self.initial["step"] in ("", _UNCHOSEN) and (advice := self._advise(steps, handled)):
             choices = {_UNCHOSEN: "---------", **choices}
-            self.initial["step"] = _UNCHOSEN
+            self.initial["step"] = (
+                handled.fork_point if handled and handled.fork_point in points else _UNCHOSEN
+            )
             self.fields["step"].help_text = advice
         self.fields["step"].choices = list(choices.items())  # type: ignore[attr-defined]
         if self.job.budget_usd_micros is not None:
@@ -195,12 +200,14 @@ class ForkForm(_BudgetForm):
             raise forms.ValidationError(self.fields["step"].error_messages["required"])
         return str(self.cleaned_data["step"])
 
-    def _advise(self, steps: Sequence[StepRow]) -> str:
+    def _advise(self, steps: Sequence[StepRow], handled: HandledError | None) -> str:
         """Explain which step to choose, if a fork after the last recorded one would fail."""
         if has_error(self.job, *MISMATCHES):
             return gettext(
                 "The code no longer matches the recorded steps. Choose the step that the error names."
             )
+        if handled:
+            return explain(handled)
         try:
             cut_history(self.job, steps, None)
         except InvalidInput as error:
@@ -267,13 +274,21 @@ def run_now(job_id: int, params: ActionParams) -> object:
     return client.reschedule(job_id, timedelta(0))
 
 
-def retry(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
+def retry(ids: Sequence[int], params: ActionParams, *, force: bool = False) -> list[Controlled]:
     """Retry the jobs and, if requested, the dependents that were cancelled because of them."""
-    results = retry_now(Retry.with_budget(_to_budget(params)), ids)
+    results = retry_now(Retry.with_budget(_to_budget(params), force=force), ids)
     if params.get("dependents"):
         dependents = find_cancelled_dependents([result.job_id for result in results if result.done])
         results += retry_now(Retry(), [row.id for row in dependents])
     return list(map(report_cancelled_again, results))
+
+
+def describe_handler(jobs: JobListQuerySet) -> str:
+    """Name the step that the exception handler called, if a single job is selected."""
+    ids = jobs.scan(IdRange(), 2).ids
+    job = Job.objects.filter(pk=ids[0]).first() if len(ids) == 1 else None
+    handled = read_handled_error(job) if job else None
+    return explain(handled) if handled else ""
 
 
 def describe_retry(params: ActionParams) -> str:

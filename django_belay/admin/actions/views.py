@@ -55,6 +55,12 @@ _SKIP_MESSAGES = {
         "%(count)s jobs were skipped because their work was undone: %(ids)s. Fork them instead.",
         "count",
     ),
+    "handled": ngettext_lazy(
+        "%(count)s job was skipped because its exception handler called a step: %(ids)s. Its page shows how to finish it.",
+        "%(count)s jobs were skipped because their exception handlers called steps: %(ids)s. Each job’s page shows "
+        "how to finish it.",
+        "count",
+    ),
     "not_found": ngettext_lazy(
         "%(count)s job was skipped because it no longer exists.",
         "%(count)s jobs were skipped because they no longer exist.",

@@ -80,6 +80,7 @@ class JobButtons:
             return has_budget and (can_retry or (_is_over_budget(job) and shares_budget(job)))
         return {
             "retry": can_retry,
+            "retry_force": bool(self.history.handled and self.history.handled.can_force),
             "fork": bool(self.history.steps or failed_steps(job)),
             "clear_signal": any(not is_reserved(row["name"]) for row in self.history.signals),
         }.get(name, True)
@@ -92,7 +93,7 @@ class JobButtons:
             return ("retry", "run_now", "fork")
         if job.state in Retry.states:
             if self.history.markers:
-                return ("fork", "dismiss")
+                return ("retry_force", "fork") if self.offers("retry_force") else ("fork", "dismiss")
             return ("retry_budget",) if _is_over_budget(job) else ("retry", "dismiss")
         if job.state == "awaiting":
             names = set(self.history.awaited) - self.history.approvals

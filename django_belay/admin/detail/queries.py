@@ -20,6 +20,7 @@ from django.utils.translation import gettext as _
 
 from django_belay._api import form_data, legacy
 from django_belay.admin.formatting import get_now
+from django_belay.admin.handled_errors import read_handled_error
 from django_belay.admin.history import entries_since
 from django_belay.admin.payload import MAX_BYTES, format_full_value
 from django_belay.admin.urls import parse_digits
@@ -34,6 +35,7 @@ from django_belay.exceptions import BelayError
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.records import cleanup
+from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import (
     ANSWER,
     AWAIT,
@@ -131,7 +133,8 @@ class HistoryPage:
         awaited: The names of the signals that the job's await columns stand for.
         approvals: The IDs of the job's approval requests.
         compensations: The calls that ``ctx.on_abort()`` has stored, in the order in which they run.
-        markers: The names of the steps which show that the job's work was undone.
+        markers: The names of the steps that prevent an ordinary retry.
+        handled: What the job's exception handler did, if only that prevents it.
         running_step: The step that the job's worker last reported, unless it has finished since.
     """
 
@@ -145,6 +148,7 @@ class HistoryPage:
     approvals: frozenset[str] = frozenset()
     compensations: Sequence[str] = ()
     markers: frozenset[str] = frozenset()
+    handled: HandledError | None = None
     running_step: str | None = None
     actions: Sequence[LogEntry] = ()
     children: ChildSummary = field(default_factory=ChildSummary)
@@ -193,6 +197,7 @@ def read_history_page(job: Any, *, back: int, events_before: int | None, with_pa
         approvals=frozenset(name.removeprefix(REQUEST) for name in names if name.startswith(REQUEST)),
         compensations=[call.name.rpartition("(")[0].rpartition("/")[2].rpartition(":")[2] for call in calls],
         markers=names.intersection(cleanup.NOT_RESUMABLE),
+        handled=read_handled_error(job) if cleanup.UNDONE in names else None,
         running_step=_running_step(job),
         actions=list(_actions(job, with_payloads)),
         children=_children(job.pk),

@@ -16,6 +16,7 @@ from django.utils.translation import ngettext
 
 from django_belay._api.extension_jobs import find_extension
 from django_belay._api.formatting import format_number
+from django_belay.admin import handled_errors
 from django_belay.admin.error_display import MISMATCHES, get_last_error, has_error, is_backing_off
 from django_belay.admin.formatting import (
     format_cost,
@@ -111,7 +112,9 @@ class StatusSummary:
             return [_("Unknown state. It may have been set by another SDK.")]
         sentences = list(getattr(self, f"_{self.job.state}")())
         sentences[1:1] = filter(None, (self._describe_step(), self.obstacle))
-        if self.history.markers and self.job.state in ("failed", "cancelled"):
+        if self.history.handled and self.job.state in ("failed", "cancelled"):
+            sentences += [handled_errors.explain(self.history.handled), handled_errors.describe_cures()]
+        elif self.history.markers and self.job.state in ("failed", "cancelled"):
             sentences.append(_("Its work may have been undone, so it can be forked but not retried."))
         elif has_error(self.job, *MISMATCHES):
             sentences.append(

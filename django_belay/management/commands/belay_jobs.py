@@ -176,6 +176,11 @@ def _add_parameters(parser: CommandParser, action: type[Action]) -> None:
     """Add the flags for an action's parameters. Unless it is listed here, each field becomes a flag."""
     if action is Retry:
         _add_budget(parser, "The new {unit} limit, including past spending.")
+        parser.add_argument(
+            "--force",
+            action="store_true",
+            help="Also continue jobs whose exception handler called a step. Their earlier steps do not run again.",
+        )
     elif action is Reschedule:
         parser.add_argument(
             "--at",
@@ -203,7 +208,7 @@ def _build_action(err: OutputWrapper, options: Mapping[str, Any]) -> Action:
     """Return the subcommand's action, with the parameters from the flags of ``_add_parameters()``."""
     action = SUBCOMMANDS[options["action"]]
     if action is Retry:
-        return Retry.with_budget(_parse_budget(options))
+        return Retry.with_budget(_parse_budget(options), force=options["force"])
     if action is Reschedule:
         return Reschedule(ready_at=control.resolve_timestamp(arguments.get_timestamp("--at", options["at"])))
     if action is Move:

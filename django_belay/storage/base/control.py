@@ -18,6 +18,8 @@ _REASONS: Final[dict[ReasonCode, str]] = {
     "key_held": "key held by",
     "undone": "its work was undone",
 }
+#: The start of the reason for a job whose exception handler stopped its retries. It shares the code ``"undone"``.
+HANDLER_REASON: Final = "its exception handler"
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -48,6 +50,8 @@ class Controlled:
         """A stable identifier of ``reason``, or ``None`` if the job was changed."""
         if self.reason is None:
             return None
+        if self.reason.startswith(HANDLER_REASON):
+            return "undone"
         return next((code for code, text in _REASONS.items() if self.reason.startswith(text)), "other")
 
     @classmethod

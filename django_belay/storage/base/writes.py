@@ -19,12 +19,15 @@ from django_belay.contract.state import is_terminal
 from django_belay.contract.workflow_graph import dependencies_first, retriable
 from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient, WorkflowNotFound
 from django_belay.records.approval_record import describe_answer
+from django_belay.records.cleanup import UNDONE
 from django_belay.records.debounce import is_next
+from django_belay.records.handled_error import CURES, find_handled_error
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER, RECEIPT_SCOPE
 from django_belay.records.shared_budget import shares_budget
 from django_belay.storage.base import Controlled, Inserted, NewStep, Storage
 from django_belay.storage.base.continuations import find_job, get_latest, resolve_ids
+from django_belay.storage.base.control import HANDLER_REASON
 
 T = TypeVar("T")
 
@@ -317,9 +320,36 @@ def control(storage: Storage, action: Action, job_ids: Sequence[int], now: datet
 def _control_rows(
     storage: Storage, action: Action, job_ids: Sequence[int], now: datetime
 ) -> list[Controlled]:
-    if isinstance(action, Retry) and action.include_children:
-        return [_reject_unshared(storage, pk) or storage.control(action, [pk], now=now)[0] for pk in job_ids]
-    return storage.control(action, job_ids, now=now)
+    if not isinstance(action, Retry):
+        return storage.control(action, job_ids, now=now)
+    results: dict[int, Controlled] = {}
+    for pk in job_ids:
+        rejection = _reject_unshared(storage, pk) if action.include_children else None
+        if rejection is None and action.force:
+            rejection = _reject_handled(storage, pk, force=True)
+        if rejection is not None:
+            results[pk] = rejection
+    allowed = [pk for pk in job_ids if pk not in results]
+    for result in storage.control(action, allowed, now=now) if allowed else ():
+        # The backends know only the names of a job's steps, and so give one reason for handlers and cleanups.
+        explained = _reject_handled(storage, result.job_id, force=False) if result.code == "undone" else None
+        results[result.job_id] = explained or result
+    return [results[pk] for pk in job_ids]
+
+
+def _reject_handled(storage: Storage, job_id: int, *, force: bool) -> Controlled | None:
+    """Return a result that rejects the retry of a job whose exception handler made durable calls."""
+    if storage.find_step(job_id, UNDONE) is None:
+        return None
+    try:
+        job = storage.get_job(job_id)
+    except JobNotFound:
+        return Controlled.missing(job_id)
+    handled = find_handled_error(job, storage.get_steps(job_id))
+    if handled is None or job.state not in Retry.states or (force and handled.can_force):
+        return None
+    reason = f"{HANDLER_REASON} {handled.action}. {handled.advise(job_id)} {CURES}"
+    return Controlled(job_id=job_id, state=job.state, reason=reason)
 
 
 def _reject_unshared(storage: Storage, job_id: int) -> Controlled | None:

@@ -11,9 +11,9 @@ from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry,
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict, Contended
 from django_belay.records import cancel_requests
-from django_belay.records.cleanup import DECLARED, NEEDED, NOT_RESUMABLE
+from django_belay.records.cleanup import CLEANED_UP, DECLARED, NEEDED, NOT_RESUMABLE, UNDONE
 from django_belay.records.lines import must_rejoin
-from django_belay.records.reserved import Place, Trait, select
+from django_belay.records.reserved import FORCED, Place, Trait, select
 from django_belay.storage.base.control import Controlled, ControlStorage
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, read_rows
@@ -43,7 +43,7 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
         if isinstance(action, Cancel) and action.tree:
             return [result for job_id in job_ids for result in self._cancel_tree(action, job_id, now)]
         if isinstance(action, Retry) and action.is_grouped and len(job_ids) > 1:
-            return self._retry_in_order(job_ids, now)
+            return self._retry_in_order(action, job_ids, now)
         return self._transition(action, job_ids, now, size=CHUNK_SIZE if action.is_grouped else 1)
 
     def _dismiss(self, ids: Sequence[int]) -> Iterator[Controlled]:
@@ -98,12 +98,16 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
         lines.update(row.line for row in rows.values())
         if not rows:
             return [Controlled.missing(job_id) for job_id in ids]
-        special = dict(_find_blocked(transaction, rows.values())) if isinstance(action, Retry) else {}
+        special = dict(_find_blocked(transaction, action, rows.values())) if isinstance(action, Retry) else {}
         intents = [_intent(transaction, action, row, now) for row in rows.values() if row.id not in special]
-        check = _exclude_cleanups if isinstance(action, Retry) else None
+        check = partial(_exclude_cleanups, force=action.force) if isinstance(action, Retry) else None
         applied = apply_transition(transaction, intents, check=check, poke=self.poke, now=now)
         if isinstance(action, Retry):
             transaction.run("reset_retried", {"ids": list(applied.changes)})
+            if action.force:
+                transaction.run(
+                    "rename_step", {"ids": list(applied.changes), "name": UNDONE, "prefix": FORCED}
+                )
         elif isinstance(action, Cancel):
             special = _flag_running(transaction, action, ids, applied, now)
         results = [special.get(job_id) or _get_result(applied, job_id) for job_id in ids]
@@ -130,15 +134,15 @@ class ControlMixin(PinMixin, LineMixin, ControlStorage):
         transaction.run("reset_retried", {"ids": list(retried.changes)})
         return replace(result, reason=None)
 
-    def _retry_in_order(self, job_ids: Sequence[int], now: datetime) -> list[Controlled]:
+    def _retry_in_order(self, action: Retry, job_ids: Sequence[int], now: datetime) -> list[Controlled]:
         # Retry jobs without dependencies first, in separate transactions. Otherwise settlement would still
         # see their old states and cancel their dependents again.
         rows = atomically(self.session, lambda transaction: read_rows(transaction, job_ids))
         roots = [job_id for job_id in job_ids if job_id not in rows or not rows[job_id].has_deps]
         remaining = [job_id for job_id in job_ids if job_id in rows and rows[job_id].has_deps]
-        results = dict(zip(roots, self._transition(Retry(), roots, now, size=CHUNK_SIZE), strict=True))
+        results = dict(zip(roots, self._transition(action, roots, now, size=CHUNK_SIZE), strict=True))
         while remaining:
-            retried = self._transition(Retry(), remaining, now, size=CHUNK_SIZE)
+            retried = self._transition(action, remaining, now, size=CHUNK_SIZE)
             results.update(zip(remaining, retried, strict=True))
             # A job is cancelled again if its dependency is in a later chunk. Repeat while that set shrinks.
             doomed = [result.job_id for result in retried if result.done and result.state == "cancelled"]
@@ -177,10 +181,12 @@ def _intent(transaction: Transaction, action: Transition, job: JobRow, now: date
     return Intent(job_id=job.id, workflow_id=job.workflow_id, parent_id=job.parent_id, decide=decide)
 
 
-def _find_blocked(transaction: Transaction, rows: Iterable[JobRow]) -> Iterator[tuple[int, Controlled]]:
+def _find_blocked(
+    transaction: Transaction, action: Retry, rows: Iterable[JobRow]
+) -> Iterator[tuple[int, Controlled]]:
     """Yield the ID and result of each job that cannot be retried although its state allows it."""
     rows = [row for row in rows if row.state in Retry.states]
-    undone = _find_undone(transaction, [row.id for row in rows])
+    undone = _find_undone(transaction, [row.id for row in rows], force=action.force)
     for row in rows:
         if row.id in undone:
             yield row.id, Controlled.undone(row.id, row.state)
@@ -190,15 +196,15 @@ def _find_blocked(transaction: Transaction, rows: Iterable[JobRow]) -> Iterator[
                 yield row.id, Controlled.blocked(row.id, row.state, holder_id=holders[0][0])
 
 
-def _find_undone(transaction: Transaction, ids: list[int]) -> set[int]:
-    params = {"ids": ids, "names": list(NOT_RESUMABLE)}
+def _find_undone(transaction: Transaction, ids: list[int], *, force: bool = False) -> set[int]:
+    params = {"ids": ids, "names": list(CLEANED_UP if force else NOT_RESUMABLE)}
     return {row[0] for row in transaction.run("find_with_steps", params)} if ids else set()
 
 
-def _exclude_cleanups(transaction: Transaction, ids: list[int]) -> None:
+def _exclude_cleanups(transaction: Transaction, ids: list[int], *, force: bool = False) -> None:
     """Keep the cleanups of jobs from starting until their retry commits. Start over if one has just started."""
     locked = transaction.run("lock_with_steps", {"ids": ids, "names": [NEEDED, DECLARED, *NOT_RESUMABLE]})
-    if _find_undone(transaction, [row[0] for row in locked]):
+    if _find_undone(transaction, [row[0] for row in locked], force=force):
         raise Contended("A job began to undo its work before it could be locked. Retry the operation.")
 
 

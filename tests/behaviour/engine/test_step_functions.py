@@ -138,7 +138,7 @@ def test_failure_raised_again_after_compensation_is_not_retried(driver, is_wrapp
 
     row = driver.deploy(job).run()
     assert (row.state, row.attempt) == ("failed", 1)
-    assert "Fork the job" in str(row.errors)
+    assert "--from-step" in str(row.errors)
 
 
 def test_snoozing_after_a_failure_runs_the_step_again(driver):

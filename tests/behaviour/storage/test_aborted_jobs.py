@@ -7,7 +7,7 @@ import pytest
 from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
-from django_belay.records.cleanup import DECLARED, NEEDED, NOT_RESUMABLE, UNDONE, Cancellation
+from django_belay.records.cleanup import CLEANED_UP, DECLARED, NEEDED, NOT_RESUMABLE, UNDONE, Cancellation
 from django_belay.storage.base import NewStep
 from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.operations import ack_job, add_running
@@ -78,6 +78,19 @@ def test_undone_jobs_are_not_retried(store, clock, outcome, action):
     assert [result.job_id for result in results] == ids
     assert [result.code for result in results] == [None, *["undone"] * len(before), None, "wrong_state"]
     assert [store.get_job(job.id) for job in before] == before
+
+
+@pytest.mark.parametrize("action", [Retry(force=True), Retry(tokens=9, force=True)], ids=["plain", "budget"])
+def test_force_lifts_only_the_marker_of_a_handler(store, clock, action):
+    ids = [add_finished(store, clock, FAILED, name, UNDONE) for name in ("work", *CLEANED_UP)]
+    assert [result.code for result in store.control(action, ids, now=clock.now())] == [
+        None,
+        "undone",
+        "undone",
+    ]
+    assert [store.get_steps(pk)[-1].name for pk in ids] == ["$forced:2", UNDONE, UNDONE]
+    mark(store, clock, ids[0], UNDONE)
+    assert [step.name for step in store.get_steps(ids[0])] == ["work", "$forced:2", UNDONE]
 
 
 def test_higher_shared_budget_does_not_retry_an_undone_child(store, clock):

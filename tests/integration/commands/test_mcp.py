@@ -18,7 +18,7 @@ from mcp import Client
 from django_belay import Budget, Workflow, approvals, client, job
 from django_belay.contract.outcome import Failed, Retried
 from django_belay.management.mcp_server import build_server
-from django_belay.records.cleanup import UNDONE
+from django_belay.records.cleanup import COMPENSATING, UNDONE
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain
 from tests.app import jobs
@@ -232,12 +232,22 @@ def test_command_checks_the_user_before_serving(arguments: str, message: str) ->
         call_command("belay_mcp", *arguments.split())
 
 
+def test_forced_retry() -> None:
+    create_user("view_job", "retry_job")
+    jobs.echo.enqueue(1)
+    job_id = run(Failed(error=ERROR)).id
+    storage().put_step(job_id, NewStep(name=UNDONE, value=b"null"), now=timezone.now())
+    assert "force" in call("retry_jobs", job_ids=[job_id])["jobs"][0]["reason"]
+    call("retry_jobs", job_ids=[job_id], force=True)
+    assert client.get(job_id).state == "ready"
+
+
 def test_every_retry_of_an_undone_job_points_to_a_fork(capsys: pytest.CaptureFixture[str]) -> None:
     create_user("view_job", "retry_job")
     flow, reason = Workflow("order"), "its work was undone, so fork it instead"
     flow.add("first", jobs.echo, 1)
     workflow, job_id = flow.enqueue(), run(Failed(error=ERROR)).id
-    storage().put_step(job_id, NewStep(name=UNDONE, value=b"1"), now=timezone.now())
+    storage().put_step(job_id, NewStep(name=COMPENSATING, value=b"1"), now=timezone.now())
     results = [
         client.get(job_id).retry(),
         client.retry(job_id, budget=Budget(tokens=9)),

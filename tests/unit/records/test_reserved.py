@@ -57,5 +57,5 @@ def test_traits_that_stored_histories_depend_on():
     assert set(select(Place.STEP, Trait.HIDDEN)) == {
         "$woke:$timeout:",
         "$cleanup:", "$started:", "$nested:", "$nested:$call:", "$transaction:", "$child:", "$children:", "$woke:",
-        "$effects:", "$effects:snoozed:", "$returned:", "$wake:", "$nested:$spawn:input:", "$abort:", "$now:",
+        "$effects:", "$effects:snoozed:", "$returned:", "$wake:", "$nested:$spawn:input:", "$abort:", "$forced:", "$now:",
     }  # fmt: skip

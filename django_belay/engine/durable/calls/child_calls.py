@@ -7,7 +7,7 @@ from typing import Any
 
 from django_belay.contract.json_value import JsonError, json_text
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.calls import forced, path_checks
 from django_belay.engine.durable.calls.child_jobs import ChildJobs
 from django_belay.engine.durable.calls.identities import list_digests
 from django_belay.engine.durable.cleanup import handlers
@@ -33,23 +33,35 @@ class ChildCall:
         self._attempt, self._job = attempt, job
         self._codec = return_codec(job.definition.function)
         self._input = job.definition.codec.encode(args, kwargs, max_depth=attempt.services.options.max_depth)
-        calls = attempt.calls
+        self._name = self._take_name()
+        while self._is_passed():
+            self._name = self._take_name()
+        handlers.note_call(attempt.calls, SPAWN + attempt.calls.qualify(self._name))
+
+    def _take_name(self) -> str:
+        calls, job = self._attempt.calls, self._job
         step, kinds = calls.frame.step, (job.definition.kind, *job.definition.aliases)
         names = [calls.local_name(kind[-100:].lstrip("$")) for kind in kinds]
         names = [name.removeprefix(f"{step.name}/") if step else name for name in names]  # A spawn adds that.
         recorded = (name for name in names if CALLED + calls.qualify(name) in calls.history.steps)
-        self._name = next(recorded, names[0])
-        handlers.note_call(calls, self._name)
+        return next(recorded, names[0])
+
+    def _is_passed(self) -> bool:
+        history, name = self._attempt.calls.history, self._attempt.calls.qualify(self._name)
+        if not (history.passed or history.maybe_passed) or CALLED + name not in history.steps:
+            return False
+        is_same = read_value(history.steps[CALLED + name])["input"] in self._list_digests()
+        return forced.passes_spawn(history, SPAWN + name, is_same=is_same)
+
+    def _list_digests(self) -> Sequence[str]:
+        text = json_text(self._job.definition.codec.normalize(self._input))
+        return list_digests(self._attempt.services, text, is_secret=self._job.options.encrypted)
 
     def spawn(self) -> None:
         """Enqueue the child job, unless an earlier run has."""
         attempt, calls = self._attempt, self._attempt.calls
         with calls.durable(), attempt.run.engine():
-            name, text = (
-                calls.qualify(self._name),
-                json_text(self._job.definition.codec.normalize(self._input)),
-            )
-            digests = list_digests(attempt.services, text, is_secret=self._job.options.encrypted)
+            name, digests = calls.qualify(self._name), self._list_digests()
             if (record := attempt.steps.find(CALLED + name)) is None:
                 path_checks.check_new_call(calls, f"a call of {self._job.definition.kind}")
                 value = {"step": SPAWN + name, "number": 1, "input": digests[0]}

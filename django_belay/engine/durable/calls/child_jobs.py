@@ -59,7 +59,7 @@ class ChildJobs:
             name = self._calls.qualify(name)
             step_name = names.spawn_step(name)
             self._calls.link(step_name)
-            handlers.note_call(self._calls, name, is_named=True)
+            handlers.note_call(self._calls, step_name, is_named=True)
             identities = self._identify(job, input_list)
             self._check_history(name, identities, len(input_list))
             if self._steps.find(step_name) is None:

@@ -57,6 +57,7 @@ class Frame:
         owner: The asyncio task or the thread that runs the frame.
         submitted_at: The monotonic time at which the frame's call was submitted to a thread pool, if it was.
         steps: The number of ``@step`` calls so far.
+        passed: The numbers of the calls that a forced retry has passed over, and that a handler can still replay.
         counts: The number of other calls so far, by name.
         tasks: The paths of the tasks that the frame has created.
         handles_cancel: Whether the frame is a task that was started while handling ``Cancel``.
@@ -75,6 +76,7 @@ class Frame:
     owner: object = None
     submitted_at: float | None = None
     steps: int = 0
+    passed: tuple[int, ...] = ()
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
     handles_cancel: bool = field(init=False)

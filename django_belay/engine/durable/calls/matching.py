@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Generator
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import takewhile
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal
@@ -29,6 +29,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
 from django_belay.records.cleanup import UNDONE
+from django_belay.records.handled_error import CURES
 from django_belay.records.reserved import EFFECTS, NESTED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 
@@ -88,6 +89,8 @@ class Calls:
         stop: The suspension or mismatch that ends the run, even if the job's code catches it.
         caught: The deferred records that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that the job has moved past, so that a retry cannot help.
+        final_errors: The exceptions that are not retried because their handlers called steps.
+        handler_calls: Each call that was matched by its position, with the exceptions that were being handled.
         handled: The latest exception whose handler has called a step or spawn.
         pool_calls: The futures of the run's unfinished calls in thread pools.
         has_stopped_threads: Whether a wait has suspended the run while it had other threads, which then stop.
@@ -114,6 +117,8 @@ class Calls:
         self.stop: BaseException | None = None
         self.caught: list[DeferredRecord] = []
         self.recorded_errors: list[BaseException] = []
+        self.final_errors: list[BaseException] = []
+        self.handler_calls: list[tuple[str, list[BaseException]]] = []
         self.handled: handlers.Handled | None = None
         self.begun = 0
         self.early_insert: tuple[str, str] | None = None
@@ -156,7 +161,10 @@ class Calls:
             self.root.unawaited.check("ctx.on_abort")  # Other calls may only have been interrupted.
         handlers.check_retry(self, error)
         if self.is_recorded(error):
-            vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
+            handled = handlers.describe(self, error)
+            advice = f"Its exception handler {handled.action}. {handled.advise(self._run.job.id)}"
+            notes = vars(error).setdefault("__notes__", [])  # It may be frozen.
+            notes += [RECORDED_FAILURE, advice, CURES]
 
     @property
     def must_end(self) -> bool:
@@ -177,7 +185,7 @@ class Calls:
             elif isinstance(error, Park | Snooze):
                 self._end_suspended(error, is_parking)
             elif isinstance(error, Exception | Fail) and handlers.forbids_retry(self, self._run, error):
-                self.cleanup.mark(UNDONE)
+                self.cleanup.mark(UNDONE, asdict(handlers.describe(self, error)))
         self._save_divergences()
 
     def _end_returned(self) -> None:
@@ -210,6 +218,7 @@ class Calls:
     def close(self) -> None:
         """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
         self._deferred, self.caught, self.recorded_errors = {}, [], []
+        self.final_errors, self.handler_calls = [], []
         self.effects = self.handled = None
         self.stop = self.stop and LeaseLost()
 
@@ -349,9 +358,7 @@ class Calls:
 
     def is_recorded(self, error: BaseException) -> bool:
         """Return whether an exception is, contains or stands for one that the job has moved past."""
-        if isinstance(error, BaseExceptionGroup) and any(map(self.is_recorded, error.exceptions)):
-            return True
-        return any(handlers.stands_for(self, error, recorded) for recorded in self.recorded_errors)
+        return bool(handlers.find_sources(self, error, [*self.recorded_errors, *self.final_errors]))
 
     def record_started(self, frame: Frame) -> None:
         """Record the unfinished calls around a frame, so that a different call cannot reuse their records."""

@@ -28,6 +28,7 @@ from django_belay.records.reserved import (
     AWAIT,
     EFFECTS,
     ENQUEUED_JOBS,
+    FORCED,
     HIDDEN_STEPS,
     MESSAGE_SIGNAL,
     PATCH,
@@ -122,6 +123,8 @@ class SideEffects:
                 self._unrecorded = 0
                 if name.startswith(SNOOZED):
                     self._results, self._unmatched, self.last_snooze = {}, {}, name
+                elif name.startswith(FORCED):  # The job need not repeat the calls of its exception handler.
+                    self._unmatched = {}
                 elif name.startswith(EFFECTS):
                     self._read_record(index, read_value(steps[name]))
                 elif name.startswith(f"{AWAIT}{MESSAGE_SIGNAL}:"):
@@ -139,6 +142,8 @@ class SideEffects:
         """Return whether the run has made the durable call that followed a recorded call."""
         _, index, unfinished = self._results[f"{call}:0"]
         for name in (self._names[number] for number in range(index + 1, len(self._names))):
+            if name in self._calls.history.passed:
+                continue
             if not name.startswith((*HIDDEN_STEPS, ATTEMPT_STEP, RETRY)) and name not in unfinished:
                 return without_until(name) in self._calls.history.used
         return False

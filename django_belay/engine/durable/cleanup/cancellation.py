@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 from django_belay._compat.event_loop import list_frames
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import step_field
+from django_belay.contract.job import JSON
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.calls.frames import Frame, find_handled, is_handling
@@ -38,16 +39,18 @@ from django_belay.engine.run import CancelStage, Interrupted, Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, Snooze
 from django_belay.records.cleanup import (
+    CLEANED_UP,
     ERROR,
     INTERRUPTED,
     NEEDED,
-    NOT_RESUMABLE,
     REACHED,
     STARTED,
+    UNDONE,
     Cancellation,
     is_compensating,
 )
 from django_belay.records.erasure import check_input_not_erased
+from django_belay.records.handled_error import CURES, find_handled_error
 from django_belay.records.reserved import CLEANUP, RETRY
 from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import NewStep
@@ -105,11 +108,15 @@ class Cleanup:
         """Prepare to resume the job, or raise the reason why it cannot resume. This blocks."""
         if self.is_cleanup_job:
             self._load_cancelled_job()
-        elif not self._steps.history.steps.keys().isdisjoint(NOT_RESUMABLE):
+        elif not self._steps.history.steps.keys().isdisjoint(CLEANED_UP):
             raise Fail(
                 "The job ran its cleanup, so it cannot continue. "
                 "Fork it from the first step that the cleanup undid."
             )
+        elif UNDONE in self._steps.history.steps:
+            handled = find_handled_error(self.job, list(self._steps.history.steps.values()))
+            assert handled is not None
+            raise Fail(f"The job's exception handler {handled.action}. {handled.advise(self.job.id)} {CURES}")
         else:
             self._steps.defers_cancel = NEEDED in self._steps.history.steps
 
@@ -203,7 +210,7 @@ class Cleanup:
             if find_last_outcome(steps) is not None:
                 self.mark(f"{REACHED}{len(steps)}")
 
-    def mark(self, name: str, value: bool | None = None) -> None:
+    def mark(self, name: str, value: JSON = None) -> None:
         if self._may_mark and not self._run.definition.extension:  # An extension decides on its own retries.
             with self._run.engine():
                 self._record(name, value)
@@ -308,7 +315,7 @@ class Cleanup:
             if is_done and NEEDED in self._steps.history.steps:
                 self._steps.record(Cancellation(self.job.id, self._number).handled_step, None)
 
-    def _record(self, name: str, value: bool | None = None) -> None:
+    def _record(self, name: str, value: JSON = None) -> None:
         if name not in self._steps.history.steps:
             self._steps.record(name, Header().wrap(value))
 

@@ -1,29 +1,36 @@
-"""Keep a job from continuing work that its own exception handler may have undone."""
+"""Stop the retries of a job whose exception handler called a step, because that step could be a refund."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from dis import opmap
 from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.names import is_reserved
+from django_belay.engine.durable.calls.frames import list_handled
 from django_belay.engine.durable.cleanup.cleanup_code import is_in_finally
 from django_belay.engine.durable.cleanup.stack import list_callers
 from django_belay.engine.outcomes import is_final
 from django_belay.engine.run import Run
-from django_belay.exceptions import BelayError, Fail
-from django_belay.records.reserved import SPAWN
+from django_belay.exceptions import BelayError, ChildrenFailed, Fail
+from django_belay.records.handled_error import CURES, HandledError
+from django_belay.records.reserved import FAILED, SPAWN
+from django_belay.records.step_history import read_header
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
 
+# The most calls of a handler that are sure to fit in its record.
+_MAX_CALLS = 1_000
+
 
 class Handled(NamedTuple):
-    """An exception, the first call that its handler made, and whether there was work to undo at that time."""
+    """An exception, the calls that its handler made, and whether there was work to undo before them."""
 
     error: Exception
-    call: str
+    calls: list[str]
     has_work: bool
 
 
@@ -37,10 +44,13 @@ def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
     if not isinstance(error, Exception):
         return
     if not (calls.handled and calls.handled.error is error):
-        calls.handled = Handled(error, name, _has_work(calls))
+        calls.handled = Handled(error, [], _has_work(calls))
+    calls.handled.calls.append(name)
+    if not is_named:
+        calls.handler_calls.append((name, list_handled()))
     may_undo = calls.handled.has_work and not is_named and not calls.is_recorded(error)
     if may_undo and not any(map(is_in_finally, list_callers(calls.frame))):
-        calls.recorded_errors.append(error)
+        calls.final_errors.append(error)
 
 
 def _has_work(calls: Calls) -> bool:
@@ -54,15 +64,15 @@ def check_retry(calls: Calls, error: BaseException) -> None:
     """Report an error that allows a retry although it was raised again after a step. Make it final if strict."""
     if calls.handled is None or isinstance(error, Fail) or calls.is_recorded(error):
         return
-    handled, name, _ = calls.handled
+    handled, (name, *_), _ = calls.handled
     if not stands_for(calls, error, handled):
         return
     if calls.steps.divergences.is_strict:
-        calls.recorded_errors.append(error)
+        calls.final_errors.append(error)
     else:
         calls.diverge(
-            f"It called {name!r} while handling {type(handled).__name__}. If that undid earlier steps, a retry will not run them again.",
-            "Declare the call with ctx.on_abort(), or put the code that can fail in a step with max_attempts.",
+            f"It called {name!r} while handling {type(handled).__name__}, and a retry does not run earlier steps again.",
+            CURES,
         )
 
 
@@ -80,6 +90,54 @@ def stands_for(calls: Calls, error: BaseException, handled: BaseException) -> bo
         return False
     # A raise statement, as opposed to an error in the work that the handler does instead.
     return last.tb_frame.f_code.co_code[last.tb_lasti] == opmap["RAISE_VARARGS"]
+
+
+def find_sources(calls: Calls, error: BaseException, known: Sequence[BaseException]) -> list[BaseException]:
+    """Return the ``known`` exceptions that an exception is, contains or stands for."""
+    sources = [other for other in known if stands_for(calls, error, other)]
+    for member in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
+        sources += find_sources(calls, member, known)
+    return sources
+
+
+def describe(calls: Calls, error: BaseException) -> HandledError:
+    """Describe the handler of an error for which ``forbids_retry()`` is true."""
+    if not calls.is_recorded(error):
+        error = error.__context__ or error
+    failures = find_sources(calls, error, calls.recorded_errors)
+    sources = set(map(id, [error, *failures, *find_sources(calls, error, calls.final_errors)]))
+    names = [name for name, handled in calls.handler_calls if not sources.isdisjoint(map(id, handled))]
+    if calls.handled and stands_for(calls, error, calls.handled.error):
+        names = list(dict.fromkeys(names + calls.handled.calls))
+    if failures:
+        points = filter(None, (_find_failed_call(calls, failure) for failure in failures))
+        return HandledError(calls=names[:_MAX_CALLS], can_force=False, fork_point=next(points, None))
+    if len(names) > _MAX_CALLS or _has_moved_on(calls, names):
+        return HandledError(calls=names[:_MAX_CALLS], can_force=False, fork_point=names[0])
+    return HandledError(calls=names)
+
+
+def _find_failed_call(calls: Calls, failure: BaseException) -> str | None:
+    """Return the innermost step, or the spawn, whose recorded failure this is."""
+    if isinstance(failure, ChildrenFailed):
+        for child in failure.failures:
+            if child.job_id in calls.spawn_of_child:
+                return SPAWN + calls.spawn_of_child[child.job_id]
+    steps: list[str] = step_field(failure).get("steps", [])
+    return next((step for step in reversed(steps) if FAILED + step in calls.history.steps), None)
+
+
+def _has_moved_on(calls: Calls, names: Sequence[str]) -> bool:
+    """Return whether the job left its handler, and called another step before it raised the error again."""
+    headers = filter(None, map(read_header, list(calls.history.steps.values())))
+    positions = {header.position: header.call for header in headers if header.arguments is not None}
+    own = {*names, *calls.history.passed}
+    for position, call in positions.items():
+        if call in own and call not in calls.history.passed:
+            path, _, number = position.rpartition("#")
+            if positions.get(f"{path}#{int(number) + 1}", call) not in own:
+                return True
+    return False
 
 
 def forbids_retry(calls: Calls, run: Run, error: BaseException) -> bool:

@@ -9,6 +9,7 @@ from functools import cached_property
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
 from django_belay.engine.telemetry import worker_log
+from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
     AWAIT,
@@ -16,9 +17,11 @@ from django_belay.records.reserved import (
     CHILDREN_WAIT,
     EFFECTS,
     FAILED,
+    FORCED,
     MESSAGE_SIGNAL,
     NESTED,
     PATCH,
+    SPAWN,
     SPAWN_INPUT,
     STARTED,
     WOKE,
@@ -46,6 +49,8 @@ class History:
         unreached: The recorded calls and tasks at each position that this run has not started yet.
         placed: The names of the records that say when the job observed them.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
+        passed: The calls and records of the exception handlers that a forced retry passes over.
+        maybe_passed: Those that may be a handler's, in order. An earlier release did not record where one began.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
     """
 
@@ -76,10 +81,52 @@ class History:
             if call := _get_expected_call(step, header):
                 self._expected.append((step.name, call))
         self._expected.reverse()
+        self.passed: set[str] = set()
+        self.maybe_passed: dict[str, None] = {}
+        for name in self._sequence:
+            if name.startswith(FORCED):
+                self._read_forced_retry(name)
         self._loaded = dict.fromkeys(self.steps)
         if self.placed:
             self._sequence.sort(key=self._get_sort_key)
             self._order = {name: index for index, name in enumerate(self._sequence)}
+
+    def _read_forced_retry(self, marker: str) -> None:
+        """Stop expecting the calls that the job made from the start of its exception handler to ``marker``."""
+        names = self._sequence[: self._order[marker]]
+        handled = HandledError.read(self.steps[marker], [self.steps[name] for name in names])
+        records = self._list_records(handled.calls)
+        self.passed |= records
+        start = next((index for index, name in enumerate(names) if name in records), len(names))
+        if not handled.is_complete:  # The handler followed at least one finished call.
+            work = (
+                index for index, name in enumerate(names) if name.startswith(SPAWN) or not is_reserved(name)
+            )
+            start = min(start, next(work, start) + 1)
+            self.maybe_passed = dict.fromkeys(name.removeprefix(FAILED) for name in names[start:])
+        optional = set(names[start:])
+        self._expected = [(name, call) for name, call in self._expected if name not in optional]
+        for name in optional:
+            if (header := read_header(self.steps[name])) and header.call:
+                self.unreached[header.position].discard(header.call)
+
+    def _list_records(self, calls: Iterable[str]) -> set[str]:
+        """Return the names of steps and spawns, and of the records that belong to them."""
+        names: set[str] = set()
+        for call in calls:
+            names.update([call], self.nested_in(call))
+            if call.startswith(SPAWN):
+                names.update(prefix + call.removeprefix(SPAWN) for prefix in (CALLED, SPAWN_INPUT))
+        return names
+
+    def pass_from(self, call: str) -> None:
+        """Treat a call in ``maybe_passed`` as the start of the handler, unless it is known to be a part of it."""
+        if call not in self.passed:
+            names, path = list(self.maybe_passed), call.removeprefix(SPAWN).rpartition("/")[0]
+            later = names[names.index(call) :]
+            self.passed |= self._list_records(
+                name for name in later if name.removeprefix(SPAWN).startswith(path)
+            )
 
     def _get_sort_key(self, name: str) -> tuple[int, int]:
         after, number = self.placed.get(name, (name, 0))
@@ -203,7 +250,7 @@ class History:
 
     def _is_unused_call(self, name: str) -> bool:
         is_call = not is_reserved(name) or (name.startswith(_CALLS) and not name.startswith(CHILDREN_WAIT))
-        return is_call and without_until(name) not in self.used
+        return is_call and without_until(name) not in self.used and name not in self.passed
 
     def has_later_calls(self) -> bool:
         """Return whether this run has recorded nothing and has yet to reach the last recorded call."""
@@ -220,7 +267,7 @@ class History:
         calls = (
             name for name in reversed(self._sequence) if not is_reserved(name) or name.startswith(_CALLS)
         )
-        return next(calls, "")
+        return next((name for name in calls if name not in self.passed), "")
 
     def iter_before(self, name: str) -> Iterator[str]:
         """Yield the names of the earlier runs' records that precede this one, nearest first."""

@@ -24,11 +24,11 @@ from django_belay.contract.error_entry import MARKS, mark_dismissed
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import INCOMPLETE
 from django_belay.records import cancel_requests
-from django_belay.records.cleanup import NOT_RESUMABLE
+from django_belay.records.cleanup import CLEANED_UP, NOT_RESUMABLE, UNDONE
 from django_belay.records.erasure import ERASED, ERASED_TEXT
 from django_belay.records.lines import get_serial_key, must_rejoin
 from django_belay.records.messages import CONTINUED
-from django_belay.records.reserved import ERASED_MARKER, FIRST_KEY, FORCED_TIMEOUT, PREVIOUS_KEY
+from django_belay.records.reserved import ERASED_MARKER, FIRST_KEY, FORCED, FORCED_TIMEOUT, PREVIOUS_KEY
 from django_belay.records.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.storage.base.control import Controlled
 from django_belay.storage.journal.legacy.actions import ReleasedActions
@@ -78,7 +78,7 @@ def _control(action: Action, job_ids: Sequence[int], txn: Transaction) -> list[C
             results[job_id] = Controlled.missing(job_id)
         elif row["state"] not in action.states:
             results[job_id] = Controlled.refused(job_id, row["state"])
-        elif isinstance(action, Retry) and _is_undone(txn, job_id):
+        elif isinstance(action, Retry) and _is_undone(txn, job_id, force=action.force):
             results[job_id] = Controlled.undone(job_id, row["state"])
         elif isinstance(action, Retry) and (holder := _take_key(txn, row)) is not None:
             results[job_id] = Controlled.blocked(job_id, row["state"], holder_id=holder)
@@ -149,10 +149,13 @@ def _transition(txn: Transaction, row: Row, action: Transition) -> None:
         updated = txn.edit(row)
         updated["cancel_requested"] = False
         updated["max_attempts"] = max(updated["max_attempts"], min(updated["attempt"], 2**31 - 2) + 1)
+        for key, step in txn.memory.list_steps(row["id"]) if action.force else ():
+            if step["name"] == UNDONE:
+                txn.put("steps", key, {**step, "name": f"{FORCED}{step['seq']}"})
 
 
-def _is_undone(txn: Transaction, job_id: int) -> bool:
-    return not txn.memory.get_step_keys(job_id).keys().isdisjoint(NOT_RESUMABLE)
+def _is_undone(txn: Transaction, job_id: int, *, force: bool = False) -> bool:
+    return not txn.memory.get_step_keys(job_id).keys().isdisjoint(CLEANED_UP if force else NOT_RESUMABLE)
 
 
 def _take_key(txn: Transaction, row: Row) -> int | None:

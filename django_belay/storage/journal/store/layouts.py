@@ -35,7 +35,7 @@ STORED_FIELDS: Final[dict[type, str]] = {
     actions.Freeze: "",
     actions.Move: "queue priority",
     actions.Reschedule: "ready_at",
-    actions.Retry: "usd_micros tokens include_children",
+    actions.Retry: "usd_micros tokens include_children + force",
     actions.Unfreeze: "",
     NewJob: (
         "kind queue input meta state priority max_attempts partition_key ready_at workflow_id wf_name wf_deps "

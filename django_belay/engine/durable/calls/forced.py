@@ -1,0 +1,46 @@
+"""Number the calls of a job that was continued with ``retry(force=True)``.
+
+The calls of its exception handler keep their numbers, so that new calls get other names and idempotency keys. They are
+replayed only if a handler makes them again, so a second failure does not repeat a refund.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+
+from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.history.index import History
+from django_belay.records.step_history import join_path
+
+
+def number_step(history: History, frame: Frame, name: str, arguments: Mapping[str, str]) -> int:
+    """Count a ``@step`` call and return its number."""
+    if not (history.passed or history.maybe_passed):
+        frame.steps += 1
+        return frame.steps
+
+    def is_same(number: int) -> bool:
+        recorded = history.calls[f"{frame.path}#{number}"]
+        return recorded.call == join_path(frame.path, f"{name}#{number}") and recorded.arguments == arguments
+
+    while (recorded := history.calls.get(frame.position)) is not None:
+        if recorded.call in history.maybe_passed and not is_same(frame.steps + 1):
+            history.pass_from(recorded.call)
+        if recorded.call not in history.passed:
+            break
+        frame.steps += 1
+        frame.passed += (frame.steps,)
+    for number in frame.passed if sys.exception() else ():
+        if is_same(number):
+            frame.passed = tuple(other for other in frame.passed if other != number)
+            return number
+    frame.steps += 1
+    return frame.steps
+
+
+def passes_spawn(history: History, spawn: str, *, is_same: bool) -> bool:
+    """Return whether a ``ctx.call()`` must take the next number, because a handler recorded this one."""
+    if spawn in history.maybe_passed and not is_same:
+        history.pass_from(spawn)
+    return spawn in history.passed and not (is_same and sys.exception())

@@ -1,0 +1,79 @@
+"""The record of a job that is not retried, because it made durable calls while handling its error.
+
+It is the value of the ``UNDONE`` step. A forced retry renames that step to ``FORCED``, and later runs read it there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
+from typing import Final
+
+from django_belay.contract.job import Job, Step
+from django_belay.records import legacy
+from django_belay.records.cleanup import CLEANED_UP, UNDONE
+from django_belay.records.step_history import read_value
+
+_MAX_LISTED: Final = 5
+CURES: Final = (
+    "To retry safely, declare the call with ctx.on_abort(), call a plain function instead, or put the code that "
+    "can fail in a step with attempts of its own (max_attempts on the step, or BELAY['STEP_DEFAULTS'])."
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class HandledError:
+    """What a job's exception handler did, and how the job can still be finished.
+
+    Attributes:
+        calls: The names of the handler's steps and spawns, in order.
+        is_complete: Whether ``calls`` lists them all. For a record of an earlier release, it has only the last one.
+        can_force: Whether a forced retry would run the failed work again.
+        fork_point: Otherwise, the call to fork from, if one is known.
+    """
+
+    calls: Sequence[str] = ()
+    is_complete: bool = True
+    can_force: bool = True
+    fork_point: str | None = None
+
+    @classmethod
+    def read(cls, marker: Step, earlier: Sequence[Step], job: Job | None = None) -> HandledError:
+        """Read a marker that follows the ``earlier`` records. ``can_force`` and ``fork_point`` may need ``job``."""
+        value = read_value(marker)
+        if not (isinstance(value, dict) and "calls" in value):
+            value = legacy.describe_handled_error(earlier, job)
+        return cls(**{field.name: value[field.name] for field in fields(cls) if field.name in value})
+
+    @property
+    def action(self) -> str:
+        """What the handler did, as in "its exception handler called 'alert#2'"."""
+        return f"called {self.list_calls(repr)}" if self.calls else "made a durable call"
+
+    def list_calls(self, quote: Callable[[str], str] = str) -> str:
+        listed = ", ".join(map(quote, self.calls[:_MAX_LISTED]))
+        return f"{listed}, …" if len(self.calls) > _MAX_LISTED else listed
+
+    def advise(self, job_id: int) -> str:
+        """Say how to finish the job."""
+        if self.can_force:
+            return (
+                "If the results of its earlier steps still hold, continue it with retry(force=True) or "
+                f'"belay_jobs retry {job_id} --force". Otherwise fork it from the first step that must run again.'
+            )
+        text = "A retry cannot run the failed work again, even with force."
+        if self.fork_point is None:
+            return f"{text} Fork it from the first step that must run again."
+        return (
+            f"{text} If the results of its earlier steps still hold, use fork({self.fork_point!r}) or "
+            f'"belay_jobs fork {job_id} --from-step {self.fork_point!r}". Otherwise fork it from an earlier step.'
+        )
+
+
+def find_handled_error(job: Job, steps: Sequence[Step]) -> HandledError | None:
+    """Return the record that keeps a job from being retried, unless its cleanup has also run."""
+    names = [step.name for step in steps]
+    if UNDONE not in names or any(name in names for name in CLEANED_UP):
+        return None
+    index = names.index(UNDONE)
+    return HandledError.read(steps[index], steps[:index], job)

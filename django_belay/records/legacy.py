@@ -1,0 +1,53 @@
+"""Read the records of earlier releases."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from django_belay.contract.job import JSON, Job, Step
+from django_belay.contract.names import is_reserved
+from django_belay.records.reserved import CHILD_FAILURES, FAILED, SPAWN
+from django_belay.records.step_history import read_header, read_value
+
+_CHILD_ERRORS: Final = [
+    f"django_belay.exceptions.{name}"
+    for name in ("ChildrenFailed", "JobFailed", "JobCancelled", "BudgetExceeded")
+]
+
+
+def describe_handled_error(earlier: Sequence[Step], job: Job | None) -> dict[str, JSON]:
+    """Return the fields of a ``HandledError`` whose marker has no value."""
+    point = _find_recorded_failure(earlier, job) if job else None
+    return {
+        "calls": _list_last_call(earlier),
+        "is_complete": False,
+        "can_force": not point,
+        "fork_point": point,
+    }
+
+
+def _list_last_call(steps: Sequence[Step]) -> list[str]:
+    """Return the job's last call, which is the handler's, unless a concurrent task may have made it."""
+    for step in reversed(steps):
+        if step.name.startswith((FAILED, CHILD_FAILURES)):
+            break
+        if step.name.startswith(SPAWN) or not is_reserved(step.name):
+            header = read_header(step)
+            is_concurrent = "]/" in step.name or (header is not None and header.observed)
+            return [] if is_concurrent else [step.name]
+    return []
+
+
+def _find_recorded_failure(steps: Sequence[Step], job: Job) -> str | None:
+    """Return the step or spawn that raised the job's last error, if a replay would raise it again."""
+    names = {step.name for step in steps}
+    match job.errors:
+        case [*_, {"steps": [*failed]}] if any(FAILED + str(call) in names for call in failed):
+            return next(str(call) for call in reversed(failed) if FAILED + str(call) in names)
+        case [*_, {"type": kind}] if kind in _CHILD_ERRORS:
+            match [read_value(step) for step in steps if step.name.startswith(CHILD_FAILURES)]:
+                case [*_, [{"job_id": child}, *_]]:
+                    spawns = (step for step in steps if step.name.startswith(SPAWN))
+                    return next((spawn.name for spawn in spawns if child in read_value(spawn)), None)
+    return None

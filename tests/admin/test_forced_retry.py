@@ -1,0 +1,46 @@
+"""The pages of a job whose exception handler called a step."""
+
+from django.urls import reverse
+
+from django_belay import step
+from django_belay.contract.outcome import Failed
+from tests.admin.helpers import act, confirm, insert, page_text, run_action
+from tests.integration.api import programs, test_forced_retry
+from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
+from tests.integration.api.programs import fail_once, finish
+from tests.integration.api.test_forced_retry import deliver
+from tests.integration.manual_worker import run
+
+clock, fail = programs.clock, test_forced_retry.fail
+
+
+def read_page(client, job_id):
+    return page_text(client.get(reverse("admin:belay_job_change", args=[job_id])))
+
+
+def test_retry_can_be_forced(admin_client, fail):
+    handle = fail(lambda: deliver())
+    text = read_page(admin_client, handle.id)
+    assert ("handler called do#2" in text, "Force retry" in text, "undone" in text) == (True, True, False)
+    assert "exception handler called a step" in run_action(admin_client, "retry", handle.id)[-1]
+    page = act(admin_client, "retry_force", ids=[handle.id])
+    assert "handler called do#2" in page_text(page)
+    assert confirm(admin_client, "retry_force", page)[-1] == "1 job was retried."
+    assert finish(handle) == "succeeded"
+    assert "handler called do#2" not in read_page(admin_client, handle.id)
+
+
+def test_recorded_failure_offers_a_fork(admin_client, fail):
+    handle = fail(lambda: deliver(step(fail_once)))
+    text = read_page(admin_client, handle.id)
+    assert ("Fork it from fail_once#2" in text, "Force retry" in text) == (True, False)
+    assert "skipped" in run_action(admin_client, "retry_force", handle.id)[-1]
+    assert act(admin_client, "fork", ids=[handle.id]).context["form"].initial["step"] == "fail_once#2"
+    handle.erase_payload()
+    assert "was erased" in read_page(admin_client, handle.id)
+
+
+def test_error_with_the_call_of_an_earlier_release_is_displayed(admin_client):
+    job_id = insert()
+    run(Failed(error={"error": "no route", "type": "OSError", "attempt": 1, "call": {"send#1": "0f"}}))
+    assert "OSError: no route" in read_page(admin_client, job_id)

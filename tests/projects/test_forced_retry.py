@@ -1,0 +1,23 @@
+"""A forced retry that goes through the journal's outbox."""
+
+from tests.projects import test_outbox
+
+site, vendor = test_outbox.site, test_outbox.vendor
+
+
+def test_forced_retry_in_a_transaction(site):
+    site.python("""
+        from django.utils import timezone
+        from django_belay.db import storage_for_client
+        from django_belay.records.cleanup import UNDONE
+        from django_belay.storage.base import NewStep
+
+        (handle := say.enqueue("done")).cancel()
+        storage_for_client().storage.put_step(handle.id, NewStep(name=UNDONE, value=b"null"), now=timezone.now())
+        with transaction.atomic():
+            plain, forced = handle.retry(), handle.retry(force=True)
+            assert query("SELECT count(*) FROM belay_outbox") >= 2
+        assert "force=True" in plain.get().reason
+        assert forced.get().state == "ready"
+        assert [step.name for step in client.get_steps(handle.id)] == ["$forced:1"]
+    """)
