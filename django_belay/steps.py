@@ -13,7 +13,7 @@ from typing import Any, TypeVar, overload
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.core.files import File
 
-from django_belay._compat.django_values import split_value
+from django_belay._compat import django_values
 from django_belay._options import merge_options
 from django_belay.contract.money import Cost
 from django_belay.engine.durable.attempt import Attempt, current_attempt
@@ -148,12 +148,14 @@ def _decorate(
                 arguments = signature.bind(*args, **kwargs).arguments
         except TypeError:  # Another decorator may supply or consume arguments.
             arguments = {"*": args, **kwargs}
+        test = attempt.services.crash_test
+        examine = test.argument_class if test else Argument
         call = StepCall(
             attempt,
             definition,
             {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
             {
-                key: Argument(value, split_value, is_self=key == "self")
+                key: examine(value, django_values, is_self=key == "self")
                 for key, value in arguments.items()
                 if type(value) not in SCALARS and key not in ignored
             },

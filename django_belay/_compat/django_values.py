@@ -5,9 +5,11 @@ Step histories store hashes of the results, so changing a result breaks unfinish
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, ValuesView
+from collections.abc import Iterable, ValuesView
+from functools import lru_cache
 from typing import Any
 
+import django
 from django.core.mail import EmailMessage
 from django.core.paginator import Page
 from django.db.models import NOT_PROVIDED, F, Manager, Model, QuerySet
@@ -19,6 +21,10 @@ from django.db.models.sql.where import ExtraWhere, NothingNode
 from django.utils.functional import Promise
 from django.utils.tree import Node
 
+VERSION = django.__version__
+
+_QUERY_TYPES = (Query, Node, BaseExpression, F, ExtraWhere, NothingNode)
+_KNOWN_TYPES = (EmailMessage, QuerySet, RawQuerySet, Manager, Page, Promise, *_QUERY_TYPES)
 _QUERY_PARTS = (
     "where", "annotations", "values_select", "distinct", "order_by", "standard_ordering", "low_mark",
     "high_mark", "combinator", "combined_queries",
@@ -26,9 +32,30 @@ _QUERY_PARTS = (
 _EXPRESSION_PARTS = ("value", "name", "key_name", "connector", "descending", "sql", "sqls", "params")
 
 
+def is_unsaved(value: Any) -> bool:
+    # isinstance() would evaluate lazy objects and accept mocks.
+    return issubclass(type(value), Model) and (value._state.adding or value.pk is None)
+
+
+def is_known(value: Any) -> bool:
+    """Return whether ``split_value()`` reads an object. A saved instance is identified by its primary key."""
+    return is_unsaved(value) or issubclass(type(value), _KNOWN_TYPES)
+
+
+def is_query_part(value: Any) -> bool:
+    return issubclass(type(value), _QUERY_TYPES)
+
+
+def list_recipients(value: Any) -> list[list[str]] | None:
+    """Return the recipients of an email, or ``None`` for any other object."""
+    if not issubclass(type(value), EmailMessage):
+        return None
+    return [sorted(map(str, addresses)) for addresses in (value.to, value.cc, value.bcc)]
+
+
 def split_value(value: Any) -> tuple[object, object] | None:
     """Return the data that identifies an object and its other data, or ``None`` for an unknown object."""
-    cls = type(value)  # isinstance() would evaluate lazy objects and accept mocks.
+    cls = type(value)
     if issubclass(cls, EmailMessage):
         recipients = [_unordered(addresses) for addresses in (value.to, value.cc, value.bcc)]
         content = [value.from_email, value.body, value.attachments, getattr(value, "alternatives", [])]
@@ -38,8 +65,8 @@ def split_value(value: Any) -> tuple[object, object] | None:
 
 
 def _identify(value: Any, cls: type) -> list[object] | None:
-    if issubclass(cls, Model) and (value._state.adding or value.pk is None):
-        return [value._meta.label_lower, dict(_iter_given_fields(value))]
+    if is_unsaved(value):
+        return [value._meta.label_lower, read_given_fields(value)]
     if issubclass(cls, QuerySet):
         return [value.query, value._db]
     if issubclass(cls, RawQuerySet):
@@ -55,18 +82,28 @@ def _identify(value: Any, cls: type) -> list[object] | None:
     return None
 
 
-def _iter_given_fields(instance: Any) -> Iterator[tuple[str, object]]:
-    """Yield the fields that are not generated and differ from their defaults, as a new field does not."""
-    for field in instance._meta.concrete_fields:
+def read_given_fields(instance: Any) -> dict[str, object]:
+    """Return the fields that are not generated and differ from their defaults, as a new field does not."""
+    fields, loaded = {}, vars(instance)
+    for name, default in _list_defaults(instance._meta):
+        if name in loaded:
+            value = getattr(instance, name)
+            if value != default and not isinstance(value, DatabaseDefault):
+                fields[name] = value
+    return fields
+
+
+@lru_cache(maxsize=1024)
+def _list_defaults(options: Any) -> list[tuple[str, object]]:
+    """Return the name and the default of each of a model's fields that is not generated."""
+    defaults = []
+    for field in options.concrete_fields:
         is_automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
-        is_generated = is_automatic or (
-            callable(field.default) and field.default not in (NOT_PROVIDED, dict, list)
-        )
-        is_salted = field.name == "password" and hasattr(instance, "set_password")
-        if not (is_generated or is_salted) and field.attname in vars(instance):
-            value = getattr(instance, field.attname)
-            if not isinstance(value, DatabaseDefault) and value != field.get_default():
-                yield field.attname, value
+        is_computed = callable(field.default) and field.default not in (NOT_PROVIDED, dict, list)
+        is_salted = field.name == "password" and hasattr(options.model, "set_password")
+        if not (is_automatic or is_computed or is_salted):
+            defaults.append((field.attname, field.get_default()))
+    return sorted(defaults)
 
 
 def _identify_query_part(node: Any, cls: type) -> list[object] | None:

@@ -17,6 +17,7 @@ from django_belay.registry import Registry
 from django_belay.storage.base import Storage
 
 if TYPE_CHECKING:
+    from django_belay.engine.durable.history.arguments import Argument
     from django_belay.engine.worker.in_place_waits import InPlaceWaits
 
 
@@ -53,11 +54,17 @@ class WriteGate:
 
 
 class CrashTest(Protocol):
+    #: The class that examines the arguments of steps.
+    argument_class: type[Argument]
+
     def should_crash(self, point: str) -> bool:
         """Return whether the run must end at the point with this name."""
 
     def check_variables(self, call: str) -> None:
         """Compare the state of the job's code with its state at the same call in earlier runs."""
+
+    def is_read_later(self, part: object, attributes: list[str], *, is_returned: bool) -> bool:
+        """Return whether the job's code goes on to read a part of an argument that a step has changed."""
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

@@ -36,8 +36,8 @@ class Header:
         call: The name of the ``@step`` call or concurrent task, if the record describes one.
         position: The place of that call in its caller's sequence of ``@step`` calls.
         arguments: The fingerprint of each argument of a ``@step`` call.
-        hashes: For each argument with data that its fingerprint leaves out: a hash of the data that identifies
-            the work, and one of the rest.
+        hashes: For each argument with data that its fingerprint leaves out, the hashes of that data by name.
+        unversioned_hashes: What earlier releases stored instead of ``hashes``.
         effects: What the step did to each argument that it changed or read from.
         observed: For a record that was written after the job observed its outcome: the name of the record that
             preceded the outcome, and a number that orders the outcomes after that record.
@@ -49,7 +49,8 @@ class Header:
     call: str = ""
     position: str = ""
     arguments: Mapping[str, str] | None = None
-    hashes: Mapping[str, list[str]] | None = None
+    hashes: Mapping[str, Mapping[str, str]] | None = None
+    unversioned_hashes: Mapping[str, list[str]] | None = None
     effects: Mapping[str, Mapping[str, Any]] | None = None
     observed: tuple[str, int] | None = None
     duration_ms: int | None = None
@@ -68,7 +69,7 @@ class Header:
         if self.arguments is not None:
             fields["args"] = self.arguments
         if self.hashes:
-            fields["data"] = self.hashes
+            fields["hashes"] = self.hashes
         if self.effects:
             fields["did"] = self.effects
         if self.observed:
@@ -102,7 +103,8 @@ def read_header(step: Step) -> Header | None:
         call=fields.get("name", ""),
         position=fields.get("at", ""),
         arguments=fields.get("args"),
-        hashes=fields.get("data"),
+        hashes=fields.get("hashes"),
+        unversioned_hashes=fields.get("data"),
         effects=fields.get("did"),
         observed=tuple(fields["after"]) if "after" in fields else None,
         version=fields.get("v", 1),

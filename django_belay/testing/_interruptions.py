@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import dis
 import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
-from itertools import pairwise
 from types import FrameType
 from typing import Any
 
@@ -16,11 +14,14 @@ from django.core import mail
 from django.db import connections
 from django.db.models import DateTimeField, Model, QuerySet
 
-from django_belay.engine.durable.attempt import current_attempt
+from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.cleanup.cleanup_code import get_package, is_project
 from django_belay.engine.durable.cleanup.stack import list_callers
-from django_belay.engine.durable.history.fingerprints import fingerprint, is_model
+from django_belay.engine.durable.history.arguments import Argument
 from django_belay.exceptions import Park, ReplayDiverged, Snooze
+from django_belay.steps import require_attempt
+from django_belay.testing._arguments import DeepArgument
+from django_belay.testing._variables import list_needed_variables, reads_later
 
 MAX_POINTS = 1_000
 _WRITE = re.compile(r"\s*(?:INSERT\b.*?\bINTO|UPDATE|DELETE\s+FROM)\s+\W?(\w+)", re.IGNORECASE)
@@ -33,6 +34,8 @@ class Interruptions:
         point: Where the current run was interrupted, if it was.
         counts: How often the job has been interrupted at each point.
     """
+
+    argument_class: type[Argument] = DeepArgument
 
     def __init__(self) -> None:
         self.point: str | None = None
@@ -58,17 +61,18 @@ class Interruptions:
             return
         if (watch := attempt.services.hooks.watch_transactions) and watch():
             return  # The steps of a transaction run again, and can return other values.
-        package = get_package(attempt.run.definition.function)
-        callers = dict.fromkeys(list_callers(attempt.calls.frame))
-        own = (caller for caller in callers if is_project(caller.f_globals.get("__name__", ""), package))
-        for depth, caller in enumerate(own):
-            for name, value in _list_needed_variables(caller):
+        for depth, caller in enumerate(_list_project_frames(attempt)):
+            for name, value in list_needed_variables(caller):
                 if self._variables.setdefault((call, depth, name), value) != value:
                     attempt.calls.diverge(
                         f"The variable {name!r} of {caller.f_code.co_name}() had a different value when it resumed at line {caller.f_lineno}.",
                         "Compute the value in a step, or use ctx.now() for the time. "
                         "If it may differ, start its name with an underscore.",
                     )
+
+    def is_read_later(self, part: object, attributes: list[str], *, is_returned: bool) -> bool:
+        callers = _list_project_frames(require_attempt())
+        return any(reads_later(caller, part, attributes, is_returned=is_returned) for caller in callers)
 
     def run(self, job_id: int, execute: Callable[[], bool]) -> None:
         """Call ``execute`` until it returns true, because it has stored an outcome, or is not interrupted."""
@@ -127,26 +131,10 @@ class Interruptions:
         return "sent an email" if _count_emails() > sent else None
 
 
-def _list_needed_variables(caller: FrameType) -> Iterator[tuple[str, str]]:
-    """Yield the name and fingerprint of each local variable that the rest of a function, or a closure, reads.
-
-    A model instance includes the fields that are read, if the function does nothing else with it.
-    """
-    code, attributes = caller.f_code, defaultdict[str, set[str]](set)
-    is_read = dict.fromkeys(code.co_cellvars, True)
-    for one, following in pairwise(dis.get_instructions(code)):
-        if one.opcode in (*dis.haslocal, *dis.hasfree):
-            names = one.argval if isinstance(one.argval, tuple) else [one.argval]
-            for verb, name in zip(re.findall("LOAD|STORE|DELETE", one.opname), names, strict=False):
-                if verb == "LOAD":
-                    is_attribute = following.opname == "LOAD_ATTR" and name == names[-1]
-                    attributes[name].add(following.argval if is_attribute else "")
-                if one.offset > caller.f_lasti:
-                    is_read.setdefault(name, verb == "LOAD" and "CLEAR" not in one.opname)
-    for name, value in list(caller.f_locals.items()):
-        if is_read.get(name) and not (name in code.co_freevars or name.startswith("_")):
-            fields = vars(value) if is_model(value) and attributes[name] <= {"pk", *vars(value)} else {}
-            yield name, fingerprint([value, {key: fields.get(key) for key in attributes[name]}])
+def _list_project_frames(attempt: Attempt) -> list[FrameType]:
+    package = get_package(attempt.run.definition.function)
+    callers = dict.fromkeys(list_callers(attempt.calls.frame))
+    return [caller for caller in callers if is_project(caller.f_globals.get("__name__", ""), package)]
 
 
 def _read_rows(model: type[Model], alias: str) -> dict[object, object]:

@@ -13,7 +13,8 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import chain, groupby, islice
+from decimal import Decimal
+from itertools import chain, cycle, groupby, islice
 from unittest.mock import MagicMock
 
 import pytest
@@ -28,6 +29,7 @@ from django.utils.functional import SimpleLazyObject
 from django.utils.translation import gettext_lazy
 
 from django_belay import approvals, step
+from django_belay._compat import django_values
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.records.step_history import Header, read_header
 
@@ -91,23 +93,10 @@ def compiled(queryset, number):
 
 
 @cases(
-    unsaved=lambda n: User(username=str(n)),
-    nested=lambda n: {"a": [Box(Group(name=str(n))), Client(n), MagicMock()]},
-    queryset=lambda n: User.objects.filter(pk__in=[n], date_joined__lt=day(1)),
-    model=lambda n: (User, Group)[n - 1].objects.all(),
-    empty=lambda n: User.objects.all() if n == 1 else User.objects.none(),
-    sliced=lambda n: User.objects.all()[n:],
-    joined=lambda n: User.objects.exclude(groups__name=n),
-    subquery=lambda n: User.objects.filter(Exists(Group.objects.filter(pk=OuterRef("pk") + n))),
-    union=lambda n: User.objects.union(User.objects.filter(pk=F("pk") * n)),
-    raw=lambda n: User.objects.raw("SELECT %s", [n]),
-    manager=lambda n: User(pk=n).groups,
-    page=lambda n: Paginator("abc", 1).page(n),
+    data=lambda n: {"a": [Box(n)]},
+    primary_key=lambda n: User(pk=n),
     recipient=lambda n: EmailMessage(to=[str(n)]),
-    subject=lambda n: EmailMessage(gettext_lazy(str(n))),
-    view=lambda n: {"a": n}.items(),
-    range=range,
-    deque=lambda n: deque([n]),
+    copy=lambda n: [EmailMessage(bcc=[str(n)])],
 )
 def test_different_work_is_a_mismatch(driver, make):
     run_with(driver, make, 1)
@@ -123,7 +112,22 @@ def test_different_work_is_a_mismatch(driver, make):
     body=lambda n: EmailMessage(body=str(n)),
     name=lambda n: ContentFile("", name=str(n)),
     content=lambda n: ContentFile(str(n)),
-    plain=lambda n: Plain([n, Client(n)]),
+    unsaved=lambda n: User(username=str(n)),
+    nested=lambda n: {"a": [Box(Group(name=str(n))), Client(n), MagicMock()]},
+    queryset=lambda n: User.objects.filter(pk__in=[n], date_joined__lt=day(1)),
+    model=lambda n: (User, Group)[n - 1].objects.all(),
+    empty=lambda n: User.objects.all() if n == 1 else User.objects.none(),
+    sliced=lambda n: User.objects.all()[n:],
+    joined=lambda n: User.objects.exclude(groups__name=n),
+    subquery=lambda n: User.objects.filter(Exists(Group.objects.filter(pk=OuterRef("pk") + n))),
+    union=lambda n: User.objects.union(User.objects.filter(pk=F("pk") * n)),
+    raw=lambda n: User.objects.raw("SELECT %s", [n]),
+    manager=lambda n: User(pk=n).groups,
+    page=lambda n: Paginator("abc", 1).page(n),
+    subject=lambda n: EmailMessage(gettext_lazy(str(n))),
+    view=lambda n: {"a": n}.items(),
+    range=range,
+    deque=lambda n: deque([n]),
 )
 def test_other_data_is_a_divergence(driver, make):
     run_with(driver, make, 1)
@@ -137,6 +141,8 @@ def test_other_data_is_a_divergence(driver, make):
     new_column=lambda n: evolving_model(n).objects.filter(name="a"),
     set_order=lambda n: User.objects.filter(Q(pk=n) | Q(pk=3 - n), pk__in=[n, 3 - n]),
     compiled=lambda n: compiled(Permission.objects.select_related("content_type"), n),
+    plain=lambda n: Client(n),
+    batch_order=lambda n: {key: Group(name=str(key)) for key in (n, 3 - n)},
     client=lambda n: Box(Plain(Client([n, threading.Lock()]))),
     logger=lambda n: logging.LoggerAdapter(logging.getLogger("shop"), {"attempt": n}),
     lazy=lambda n: SimpleLazyObject(pytest.fail),
@@ -146,12 +152,68 @@ def test_same_work_matches(driver, make):
     assert (run_with(driver, make, 2).errors, driver.divergences) == ([], [])
 
 
-def test_stored_hashes_never_change(driver):
-    values = [Group(name="a"), User.objects.filter(groups__in=[1]), EmailMessage("a", "b"), Plain(1)]
+def objects(name="a"):
+    return [Group(name=name), User.objects.filter(groups__in=[1]), EmailMessage("a", "b"), Plain(1)]
+
+
+def test_stored_hashes_never_change(driver, monkeypatch):
+    monkeypatch.setattr(django_values, "VERSION", "0")
+    values = [*objects(), User(last_login=day(1), first_name="é", last_name=Decimal("1.5"))]
     driver.deploy(lambda: [use(values), use([Box({"a": day(1)})])]).finish()
     first, plain = map(read_header, driver.store.get_steps(driver.id))
-    assert first.hashes == {"value": ["9d21283951c5bd69", "6c1f617ae726f394"]}
+    assert first.hashes["value"] == {
+        "data-1-django-0": "a25f5ecdedb76c8e",
+        "recipients-1": "e76b320f16a4ed1b",
+        "times-1-django-0": "0e06749db75cbd35",
+    }
     assert (plain.hashes, plain.effects) == (None, None)
+
+
+def test_only_recipients_are_compared_after_a_django_upgrade(driver, monkeypatch):
+    run_with(driver, lambda n: [User.objects.filter(pk=n), EmailMessage(to=["a"])], 1)
+    monkeypatch.setattr(django_values, "VERSION", "99.0")
+    row = run_with(driver, lambda n: [User.objects.filter(pk=n), EmailMessage(to=["a"])], 2)
+    assert (row.errors, driver.divergences) == ([], [])
+    row = run_with(driver, lambda n: [User.objects.filter(pk=n), EmailMessage(to=["b"])], 2)
+    assert "different value for 'value'" in row.errors[0]["error"]
+
+
+@pytest.mark.parametrize(
+    ("version", "name", "is_reported"), [("5.2", "a", False), ("5.2", "b", True), ("6.0", "b", False)]
+)
+def test_unversioned_hash_is_compared_by_its_own_rule(driver, monkeypatch, version, name, is_reported):
+    monkeypatch.setattr(django_values, "VERSION", version)
+    record = Header(call="use#1", position="#1", arguments={"value": fingerprint(objects())}).wrap("old")
+    record["$call"]["data"] = {"value": ["9d21283951c5bd69", "6c1f617ae726f394"]}
+    driver.record({"use#1": record})
+    assert driver.deploy(lambda: use(objects(name))).finish() == "old"
+    assert bool(driver.divergences) is is_reported
+
+
+def test_worker_does_not_read_what_an_object_holds(driver):
+    reads = []
+
+    class Table(list):
+        def __iter__(self):
+            reads.append(self)
+            return super().__iter__()
+
+    class Importer(Plain):
+        @step
+        def handle(self):
+            pass
+
+    driver.deploy(lambda: [Importer(Table("a")).handle(), use(Plain(Table("a")))]).finish()
+    assert reads == []
+
+
+def test_cycle_that_starts_again_is_a_divergence(driver):
+    def job(ctx):
+        keys = cycle("ab")
+        return [use(keys, next), ctx.sleep("pause", 1), use(keys, next)]
+
+    assert driver.deploy(job).finish() == ["a", None, "a"]
+    assert "got a cycle in 'value'" in driver.divergences[0]
 
 
 def test_record_without_hashes_matches(driver):
@@ -183,9 +245,7 @@ def test_clients_and_changed_instances_are_not_reported(driver, is_restarted, mo
 
 
 @cases(
-    list=lambda: use({"a": []}, lambda value: value["a"].append(1)),
-    set=lambda: use({1}, set.clear),
-    dataclass=lambda: use(Box(1), lambda box: setattr(box, "item", 2)),
+    counter=lambda: use(Plain(1), lambda plain: setattr(plain, "item", 2)),
     buffer=lambda: use(io.StringIO(), lambda file: file.write("a")),
 )
 def test_replayed_change_is_a_divergence(driver, make):

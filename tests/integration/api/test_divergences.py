@@ -112,26 +112,6 @@ async def guard_with_a_heartbeat(ctx):
     await async_guard(ctx)
 
 
-class Invoice:
-    def __init__(self, n):
-        self.number, self.lines, vars(self)[""] = n, [], float("nan")
-
-
-def changed_object(ctx):
-    step(name="bill")(lambda invoice: done.append(invoice.number))(Invoice(len(done)))
-    ctx.sleep("pause", 5)
-
-
-def unsaved_change(ctx):
-    step(name="rename")(lambda group: setattr(group, "name", "new"))(Group.objects.get_or_create()[0])
-    ctx.sleep("pause", 5)
-
-
-def changed_by_a_step(ctx):
-    step(name="add")(lambda invoice: invoice.lines.append(1))(Invoice(1))
-    ctx.sleep("pause", 5)
-
-
 def repeated_insert(ctx):
     Group.objects.create(name=Group.objects.count())
     ctx.sleep("pause", 5)
@@ -153,9 +133,6 @@ async def async_guard(ctx):
         (guard_in_a_step, "returned without reaching 'guard#1/do#1'", ["paid"]),
         (async_guard, "returned without reaching 'ado#", ["paid", "paid"]),
         (guard_with_a_heartbeat, "returned without reaching 'ado#", ["paid", "paid"]),
-        (changed_object, "different data in 'invoice'", [0]),
-        (unsaved_change, "changed its argument 'group'", []),
-        (changed_by_a_step, "changed its argument 'invoice'", []),
         (repeated_insert, "created a row of auth.Group", []),
         (skipped_spawn, "returned without reaching 'all'", ["child"]),
         (changed_spawn, "other inputs to spawn 'all'", [0]),
@@ -375,7 +352,7 @@ def test_deadline_from_the_recorded_time_expires(clock, ready_after, result):
     assert handle.result(timeout=0) == result
 
 
-def test_only_call_of_a_step_may_get_a_changed_email():
+def test_email_with_another_subject_is_only_a_divergence():
     def main(ctx):
         step(name="send")(lambda email: done.append("sent"))(EmailMessage(f"{len(done)} items"))
         ctx.wait_signal("go")
@@ -484,13 +461,3 @@ def test_interruptions_accept_polling(clock):
         Group.objects.update(name="done")
 
     assert (finish(deploy(main).enqueue(), interrupt=True), done) == ("succeeded", ["end"])
-
-
-def test_change_that_a_partial_save_omits_is_reported():
-    @step
-    def edit(user):
-        user.first_name = user.email = "a"
-        user.save(update_fields=["email"])
-
-    finish(start(lambda ctx: [edit(User.objects.get_or_create()[0]), ctx.sleep("pause", 5)]))
-    assert "changed its argument 'user'" in reported()

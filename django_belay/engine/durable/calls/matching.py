@@ -13,6 +13,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Literal
 
 from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.calls.argument_checks import LostChange
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
@@ -100,6 +101,7 @@ class Calls:
         receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
         effects: The run's side effects, once it has needed them.
+        lost_changes: The latest change that a replay has left undone, for each step function and parameter.
         is_polling: Whether the job's own code has snoozed it.
     """
 
@@ -128,6 +130,7 @@ class Calls:
         self.effects: SideEffects | None = None
         self.is_polling = False
         self.skipped_streams = SkippedStreams()
+        self.lost_changes: dict[tuple[str, str], LostChange] = {}
         self.receiving: set[MessageWait] = set()
 
     @property
@@ -221,6 +224,7 @@ class Calls:
         self.final_errors, self.handler_calls = [], []
         self.effects = self.handled = None
         self.stop = self.stop and LeaseLost()
+        self.lost_changes.clear()
 
     @block
     def durable(self) -> Generator[None, None, None]:

@@ -15,6 +15,7 @@ from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls import argument_checks, path_checks
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
@@ -22,6 +23,7 @@ from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
 from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.history.object_hashes import RECIPIENTS
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch
@@ -31,12 +33,10 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
 from django_belay.inputs import return_codec
 from django_belay.inputs.scalars import TypeCodec
-from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import FAILED, RETRY, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 from django_belay.registry import JobOptions
 
-_IDENTITY, _DETAILS = range(2)
 _COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
 
 
@@ -131,11 +131,11 @@ class StepCall:
 
     def _perform(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
-            started_at = self._attempt.services.clock.now()
+            started_at, value = self._attempt.services.clock.now(), None
             try:
                 value = function()
             finally:
-                self._note_effects()
+                self._note_effects(value)
             self._note_return(started_at)
             frame.unawaited.check()
             return value
@@ -145,7 +145,7 @@ class StepCall:
         try:
             with self._attempt.in_step(frame):
                 self._attempt.admit(self._definition.function)
-                self._check_streams()
+                argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 return self._decode(self._steps.perform(self._spec, body))
         except Exception as error:
             self._retry(error)
@@ -180,11 +180,11 @@ class StepCall:
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         async def body() -> Any:
-            started_at = self._attempt.services.clock.now()
+            started_at, value = self._attempt.services.clock.now(), None
             try:
                 value = await function()
             finally:
-                self._note_effects()
+                self._note_effects(value)
             self._note_return(started_at)
             frame.unawaited.check()
             return value
@@ -195,7 +195,7 @@ class StepCall:
         try:
             with self._attempt.in_step(frame):
                 await self._attempt.admit_async(self._definition.function)
-                self._check_streams()
+                argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 return self._decode(await self._attempt.perform_async(self._spec, body))
         except Exception as error:
             await call(partial(self._retry, error))
@@ -241,68 +241,26 @@ class StepCall:
                 "That run may have taken another branch, such as an exception handler. ",
             )
         before, now = recorded.arguments or {}, self._header.arguments or {}
-        different = self._compare(recorded, _IDENTITY)
+        differences = argument_checks.list_differences(self._objects, recorded)
         for parameter in sorted({*before, *now} - self._definition.ignored):
-            if before.get(parameter) != now.get(parameter) or (
-                parameter in different and self._may_be_in_loop()
-            ):
+            if before.get(parameter) != now.get(parameter) or (parameter, RECIPIENTS) in differences:
                 self._raise_mismatch(
                     f"an earlier run passed a different value for {parameter!r}", f"{_COMPUTE_IN_STEP} "
                 )
-        for parameter in (*different, *self._compare(recorded, _DETAILS)):
+        for parameter, _ in differences:
             problem = f"Step {self._name!r} got different data in {parameter!r} than in an earlier run."
             self._calls.diverge(problem, _COMPUTE_IN_STEP)
-
-    def _may_be_in_loop(self) -> bool:
-        """Return false if the job called this step once and moved on. Released programs vary such a call's data."""
-        calls = {
-            *(header.call for header in self._history.calls.values()),
-            *(failed := failed_steps(self._run.job)),
-        }
-        steps = [call.rpartition("/")[2].rpartition("#")[0] for call in calls]
-        has_moved_on = failed or self._history.get_last_call() != self._name
-        return steps.count(self._definition.name) != 1 or not has_moved_on
-
-    def _compare(self, recorded: Header, part: int) -> list[str]:
-        """Return the parameters for which both calls have a hash of this part, and a different one."""
-        before, now = recorded.hashes or {}, self._header.hashes or {}
-        return [key for key in now if key in before and before[key][part] != now[key][part]]
 
     def _note_return(self, started_at: datetime) -> None:
         self._has_returned = True
         duration = self._attempt.services.clock.now() - started_at
         self._header.duration_ms = max(int(duration.total_seconds() * 1000), 0)
 
-    def _note_effects(self) -> None:
+    def _note_effects(self, result: object) -> None:
         if self._objects:
-            effects = {key: found for key, one in self._objects.items() if (found := one.find_effects())}
+            effects = {key: argument.find_effects(result) for key, argument in self._objects.items()}
+            effects = {key: found for key, found in effects.items() if found}
             self._header.effects = self._inner_header.effects = effects
-
-    def _replay_effects(self) -> None:
-        """Move the call's files as its function did, and note or report what cannot be repeated."""
-        recorded = self._history.calls.get(self._header.position)
-        for parameter, argument in self._objects.items():
-            effects = (recorded.effects or {}).get(parameter, {}) if recorded else {}
-            is_changed = argument.lacks(effects, (self._definition.function, self._run.definition.function))
-            for stream, use in zip(argument.streams, effects.get("streams", ()), strict=False):
-                if use and ((is_written := stream.lacks_writes(use)) or not stream.repeat(use)):
-                    self._calls.skipped_streams.add(stream, self._name, is_written=is_written)
-                    is_changed |= is_written
-            if is_changed:
-                self._calls.diverge(
-                    f"Step {self._name!r} changed its argument {parameter!r}, which a replay does not repeat.",
-                    "Return the new value from the step or, for a model instance, save it in the step.",
-                )
-
-    def _check_streams(self) -> None:
-        for parameter, argument in self._objects.items():
-            for earlier in filter(None, map(self._calls.skipped_streams.find_step, argument.streams)):
-                self._calls.stop = StepMismatch(
-                    f"Job {self._run.job.id} called step {self._name!r} with an iterator or file in {parameter!r} "
-                    f"that step {earlier!r} used in an earlier run, which a replay does not repeat. "
-                    "Pass each step a list, or open the file in the step."
-                )
-                raise self._calls.stop
 
     def _delays_for_tasks(self) -> Iterator[float]:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""
@@ -345,7 +303,7 @@ class StepCall:
             for header in self._history.calls.values():
                 other, _, later = header.call.rpartition("#")
                 is_equal = (other, header.arguments) == (prefix, self._header.arguments)
-                is_equal = is_equal and not self._compare(header, _IDENTITY)
+                is_equal = is_equal and argument_checks.is_same_work(self._objects, header)
                 if is_equal and int(later) > int(number) and header.call in self._history.steps:
                     return self._history.steps[header.call]
         return None
@@ -367,7 +325,9 @@ class StepCall:
         self._steps.skip(self._name)
 
     def _replay(self) -> Any:
-        self._replay_effects()
+        header = self._history.calls.get(self._header.position)
+        if header and header.effects:
+            argument_checks.replay_effects(self._attempt, self._definition.function, self._objects, header)
         # A failure takes precedence over a value that was recorded too late for the job to see it.
         if failure := self._steps.find(FAILED + self._name):
             if "error" not in (value := read_value(failure)):

@@ -1,6 +1,7 @@
-"""Describe what the fingerprint of a step's argument leaves out, and what the step does to the argument.
+"""Find what the fingerprint of a step's argument leaves out, and what the step does to the argument.
 
-The hashes are stored in step histories. Changing the result for any value breaks unfinished jobs.
+This runs for every call, so it only descends into plain data: collections, dataclasses and Pydantic models. Of any
+other object, it sees the attributes but not what they hold. ``drain(interrupt=True)`` looks further, in a subclass.
 """
 
 from __future__ import annotations
@@ -8,210 +9,259 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, MappingView, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from datetime import date, time
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from django_belay.engine.durable.history.fingerprints import context_types, fingerprint, is_model
-from django_belay.engine.durable.history.streams import Stream, describe_file, find_streams, is_file
+from django_belay.engine.durable.history.fingerprints import NOT_DATA, context_types, fingerprint, is_model
+from django_belay.engine.durable.history.object_hashes import DjangoValues, hash_objects, is_hashed
+from django_belay.engine.durable.history.streams import Stream, find_streams
 
 #: The common types that a fingerprint describes fully and that a step cannot change.
-SCALARS = frozenset([str, int, float, bool, bytes, Decimal, UUID, type(None)])
-_NOT_DATA = fingerprint(object())
-# The objects that steps have changed, by ID. Their data depends on which steps this process has run.
+SCALARS = frozenset(
+    [str, int, float, bool, bytes, Decimal, UUID, date, datetime, time, timedelta, type(None)]
+)
+_COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
+_DATA_TYPES = (*SCALARS, *_COLLECTIONS, Enum, PurePath)
+
+# The hashed objects that steps have changed, by ID. Their data depends on which steps this process has run.
 _changed: WeakValueDictionary[int, object] = WeakValueDictionary()
 # The values that steps have saved, by the ``_state`` of their instance. A later run loads them from the database.
-_saved: WeakKeyDictionary[object, dict[str, object]] = WeakKeyDictionary()
+_saved: WeakKeyDictionary[object, dict[str, str]] = WeakKeyDictionary()
+
+
+class Snapshot(NamedTuple):
+    """An object, and its items or attributes at the time of a call."""
+
+    value: Any
+    contents: dict[Any, Any]
 
 
 class Argument:
-    """An argument at the time of the call. ``split`` reads the objects that the engine cannot import.
+    """An argument at the time of the call.
 
     Attributes:
-        hashes: A hash of the data that identifies the work and one of the other data, if there is either.
+        containers: The collections, dataclasses and Pydantic models in the argument, outermost first.
+        watched: The objects whose attributes the step may set: ``self``, saved instances and objects of plain data.
+        hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
+        hashes: The hashes to store with the call, by name.
         streams: The files and iterators that the step can use through the argument.
     """
 
-    def __init__(
-        self, value: object, split: Callable[[Any], tuple[object, object] | None], *, is_self: bool = False
-    ) -> None:
-        self._value, self._split = value, split
-        self._details: list[str] = []
-        self._objects: dict[int, tuple[object, list[str]]] = {}
-        self._containers: list[tuple[object, dict[Any, Any]]] = []
-        # The objects whose attributes the step may set, each with a description of them.
-        self._watched = [(value, _snapshot(value))] if is_self and not is_model(value) else []
+    def __init__(self, value: object, django: DjangoValues, *, is_self: bool = False) -> None:
+        self.value, self.django = value, django
+        self.containers: list[Snapshot] = []
+        self.watched: list[Snapshot] = []
+        self.hashed: list[object] = []
+        self._unsaved: list[Any] = []
         self.streams: list[Stream] = []
-        self.hashes: list[str] | None = None
-        with suppress(Exception):  # An argument that is cyclic or unreadable is not compared.
-            identity = self._describe(value, (), is_hidden=False)
-            ids = (id(one) for item, _ in self._objects.values() for one in (item, type(item)))
-            if (identity or self._details) and not any(key in _changed for key in ids):
-                self.hashes = [identity, fingerprint(sorted(self._details))]
+        with suppress(Exception):  # An argument that is too deep or unreadable is only partly checked.
+            if is_self and not is_model(value):
+                self._watch(value)
+            self._visit(value, ())
+        self._sizes = self._read_sizes()
+        self._hashes_before = self.compute_hashes()
+        is_used = any(hasattr(instance._state, "_belay_is_used") for instance in self._unsaved)
+        is_changed = any(id(item) in _changed for item in self.hashed)
+        self.hashes = {} if is_used or is_changed else self._hashes_before
 
-    def find_effects(self) -> dict[str, Any]:
+    def _visit(self, value: Any, parents: tuple[int, ...]) -> None:
+        if self.django.is_unsaved(value):
+            self._unsaved.append(value)
+            return
+        if is_hashed(value, self.django):
+            self.hashed.append(value)
+        if type(value) in context_types or id(value) in parents:
+            return
+        items = self.read_items(value)
+        if items is None:
+            self.visit_object(value)
+            return
+        self.containers.append(Snapshot(value, items))
+        parents = (*parents, id(value))
+        for item in items.values():
+            if type(item) not in SCALARS:
+                self._visit(item, parents)
+
+    def visit_object(self, value: Any) -> None:
+        """Look at a part of the argument that is not plain data."""
+        if is_model(value):
+            _saved[value._state] = {}
+            self._watch(value)
+        elif streams := find_streams(value):
+            self.streams += streams
+        elif self.holds_only_data(value) and not is_hashed(value, self.django):
+            self._watch(value)
+
+    def _watch(self, value: object) -> None:
+        self.watched.append(Snapshot(value, self.read_attributes(value)))
+
+    def read_items(self, value: Any) -> dict[Any, Any] | None:
+        return read_items(value)
+
+    def read_attributes(self, value: object) -> dict[str, Any]:
+        return read_attributes(value)
+
+    def holds_only_data(self, value: object) -> bool:
+        """Return whether every attribute has a data type, unlike a client's lock, session or function."""
+        return is_python_object(value) and all(
+            issubclass(type(item), _DATA_TYPES) or is_model(item) or _list_fields(type(item)) is not None
+            for item in read_attributes(value).values()
+        )
+
+    def compute_hashes(self) -> dict[str, str]:
+        return hash_objects(self.hashed, self._unsaved, self.django)
+
+    def _read_sizes(self) -> list[int]:
+        attributes = (item for one in self.watched for item in read_attributes(one.value).values())
+        return [
+            len(item)
+            for item in attributes
+            if type(item) not in SCALARS and issubclass(type(item), _COLLECTIONS)
+        ]
+
+    def contains(self, part: object) -> bool:
+        return any(one.value is part for one in (*self.containers, *self.watched))
+
+    def is_overwritten(self, part: object) -> bool:
+        """Return whether an item or attribute of a part has been replaced or removed since the call."""
+        before = next(one.contents for one in (*self.containers, *self.watched) if one.value is part)
+        now = self.read_items(part) or self.read_attributes(part)
+        return _differs(before, {key: item for key, item in now.items() if key in before})
+
+    def has_changed(self) -> bool:
+        """Return whether anything visible has changed since the call, including the size of an attribute."""
+        return (
+            self._find_changed_container() is not None
+            or any(_differs(one.contents, self.read_attributes(one.value)) for one in self.watched)
+            or self._read_sizes() != self._sizes
+            or self.compute_hashes() != self._hashes_before
+        )
+
+    def find_effects(self, result: object) -> dict[str, Any]:
         """Return what the step has done to the argument, and stop comparing the objects that it has changed."""
-        after = Argument(self._value, self._split)._objects if self._objects else {}
-        for key, (item, texts) in self._objects.items():
-            if key not in after or after[key][1] != texts:
-                holder = item if type(item).__weakrefoffset__ else type(item)
-                _changed[id(holder)] = holder
+        # Hashing a batch of instances again would be costly, so only the first step that gets them compares them.
+        for instance in self._unsaved:
+            instance._state._belay_is_used = True
+        if self.hashed and self.compute_hashes() != self._hashes_before:
+            _changed.update({id(item): item for item in self.hashed if type(item).__weakrefoffset__})
         effects: dict[str, Any] = {}
-        if any(_has_changed(*container) for container in self._containers):
-            effects["changed"] = True
-        for index, (item, before) in enumerate(self._watched):
-            if names := _list_changes(item, before):
-                effects.setdefault("set", [index, names, fingerprint([before.get(name) for name in names])])
-        if any(uses := [stream.find_use() for stream in self.streams]):
+        index = self._find_changed_container()
+        if index is not None:
+            effects["container"] = index
+        for index, (item, before) in enumerate(self.watched):
+            if names := self._list_set_attributes(item, before):
+                effects["set"] = [index, names, _hash_attributes(before, names)]
+                break
+        if effects and result is self.value:
+            effects["returned"] = True
+        uses = [stream.find_use() for stream in self.streams]
+        if any(uses):
             effects["streams"] = uses
         return effects
 
-    def lacks(self, effects: Mapping[str, Any], functions: Sequence[Callable[..., Any]]) -> bool:
-        """Return whether the argument is without a change that the recorded step made to it.
-
-        An object that is a global of one of the functions, such as a client, belongs to the process and not the job.
-        """
-        match effects.get("set"):
-            case [index, names, before] if index < len(self._watched):
-                item, now = self._watched[index]
-                shared = (
-                    one
-                    for function in functions
-                    for one in list(getattr(function, "__globals__", {}).values())
-                )
-                if before == fingerprint([now.get(name) for name in names]) and not any(
-                    one is item for one in shared
-                ):
-                    return True
-        return "changed" in effects
-
-    def _describe(self, value: Any, parents: tuple[int, ...], *, is_hidden: bool) -> str:
-        """Return the hash of the identifying data that is hidden from ``fingerprint()``, or an empty string."""
-        cls = type(value)
-        if cls in SCALARS or cls in context_types:
-            return fingerprint(value) if is_hidden else ""
-        if id(value) in parents:
-            raise RecursionError
-        parents, start = (*parents, id(value)), len(self._details)
-        if (items := _read_items(value)) is not None:
-            if not is_hidden:
-                self._containers.append((value, items))
-            is_hidden = is_hidden or issubclass(cls, deque | MappingView)
-            texts = {key: self._describe(item, parents, is_hidden=is_hidden) for key, item in items.items()}
-            texts = {key: text for key, text in texts.items() if text}
-            is_unordered = issubclass(cls, set | frozenset | MappingView)
-            return (
-                fingerprint(sorted(texts.values()) if is_unordered else texts) if texts or is_hidden else ""
-            )
-        if is_hidden and issubclass(cls, date | time):
-            self._details.append(fingerprint(value))
-            return _NOT_DATA
-        if not is_hidden:
-            self.streams += find_streams(value)
-            if is_model(value) or (
-                not self._split(value) and _read_attributes(value) is not None and self._is_data(value, set())
-            ):
-                if is_model(value):
-                    _saved[value._state] = {}
-                self._watched.append((value, _snapshot(value)))
-        if (parts := self._split(value) or self._split_object(value)) is None:
-            return fingerprint(value) if is_hidden else ""
-        identity, detail = (
-            "" if part is None else self._describe(part, parents, is_hidden=True) for part in parts
-        )
-        self._details += filter(None, [detail])
-        if detail or not is_hidden:  # The parts of a query are shared with other queries.
-            self._objects[id(value)] = value, [identity, *self._details[start:]]
-        return identity or (_NOT_DATA if is_hidden else "")
-
-    def _split_object(self, value: Any) -> tuple[object, object] | None:
-        """Return an object's identifying and other data. Of a client, only the model instances count."""
-        if type(value) is range:
-            return [value.start, value.stop, value.step], None
-        if is_file(value):
-            return None, describe_file(value)
-        state = _read_attributes(value)
-        if state and not self._is_data(value, set()):
-            state = {name: item for name, item in state.items() if is_model(item)}
-        public = {name: item for name, item in (state or {}).items() if not str(name).startswith("_")}
-        return (None, public) if public else None
-
-    def _is_data(self, value: Any, seen: set[int]) -> bool:
-        """Return whether a value is a tree of data, unlike a client with its lock, socket or function."""
-        if type(value) in SCALARS or self._split(value):
-            return True
-        if not (items := _read_items(value) or _read_attributes(value)):
-            return items is not None or fingerprint(value) != _NOT_DATA
-        if id(value) in seen:
-            return False
-        seen.add(id(value))
-        return all(self._is_data(item, seen) for item in items.values())
-
-
-def _read_items(value: Any) -> dict[Any, Any] | None:
-    """Return a shallow copy of the contents of a collection, dataclass or pydantic model."""
-    cls = type(value)
-    if issubclass(cls, dict):
-        return dict(dict.items(value))
-    if issubclass(cls, list | tuple | set | frozenset | deque | MappingView):
-        return dict(enumerate(list(value)))
-    if dataclasses.is_dataclass(cls):
-        names = [field.name for field in dataclasses.fields(cls) if field.compare]
-    elif isinstance(getattr(cls, "model_fields", None), dict):
-        names = list(cls.model_fields)
-    else:
+    def _find_changed_container(self) -> int | None:
+        for index, (container, before) in enumerate(self.containers):
+            if _differs(before, self.read_items(container) or {}):
+                return index
         return None
-    return {name: getattr(value, name, None) for name in names if not name.startswith("_")}
 
+    def _list_set_attributes(self, value: Any, before: dict[str, Any]) -> list[str]:
+        """Return the public attributes that hold new data. Private ones are usually caches."""
+        if is_model(value) and value.pk is None:  # The step has deleted it.
+            return []
+        saved = _saved.get(value._state, {}) if is_model(value) else {}
+        names = []
+        for name, item in self.read_attributes(value).items():
+            if _is_same(item, before.get(name)) or type(name) is not str or name.startswith("_"):
+                continue
+            now = fingerprint(vars(value).get(name))
+            is_loaded = name not in before and is_lazy_attribute(value, name)
+            is_opened = now == NOT_DATA and type(before.get(name)) in SCALARS  # Such as a client or a file.
+            if not (is_loaded or is_opened or now == saved.get(name)):
+                names.append(name)
+        return names
 
-def _has_changed(container: object, before: dict[Any, Any]) -> bool:
-    after = _read_items(container) or {}
-    return after.keys() != before.keys() or any(
-        item is not before[key] and fingerprint(item) != fingerprint(before[key])
-        for key, item in after.items()
-    )
+    def find_lost_change(self, effects: Mapping[str, Any]) -> tuple[object, list[str]] | None:
+        """Return the part that lacks a change which the recorded step made, and the attributes that it set."""
+        match effects.get("set"):
+            case [index, names, before] if index < len(self.watched):
+                item, attributes = self.watched[index]
+                if _hash_attributes(attributes, names) == before:
+                    return item, names
+        # Earlier releases recorded that a container had changed, but not which.
+        index = 0 if "changed" in effects else effects.get("container")
+        if index is not None and index < len(self.containers):
+            return self.containers[index].value, []
+        return None
 
 
 def note_save(instance: Any, fields: Collection[str] | None) -> None:
     """Note that a step has saved these fields, or all fields, of a model instance that may be its argument."""
-    if (stored := _saved.get(instance._state)) is not None:
-        for name, item in _snapshot(instance).items():
-            if fields is None or name in fields or name.removesuffix("_id") in fields:
-                stored[name] = item
+    saved = _saved.get(instance._state)
+    if saved is None:
+        return
+    for name, item in read_attributes(instance).items():
+        if fields is None or name in fields or name.removesuffix("_id") in fields:
+            saved[name] = fingerprint(item)
 
 
-def _snapshot(value: object) -> dict[str, object]:
-    """Describe an object's public attributes. Private ones are usually caches."""
-    items = list(vars(value).items()) if type(value).__dictoffset__ else []
-    public = ((name, item) for name, item in items if type(name) is str and not name.startswith("_"))
-    return {
-        name: item if item is None or type(item) in (str, int) else fingerprint(item) for name, item in public
-    }
-
-
-def _list_changes(value: Any, before: dict[str, object]) -> list[str]:
-    """Return the attributes that have changed, other than those that a deferred field or cached property loads."""
-    if is_model(value) and (value.pk is None or before.get(value._meta.pk.attname) is None):
-        return []  # The step may have inserted or deleted it.
-    stored = _saved.get(value._state, {}) if is_model(value) else {}
-    after = ((name, item) for name, item in _snapshot(value).items() if (name, item) not in stored.items())
-    changed = (name for name, item in after if item != before.get(name) and item != _NOT_DATA)
-    return [
-        name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__")
-    ]
-
-
-def _read_attributes(value: Any) -> dict[str, Any] | None:
-    """Return the attributes of an instance of a Python class, unless a fingerprint describes it."""
-    cls = type(value)
-    if cls is SimpleNamespace:
-        return dict(vars(value))
-    if cls in context_types or not inspect.isfunction(cls.__init__) or fingerprint(value) != _NOT_DATA:
+def read_items(value: Any) -> dict[Any, Any] | None:
+    """Return a shallow copy of the contents of a collection, dataclass or Pydantic model."""
+    cls = type(value)  # isinstance() would evaluate lazy objects and accept mocks.
+    if issubclass(cls, dict):
+        return dict(dict.items(value))
+    if issubclass(cls, _COLLECTIONS):
+        return dict(enumerate(list(value)))
+    names = _list_fields(cls)
+    if names is None:
         return None
-    state: Any = object.__getstate__(value) or {}
-    return dict((state[0] or {}) | state[1] if isinstance(state, tuple) else state)  # A tuple includes slots.
+    return {name: getattr(value, name, None) for name in names if not name.startswith("_")}
+
+
+def _list_fields(cls: Any) -> list[str] | None:
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls) if field.compare]
+    fields = getattr(cls, "model_fields", None)
+    return list(fields) if isinstance(fields, dict) else None
+
+
+def read_attributes(value: object) -> dict[str, Any]:
+    """Return a shallow copy of an object's attributes."""
+    return dict(vars(value)) if type(value).__dictoffset__ else {}
+
+
+def is_python_object(value: object) -> bool:
+    """Return whether a value keeps its state in attributes that a class written in Python has set."""
+    cls = type(value)
+    return cls is SimpleNamespace or (inspect.isfunction(cls.__init__) and not issubclass(cls, _DATA_TYPES))
+
+
+def is_lazy_attribute(value: object, name: str) -> bool:
+    """Return whether reading an attribute can set it, as with a cached property or a deferred field."""
+    return hasattr(getattr(type(value), name, None), "__get__")
+
+
+def _is_same(first: object, second: object) -> bool:
+    return first is second or fingerprint(first) == fingerprint(second)
+
+
+def _differs(before: dict[Any, Any], after: dict[Any, Any]) -> bool:
+    if after.keys() != before.keys():
+        return True
+    return any(item is not before[key] and not _is_same(item, before[key]) for key, item in after.items())
+
+
+def _hash_attributes(attributes: dict[str, Any], names: list[str]) -> str:
+    """Return a hash of some attributes. It is stored, so changing it hides the changes of unfinished jobs."""
+    items = [attributes.get(name) for name in names]
+    return fingerprint(
+        [item if item is None or type(item) in (str, int) else fingerprint(item) for item in items]
+    )

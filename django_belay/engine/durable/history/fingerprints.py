@@ -15,7 +15,7 @@ from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
-_NOT_DATA = "?"
+_UNKNOWN = "?"
 _MAX_DEPTH = 64
 _EXACT = Context(prec=MAX_PREC)
 
@@ -25,12 +25,12 @@ context_types: set[type] = set()
 
 def fingerprint(value: object) -> str:
     """Return 16 hex digits that identify the data in a value. All objects that are not data are equal."""
-    return sha256(_describe(value, ()).encode(errors="surrogatepass")).hexdigest()[:16]
+    return sha256(describe(value).encode(errors="surrogatepass")).hexdigest()[:16]
 
 
 def fingerprint_argument(name: str, value: object) -> str:
     """Like ``fingerprint()``, but identify a ``self`` that is not data by the IDs and models that it holds."""
-    if name == "self" and _describe(value, ()) == _NOT_DATA:
+    if name == "self" and describe(value) == _UNKNOWN:
         attributes = getattr(value, "__dict__", {}).items()
         value = {
             key: item for key, item in attributes if key.rpartition("_")[2] in ("id", "pk") or is_model(item)
@@ -39,10 +39,12 @@ def fingerprint_argument(name: str, value: object) -> str:
 
 
 def is_model(value: object) -> bool:
-    return hasattr(getattr(type(value), "_meta", None), "concrete_model")
+    cls = type(value)
+    # Models have a metaclass, and looking up a missing attribute is slow.
+    return type(cls) is not type and hasattr(getattr(cls, "_meta", None), "concrete_model")
 
 
-def _describe(value: object, parents: tuple[int, ...]) -> str:
+def describe(value: object, parents: tuple[int, ...] = ()) -> str:
     """Return a value's canonical text. An argument that is cyclic, too deep or unreadable is not data."""
     try:
         if id(value) in parents or len(parents) > _MAX_DEPTH:
@@ -51,45 +53,48 @@ def _describe(value: object, parents: tuple[int, ...]) -> str:
     except Exception:
         if len(parents) > 1:
             raise
-        return _NOT_DATA
+        return _UNKNOWN
 
 
 def _describe_by_type(value: Any, parents: tuple[int, ...]) -> str:
     cls = type(value)  # isinstance() would evaluate lazy objects and accept mocks.
     if value is None or cls is bool:
         return str(value)
+    if cls is str:  # The commonest types come first, for speed.
+        return f"s{len(value)}:{value}"
+    if is_model(value):
+        label = value._meta.label_lower
+        return f"m[s{len(label)}:{label},{describe(value.pk, parents)}]"
     if issubclass(cls, Enum):
-        return _describe(value.value, parents)
+        return describe(value.value, parents)
     if issubclass(cls, str):
         return f"s{len(value)}:{value}"
-    if issubclass(cls, int | float):
+    if issubclass(cls, (int, float)):
         return hex(int(value)) if value % 1 == 0 else float.hex(value)
     if issubclass(cls, dict):
-        items = (f"{_describe(key, parents)}={_describe(item, parents)}" for key, item in dict.items(value))
+        items = (f"{describe(key, parents)}={describe(item, parents)}" for key, item in dict.items(value))
         return "{" + ",".join(sorted(items)) + "}"
-    if issubclass(cls, list | tuple):
-        return "[" + ",".join(_describe(item, parents) for item in value) + "]"
-    if issubclass(cls, set | frozenset):
-        return "<" + ",".join(sorted(_describe(item, parents) for item in value)) + ">"
-    if issubclass(cls, bytes | bytearray | memoryview):
+    if issubclass(cls, (list, tuple)):
+        return "[" + ",".join(describe(item, parents) for item in value) + "]"
+    if issubclass(cls, (set, frozenset)):
+        return "<" + ",".join(sorted(describe(item, parents) for item in value)) + ">"
+    if issubclass(cls, (bytes, bytearray, memoryview)):
         return "b" + sha256(value).hexdigest()
     if issubclass(cls, Decimal):
         return "d" + _EXACT.to_sci_string(_EXACT.normalize(value))
     if issubclass(cls, datetime) and value.utcoffset() is not None:
         value = value.astimezone(UTC)
-    if issubclass(cls, date | time):
+    if issubclass(cls, (date, time)):
         return f"t{value.isoformat()}"
     if issubclass(cls, timedelta):
         return f"p{value // timedelta.resolution}"
-    if issubclass(cls, UUID | PurePath):
-        return _describe(str(value), parents)
-    if is_model(value):
-        return "m" + _describe([value._meta.label_lower, value.pk], parents)
+    if issubclass(cls, (UUID, PurePath)):
+        return describe(str(value), parents)
     if cls in context_types:
-        return _NOT_DATA
+        return _UNKNOWN
     if (dataclasses.is_dataclass(cls) or hasattr(cls, "model_fields")) and not issubclass(cls, BaseException):
-        return "o" + _describe(dict(_significant_fields(value, parents)), parents)
-    return _NOT_DATA
+        return "o" + describe(dict(_significant_fields(value, parents)), parents)
+    return _UNKNOWN
 
 
 def _significant_fields(value: Any, parents: tuple[int, ...]) -> Iterator[tuple[str, str]]:
@@ -104,8 +109,12 @@ def _significant_fields(value: Any, parents: tuple[int, ...]) -> Iterator[tuple[
         else:
             default = field.default
         if not name.startswith("_"):
-            text = _describe(getattr(value, name, default), parents)
-            if text != (_NOT_DATA if default is dataclasses.MISSING else _describe(default, parents)):
+            text = describe(getattr(value, name, default), parents)
+            if text != (_UNKNOWN if default is dataclasses.MISSING else describe(default, parents)):
                 yield name, text
     for name, item in (getattr(value, "__pydantic_extra__", None) or {}).items():
-        yield name, _describe(item, parents)
+        yield name, describe(item, parents)
+
+
+#: The fingerprint of every object that is not data.
+NOT_DATA = fingerprint(object())

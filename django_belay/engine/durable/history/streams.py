@@ -32,6 +32,10 @@ class Stream:
     def __init__(self, source: Any) -> None:
         self.source, self.position, self._size = source, _tell(source), _get_size(source)
 
+    @property
+    def is_cycle(self) -> bool:
+        return type(self.source) is itertools.cycle
+
     def find_use(self) -> dict[str, Any] | None:
         """Return what the step has done. A source whose position is unknown counts as read."""
         position, size = _tell(self.source), _get_size(self.source)
@@ -103,7 +107,7 @@ def find_streams(value: object) -> list[Stream]:
             found += [] if _is_log(item) else [Stream(_unwrap(item))]
         elif is_iterator or cls in _WRAPPERS:
             found += [] if cls in _WRAPPERS else [Stream(item)]
-            if cls not in _INDEPENDENT:
+            if cls not in (*_INDEPENDENT, itertools.cycle):
                 inner = [*getattr(item, "__dict__", {}).values(), *gc.get_referents(item)]
                 queue += map(_get_owner, inner)
     return found

@@ -1,0 +1,116 @@
+"""Compare a step's arguments with its record, and report what a replay leaves undone in them.
+
+A replay returns a step's result without calling its function, so the arguments miss whatever the function did to
+them. That is harmless if the job has no further use for them, as in ``state = enrich(state)``. Data, files and
+iterators are therefore only noted during the replay, and reported when a step is about to run with them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django_belay.engine.durable.history.arguments import Argument
+from django_belay.engine.durable.history.fingerprints import is_model
+from django_belay.engine.durable.history.object_hashes import TIMES
+from django_belay.engine.legacy import arguments as legacy
+from django_belay.exceptions import StepMismatch
+from django_belay.records.step_history import Header
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.attempt import Attempt
+
+
+class LostChange(NamedTuple):
+    """A ``part`` of an argument that lacks the change which a replayed step made to it."""
+
+    step: str
+    parameter: str
+    argument: Argument
+    part: object
+
+
+def list_differences(arguments: Mapping[str, Argument], recorded: Header) -> list[tuple[str, str]]:
+    """Return the parameter and the name of each hash that differs from the record."""
+    differences = []
+    for parameter, argument in arguments.items():
+        for name, before in (recorded.hashes or {}).get(parameter, {}).items():
+            if argument.hashes.get(name, before) != before:
+                differences.append((parameter, name))
+        unversioned = (recorded.unversioned_hashes or {}).get(parameter)
+        if unversioned and legacy.has_other_data(argument, unversioned):
+            differences.append((parameter, ""))
+    return differences
+
+
+def is_same_work(arguments: Mapping[str, Argument], recorded: Header) -> bool:
+    """Return whether the hashes match another call's, except for times, which differ between two tries."""
+    return all(name.startswith(TIMES) for _, name in list_differences(arguments, recorded))
+
+
+def replay_effects(
+    attempt: Attempt, function: Callable[..., Any], arguments: Mapping[str, Argument], recorded: Header
+) -> None:
+    """Move a replayed call's files as its function did, and note or report what cannot be repeated."""
+    for parameter, argument in arguments.items():
+        effects = (recorded.effects or {}).get(parameter, {})
+        for stream, use in zip(argument.streams, effects.get("streams", ()), strict=False):
+            if use and stream.lacks_writes(use):
+                attempt.calls.skipped_streams.add(stream, recorded.call, is_written=True)
+                _report_change(attempt, recorded.call, parameter)
+            elif use and not stream.repeat(use):
+                attempt.calls.skipped_streams.add(stream, recorded.call, is_written=False)
+
+        lost = argument.find_lost_change(effects)
+        if lost is None:
+            continue
+        part, attributes = lost
+        if attributes and _is_global(part, function, attempt.run.definition.function):
+            continue
+        is_returned, test = "returned" in effects, attempt.services.crash_test
+        if is_returned:  # The job should use the result in place of the whole argument.
+            part, attributes = argument.value, []
+        is_object_state = attributes and not is_model(part)  # Such as a counter on self.
+        if is_object_state or (test and test.is_read_later(part, attributes, is_returned=is_returned)):
+            _report_change(attempt, recorded.call, parameter)
+        else:  # Keep one change per parameter, so that replaying a long import doesn't hold all its rows.
+            change = LostChange(recorded.call, parameter, argument, part)
+            attempt.calls.lost_changes[function.__qualname__, parameter] = change
+
+
+def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Argument]) -> None:
+    """Stop or report a step whose arguments lack what a replayed step did to them."""
+    calls = attempt.calls
+    for parameter, argument in arguments.items():
+        for stream in argument.streams:
+            earlier = calls.skipped_streams.find_step(stream)
+            if earlier and stream.is_cycle:  # It starts at another item, but has lost none.
+                calls.diverge(
+                    f"Step {step!r} got a cycle in {parameter!r} that a replay of {earlier!r} does not advance.",
+                    "Call next() in the job, and pass the item to the step.",
+                )
+            elif earlier:
+                calls.stop = StepMismatch(
+                    f"Job {attempt.run.job.id} called step {step!r} with an iterator or file in {parameter!r} "
+                    f"that step {earlier!r} used in an earlier run, which a replay does not repeat. "
+                    "Pass each step a list, or open the file in the step."
+                )
+                raise calls.stop
+        for key, change in list(calls.lost_changes.items()):
+            if argument.contains(change.part):
+                calls.lost_changes.pop(key, None)
+                if not change.argument.is_overwritten(change.part):  # The job may have refilled it.
+                    _report_change(attempt, change.step, change.parameter)
+
+
+def _is_global(value: object, *functions: Callable[..., Any]) -> bool:
+    """Return whether an object, such as a client, belongs to a function's module instead of the job."""
+    namespaces = [getattr(function, "__globals__", {}) for function in functions]
+    return any(item is value for namespace in namespaces for item in list(namespace.values()))
+
+
+def _report_change(attempt: Attempt, step: str, parameter: str) -> None:
+    attempt.calls.diverge(
+        f"Step {step!r} changed its argument {parameter!r}, which a replay does not repeat.",
+        "Return the new value from the step or, for a model instance, save it in the step.",
+    )

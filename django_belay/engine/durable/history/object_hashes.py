@@ -1,0 +1,96 @@
+"""Hash the objects in a step's argument that its fingerprint leaves out, such as querysets and emails.
+
+Step histories store each hash under the name of the rule that made it, and only hashes with the same name are
+compared. To change a rule, raise the number in its name.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import MappingView, Sequence
+from contextlib import suppress
+from datetime import date, time
+from decimal import Decimal
+from typing import Any, Protocol
+
+from django_belay.engine.durable.history.fingerprints import describe, fingerprint
+from django_belay.engine.durable.history.streams import describe_file, is_file
+
+#: The name of the hash of all emails' recipients.
+RECIPIENTS = "recipients-1"
+#: The start of the name of the hash of all dates and times.
+TIMES = "times-1"
+
+
+class DjangoValues(Protocol):
+    """Reads Django's objects, which the engine cannot import. See ``_compat/django_values.py``."""
+
+    VERSION: str
+
+    def is_unsaved(self, value: Any) -> bool: ...
+    def read_given_fields(self, instance: Any) -> dict[str, object]: ...
+    def is_known(self, value: Any) -> bool: ...
+    def is_query_part(self, value: Any) -> bool: ...
+    def split_value(self, value: Any) -> tuple[object, object] | None: ...
+    def list_recipients(self, value: Any) -> list[list[str]] | None: ...
+
+
+def is_hashed(value: object, django: DjangoValues) -> bool:
+    cls = type(value)
+    if cls is dict or cls is list:
+        return False
+    return django.is_known(value) or issubclass(cls, (range, deque, MappingView)) or is_file(value)
+
+
+def hash_objects(
+    objects: Sequence[object], unsaved: Sequence[object], django: DjangoValues
+) -> dict[str, str]:
+    """Return the hashes of some objects and unsaved instances. Their order, which may be a set's, doesn't count."""
+    if not (objects or unsaved):
+        return {}
+    hashes = {}
+    with suppress(Exception):  # An object that is cyclic or unreadable is not compared.
+        recipients = sorted(filter(None, map(django.list_recipients, objects)))
+        if recipients:
+            hashes[RECIPIENTS] = fingerprint(recipients)
+        # These hashes depend on Django's internals, so they are only compared within one version.
+        encoder = _Encoder(django)
+        texts = [encoder.encode(one) for one in objects if is_hashed(one, django)]
+        texts += map(encoder.encode_instance, unsaved)
+        hashes[f"data-1-django-{django.VERSION}"] = fingerprint("".join(sorted(texts)))
+        if encoder.times:
+            hashes[f"{TIMES}-django-{django.VERSION}"] = fingerprint("".join(sorted(encoder.times)))
+    return hashes
+
+
+class _Encoder(json.JSONEncoder):
+    """Writes an object's data as text, faster than ``fingerprint()`` would, and collects its times."""
+
+    def __init__(self, django: DjangoValues) -> None:
+        super().__init__(sort_keys=True)
+        self._django = django
+        self.times: list[str] = []
+
+    def encode_instance(self, instance: Any) -> str:
+        """Encode an unsaved instance. A step may get thousands, so this avoids ``encode()`` for most fields."""
+        fields = self._django.read_given_fields(instance)
+        for name, value in fields.items():
+            if type(value) not in (str, int, bool, float, Decimal):
+                fields[name] = self.encode(value)
+        return ascii(fields)
+
+    def default(self, value: Any) -> object:
+        cls = type(value)
+        if self._django.is_known(value):
+            return self._django.split_value(value)
+        if issubclass(cls, (date, time)):
+            self.times.append(describe(value))
+            return "time"
+        if cls is range:
+            return [value.start, value.stop, value.step]
+        if issubclass(cls, deque):
+            return list(value)
+        if issubclass(cls, MappingView):
+            return sorted(map(self.encode, value))
+        return describe_file(value) if is_file(value) else describe(value)

@@ -1,0 +1,100 @@
+"""Find the local variables that the rest of a job's code reads."""
+
+from __future__ import annotations
+
+import dis
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+from django_belay.engine.durable.history.arguments import SCALARS, read_attributes, read_items
+from django_belay.engine.durable.history.fingerprints import fingerprint, is_model
+
+_LENGTH = "__len__"
+
+
+class _Use(NamedTuple):
+    """An instruction that reads or assigns a variable. ``attribute`` is empty unless it reads only that."""
+
+    name: str
+    offset: int
+    is_read: bool
+    attribute: str
+
+
+def _list_uses(code: CodeType) -> Iterator[_Use]:
+    instructions = list(dis.get_instructions(code))
+    for previous, one, following in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if one.opcode not in (*dis.haslocal, *dis.hasfree):
+            continue
+        names = one.argval if isinstance(one.argval, tuple) else [one.argval]
+        for verb, name in zip(re.findall("LOAD|STORE|DELETE", one.opname), names, strict=False):
+            attribute = ""
+            if following.opname == "LOAD_ATTR" and name == names[-1]:
+                attribute = following.argval
+            elif previous.argval == "len" and following.opname.endswith("CALL"):
+                attribute = _LENGTH
+            yield _Use(name, one.offset, verb == "LOAD" and "CLEAR" not in one.opname, attribute)
+
+
+def _find_later_reads(caller: FrameType) -> dict[str, set[str]]:
+    """Return the variables that the rest of a function reads before it assigns them, with their attributes."""
+    reads: defaultdict[str, set[str]] = defaultdict(set)
+    assigned = set()
+    for use in _list_uses(caller.f_code):
+        if use.offset <= caller.f_lasti or use.name in assigned:
+            continue
+        if use.is_read:
+            reads[use.name].add(use.attribute)
+        else:
+            assigned.add(use.name)
+    return reads
+
+
+def list_needed_variables(caller: FrameType) -> Iterator[tuple[str, str]]:
+    """Yield the name and fingerprint of each local variable that the rest of a function, or a closure, reads.
+
+    A model instance includes the fields that are read, if the function does nothing else with it.
+    """
+    code = caller.f_code
+    needed = {*code.co_cellvars, *_find_later_reads(caller)} - {*code.co_freevars}
+    reads = [use for use in _list_uses(code) if use.is_read]
+    for name, value in list(caller.f_locals.items()):
+        if name in needed and not name.startswith("_"):
+            attributes = {use.attribute for use in reads if use.name == name}
+            fields = vars(value) if is_model(value) and attributes <= {"pk", *vars(value)} else {}
+            yield name, fingerprint([value, {key: fields.get(key) for key in attributes}])
+
+
+def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is_returned: bool) -> bool:
+    """Return whether the rest of a function reads an object that a step has changed.
+
+    Args:
+        changed: The attributes that the step has set, or none if it has changed a container.
+        is_returned: Whether the step returned the object. Its result may then replace the object wherever that
+            is held, as in ``self.state = enrich(self.state)``.
+    """
+    for name, read in _find_later_reads(caller).items():
+        value = caller.f_locals.get(name)
+        attributes = read_attributes(value)
+        if read <= {"pk", *attributes}:  # The function does nothing else with the variable.
+            attributes = {key: item for key, item in attributes.items() if key in read}
+        if value is part:
+            if not changed or not attributes.keys().isdisjoint(changed):
+                return True
+        elif not is_returned and read != {_LENGTH} and _holds(attributes or value, part):
+            return True
+    return False
+
+
+def _holds(value: object, part: object) -> bool:
+    pending, seen = [value], set()
+    for item in pending:
+        if item is part:
+            return True
+        if type(item) not in SCALARS and id(item) not in seen:
+            seen.add(id(item))
+            pending += (read_items(item) or {}).values()
+    return False

@@ -1,0 +1,229 @@
+"""A step that changes its argument is reported only if that matters: cheaply by a worker, thoroughly by a test."""
+
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import pytest
+import requests
+from django.contrib.auth.models import Group, User
+
+from django_belay import step
+from django_belay.exceptions import StepMismatch
+from django_belay.testing import drain, override_belay
+from tests.integration.api import programs
+from tests.integration.api.programs import deploy, do, done, finish, reported, start
+
+clock = programs.clock
+
+
+def each(*functions):
+    return pytest.mark.parametrize("function", functions, ids=lambda function: function.__name__)
+
+
+@step
+def use(value, action=None):
+    if action:
+        action(value)
+
+
+@step
+def enrich(state: dict) -> dict:
+    state["rate"] = 2
+    return state
+
+
+@dataclass
+class Draft:
+    lines: list[str] = field(default_factory=list)
+
+
+@step
+def write(draft: Draft) -> Draft:
+    draft.lines.append("line")
+    return draft
+
+
+class Importer:
+    def __init__(self, count=0):
+        self.count, self.errors, self._seen = count, [], {}
+
+    @cached_property
+    def rates(self):
+        return [2]
+
+    @step
+    def add(self):
+        self.count += 1
+
+    @step
+    def reject(self):
+        self.errors.append("no price")
+
+    @step
+    def look_up(self):
+        self._seen["rate"] = self.rates[0]
+
+
+def returned_state(ctx):
+    state, draft, holder = {}, Draft(), Importer({})
+    for _ in range(2):
+        state = enrich(state)
+        draft = write(draft)
+        holder.count = enrich(holder.count)
+        ctx.sleep("pause", 1)
+    do([state[key] for key in state] + draft.lines + [holder.count])
+
+
+def rows_that_are_not_read_again(ctx):
+    rows = [{"name": "a"}, {"name": "b"}]
+    for row in rows:
+        use(row, dict.popitem)
+        ctx.sleep("pause", 1)
+    do(len(rows))
+
+
+def field_that_is_not_read_again(ctx):
+    group = Group.objects.get_or_create()[0]
+    use(group, lambda group: setattr(group, "name", "new"))
+    ctx.sleep("pause", 1)
+    do(group.pk)
+
+
+def refilled_batch(ctx):
+    batch = []
+    for number in range(2):
+        batch[:] = [9, number]
+        use(batch, list.sort)
+        ctx.sleep("pause", 1)
+
+
+def caches_and_clients(ctx):
+    importer, session = Importer(), requests.Session()
+    for _ in range(2):
+        importer.look_up()
+        use(session, lambda session: session.cookies.set("id", "1"))
+        ctx.sleep("pause", 1)
+
+
+@each(
+    returned_state,
+    rows_that_are_not_read_again,
+    field_that_is_not_read_again,
+    refilled_batch,
+    caches_and_clients,
+)
+@pytest.mark.parametrize("interrupt", [False, True])
+@override_belay(STRICT_REPLAY=True)
+def test_harmless_change_is_not_reported(function, interrupt):
+    assert finish(deploy(function).enqueue(), interrupt=interrupt, raise_failures=True) == "succeeded"
+
+
+def counter(ctx):
+    Importer().add()
+    ctx.sleep("pause", 1)
+
+
+def list_for_a_later_step(ctx):
+    errors = []
+    use({"errors": errors}, lambda report: report["errors"].append(1))
+    ctx.sleep("pause", 1)
+    use(errors)
+
+
+def ignored_result(ctx):
+    write(draft := Draft())
+    ctx.sleep("pause", 1)
+    use(draft)
+
+
+def partial_save(ctx):
+    def edit(user):
+        user.first_name = user.email = "a"
+        user.save(update_fields=["email"])
+
+    user = User.objects.get_or_create()[0]
+    use(user, edit)
+    ctx.sleep("pause", 1)
+    use(user)
+
+
+FOUND_BY_A_WORKER = counter, list_for_a_later_step, ignored_result, partial_save
+
+
+@each(*FOUND_BY_A_WORKER)
+def test_worker_reports_a_lost_change(function):
+    assert finish(start(function)) == "succeeded"
+    assert "changed its argument" in reported()
+
+
+def list_that_the_job_reads():
+    use(errors := [], lambda errors: errors.append(1))
+    return len(errors)
+
+
+def rows_that_the_job_reads():
+    rows = [{"price": 1}]
+    use(rows[:1], lambda batch: batch[0].update(price=2))
+    return sum(row["price"] for row in rows)
+
+
+def ignored_result_that_the_job_reads():
+    write(draft := Draft())
+    return draft.lines
+
+
+def field_that_the_job_reads():
+    group = Group.objects.get_or_create()[0]
+    use(group, lambda group: setattr(group, "name", "new"))
+    return group.name
+
+
+def list_that_both_extend():
+    messages = []
+    for question in "ab":
+        messages.append(question)
+        use(messages, lambda messages: messages.append("answer"))
+
+
+def list_on_self():
+    Importer().reject()
+
+
+def list_in_a_nested_object():
+    use(Importer(Importer()), lambda outer: outer.count.errors.append(1))
+
+
+def object_with_other_data():
+    use(Importer(len(done)), done.append)
+
+
+@each(
+    *FOUND_BY_A_WORKER,
+    list_that_the_job_reads,
+    rows_that_the_job_reads,
+    ignored_result_that_the_job_reads,
+    field_that_the_job_reads,
+    list_that_both_extend,
+    list_on_self,
+    list_in_a_nested_object,
+    object_with_other_data,
+)
+def test_interruptions_find_a_lost_change(function):
+    deploy(function).enqueue()
+    with pytest.raises(StepMismatch, match=r"changed its argument|different data"):
+        drain(interrupt=True, with_scheduled=True)
+
+
+@pytest.mark.slow
+def test_interruptions_find_a_changed_data_frame():
+    import pandas as pd
+
+    def main(is_changed: bool):
+        frame = pd.DataFrame({"sku": ["a", None], "price": [1.0, None]})
+        use(frame, lambda frame: frame.fillna({"price": 0}, inplace=is_changed))
+        use(frame)
+
+    job = deploy(main)
+    assert finish(job.enqueue(is_changed=False), interrupt=True) == "succeeded"
+    with pytest.raises(StepMismatch, match="changed its argument"):
+        finish(job.enqueue(is_changed=True), interrupt=True)
