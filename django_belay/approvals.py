@@ -137,7 +137,7 @@ def request(
         name: The name in the step history.
     """
 
-    @step(name=name)
+    @step(name=name, max_attempts=1)
     def ask(prompt: str) -> Any:
         request = _Request(prompt, timeout, form, initial)
         request.start()
@@ -158,7 +158,7 @@ def arequest(
 ) -> Coroutine[Any, Any, Decision]:
     """Async variant of ``request()``."""
 
-    @step(name=name)
+    @step(name=name, max_attempts=1)
     async def ask(prompt: str) -> Any:
         request = _Request(prompt, timeout, form, initial)
         await request.attempt.call_durable(request.start, in_job_thread=bool(initial))

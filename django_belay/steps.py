@@ -48,7 +48,7 @@ __all__ = [
 F = TypeVar("F", bound=Callable[..., Any])
 _Errors = type[Exception] | Sequence[type[Exception]]
 
-_JOB_OPTIONS = ("timeout", "max_attempts", "backoff", "retry_on", "give_up_on")
+_JOB_OPTIONS = ("timeout", "max_attempts", "backoff", "retry_on", "give_up_on", "wait_in_place")
 
 #: The steps that are defined at module or class level, for the system checks.
 definitions: list[StepDefinition] = []
@@ -68,10 +68,11 @@ def step(
     atomic: bool = False,
     ignore_args: Collection[str] = (),
     timeout: float | timedelta | None = None,
-    max_attempts: int = 1,
+    max_attempts: int | None = None,
     backoff: Backoff | None = None,
     retry_on: _Errors | None = None,
     give_up_on: _Errors = (),
+    wait_in_place: float | timedelta | None = None,
 ) -> Callable[[F], F]: ...
 def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     """Make a function or method, sync or async, a durable step.
@@ -89,6 +90,10 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``timeout``: Seconds or a timedelta after which an attempt is interrupted and raises ``StepTimeout``.
     - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 1.
     - ``backoff``, ``retry_on``, ``give_up_on``: As for ``@job``, but for the step's own attempts.
+    - ``wait_in_place``: The longest backoff, in seconds or as a timedelta, that is spent in the current run
+      instead of suspending the job. Defaults to 0.
+
+    ``BELAY["STEP_DEFAULTS"]`` changes the defaults of the last five options.
 
     Raises:
         ConfigurationError: An option is unknown or invalid.
@@ -124,8 +129,9 @@ def _decorate(
     check_step_name(name)
     allowed = (*_JOB_OPTIONS, "name", "cost", "atomic", "ignore_args")
     retries = merge_options(JobOptions(), options, where=where, allowed=allowed)
+    given = {option for option, value in options.items() if value is not None}
     definition = StepDefinition(
-        function=function, name=name, cost=cost, atomic=atomic, ignored=ignored, retries=retries
+        function=function, name=name, cost=cost, atomic=atomic, ignored=ignored, retries=retries, given=given
     )
     if "<" not in function.__qualname__:  # A local function may be defined again for every job.
         definitions.append(definition)
@@ -159,6 +165,7 @@ def _decorate(
                 for key, value in arguments.items()
                 if type(value) not in SCALARS and key not in ignored
             },
+            arguments.values(),
         )
         if retries.timeout is not None:
             limit = await_with_timeout if is_async else functools.partial(call_with_timeout, attempt)

@@ -236,6 +236,10 @@ def _check_journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckM
 
 
 def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    try:
+        conf.step_defaults(config)
+    except ConfigurationError as error:
+        yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
     paths = [("MIDDLEWARE", path) for path in config.middleware_paths]
     paths += [("META", path) for path in config.meta_paths]
     if config.clock_path is not None:

@@ -35,7 +35,14 @@ from django_belay.conf._locale import capture_locale, restore_locale
 from django_belay.contract import queue_opts
 from django_belay.contract.notification import PokePolicy
 from django_belay.engine.clock import Clock, SystemClock
-from django_belay.engine.options import NOTIFY_MODES, BaseSettings, MetaSource, QueueOptions, WorkerOptions
+from django_belay.engine.options import (
+    NOTIFY_MODES,
+    BaseSettings,
+    MetaSource,
+    QueueOptions,
+    WorkerOptions,
+    is_exception_class,
+)
 from django_belay.exceptions import ConfigurationError
 from django_belay.parsing.cron import CATCH_UP, to_expression
 from django_belay.parsing.settings import Problem, Section, get_keys, setting
@@ -202,13 +209,30 @@ def worker_options() -> WorkerOptions:
     """
     config = get()
     middleware = tuple(import_callable("MIDDLEWARE", path) for path in config.middleware_paths)
+    values = {field.name: getattr(config, field.name) for field in fields(BaseSettings)}
+    values["step_defaults"] = step_defaults(config)
     return WorkerOptions(
-        **{field.name: getattr(config, field.name) for field in fields(BaseSettings)},
+        **values,
         queues=served_queues(config),
         middleware=(restore_locale, *middleware) if config.carry_locale else middleware,
         meta_sources=meta_sources(),
         naive_zone=None if settings.USE_TZ else get_default_timezone(),
     )
+
+
+def step_defaults(config: Settings) -> dict[str, Any]:
+    """Return ``STEP_DEFAULTS`` with its exception classes imported, or raise ``ConfigurationError``."""
+    options = dict(config.step_defaults)
+    for name in options.keys() & {"retry_on", "give_up_on"}:
+        options[name] = tuple(_import_error(one) if isinstance(one, str) else one for one in options[name])
+    return options
+
+
+def _import_error(path: str) -> Any:
+    error = import_callable("STEP_DEFAULTS", path)
+    if not is_exception_class(error):
+        raise ConfigurationError(f'BELAY["STEP_DEFAULTS"]: {path!r} must be an exception class.')
+    return error
 
 
 def served_queues(config: Settings) -> dict[str, QueueOptions]:

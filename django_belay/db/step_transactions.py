@@ -29,6 +29,18 @@ def watch_transactions() -> list[WatchedTransaction]:
     ]
 
 
+def connections_need_reset() -> bool:
+    """Return whether one of this thread's connections is in a transaction or is broken."""
+    for connection in connections.all(initialized_only=True):
+        if connection.connection is None:
+            continue
+        if CallersTransaction(connection.alias).is_in_callers_transaction():
+            return True
+        if connection.errors_occurred and not connection.is_usable():
+            return True
+    return False
+
+
 class _Transaction:
     """Asks the database for changes, because a ``SELECT`` can write and ``COPY`` bypasses Django's wrappers."""
 

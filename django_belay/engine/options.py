@@ -66,6 +66,37 @@ def _parse_delay(value: object) -> float | None:
     return None
 
 
+def _read_errors(root: Section, key: str, default: None) -> tuple[type[BaseException] | str, ...] | None:
+    """Read exception classes or their dotted paths, which ``conf.step_defaults()`` imports."""
+    value = root.parse(key, parsing.parse_list, default)
+    if value is None:
+        return None
+    errors = tuple(value) if isinstance(value, list | tuple) else (value,)
+    if all(isinstance(error, str) or is_exception_class(error) for error in errors):
+        return errors
+    root.reject_value(key, value, "Use a list of exception classes or their dotted paths.")
+    return None
+
+
+def is_exception_class(value: object) -> bool:
+    return isinstance(value, type) and issubclass(value, BaseException)
+
+
+def _read_step_defaults(root: Section, key: str, default: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of ``@step`` that are set."""
+    section = root.section(key)
+    has_wait = section.values.get("wait_in_place") is not None
+    options = {
+        "max_attempts": section.integer("max_attempts", None),
+        "backoff": _read_backoff(section, "backoff", None),
+        "retry_on": _read_errors(section, "retry_on", None),
+        "give_up_on": _read_errors(section, "give_up_on", None),
+        "wait_in_place": section.seconds("wait_in_place", 0) if has_wait else None,
+    }
+    section.reject_unknown_keys(options)
+    return {name: value for name, value in options.items() if value is not None}
+
+
 def _read_encryption_keys(root: Section, key: str, default: tuple[Key, ...]) -> tuple[Key, ...]:
     value = root.values.get(key, default)
     if not isinstance(value, list | tuple):
@@ -121,6 +152,7 @@ class BaseSettings:
     strict_replay: bool = setting(False, Section.flag, key="STRICT_REPLAY")
     max_attempts: int = setting(20, Section.integer, key="MAX_ATTEMPTS")
     backoff: Backoff | None = setting(None, _read_backoff, key="BACKOFF")
+    step_defaults: Mapping[str, Any] = setting({}, _read_step_defaults, key="STEP_DEFAULTS")
     encryption_keys: tuple[Key, ...] = setting((), _read_encryption_keys, key="ENCRYPTION_KEYS", secret=True)
     middleware_paths: tuple[str, ...] = setting((), _read_paths, key="MIDDLEWARE")
     meta_paths: tuple[str, ...] = setting((), _read_paths, key="META")

@@ -74,6 +74,7 @@ class Services:
     Attributes:
         reuses_status: Whether a step may use the run status from a write or claim directly before it. That
             depends on timing, so the testing tools leave it off.
+        skips_backoffs: Whether a step's backoff in place takes no time, as in ``drain()``.
         crash_test: Set by ``drain(interrupt=True)``.
         in_place_waits: Set in a worker process. Without it, every run parks.
         wake_claims: Tells the process's claim loop that a job has become ready.
@@ -87,6 +88,7 @@ class Services:
     gate: WriteGate = field(default_factory=WriteGate)
     rollups: Recorder = field(default_factory=Recorder)
     reuses_status: bool = False
+    skips_backoffs: bool = False
     crash_test: CrashTest | None = None
     in_place_waits: InPlaceWaits | None = None
     wake_claims: Callable[[], None] = lambda: None

@@ -78,6 +78,7 @@ class Hooks:
         around_async: Entered in the task of an async job, around its code.
         around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
         watch_transactions: Returns the transactions that the calling thread has open, before a step runs.
+        connections_need_reset: Whether a connection of the calling thread is in a transaction or is broken.
     """
 
     before_job: Callable[[], None] | None = None
@@ -93,6 +94,7 @@ class Hooks:
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None
     around_process: Callable[[Run, float], AbstractContextManager[bool]] = lambda *_: nullcontext(True)
+    connections_need_reset: Callable[[], bool] | None = None
     watch_transactions: Callable[[], Sequence[WatchedTransaction]] | None = None
 
 

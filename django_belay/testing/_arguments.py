@@ -20,7 +20,7 @@ class DeepArgument(arguments.Argument):
             self.hashed.append(value)
 
     def read_items(self, value: Any) -> dict[Any, Any] | None:
-        return {"contents": _hash_contents(value)} if _is_array(value) else super().read_items(value)
+        return {"contents": _hash_contents(value)} if arguments.is_array(value) else super().read_items(value)
 
     def read_attributes(self, value: object) -> dict[str, Any]:
         return {
@@ -56,7 +56,7 @@ def _read_contents(value: Any, parents: tuple[int, ...]) -> object:
     parents = (*parents, id(value))
     if django_values.is_known(value):
         return hash_objects([value], [], django_values)
-    if _is_array(value):
+    if arguments.is_array(value):
         array = value.__array__()
         # Iterating over a DataFrame yields its column names, which the array lacks.
         return list(map(fingerprint, [array.shape, list(value), *array.ravel().tolist()]))
@@ -76,8 +76,3 @@ def _read_contents(value: Any, parents: tuple[int, ...]) -> object:
         for name, item in contents.items()
         if not name.startswith("_") and not arguments.is_lazy_attribute(value, name)
     }
-
-
-def _is_array(value: object) -> bool:
-    """Return whether a value follows NumPy's array protocol, as a DataFrame does."""
-    return hasattr(type(value), "__array__")

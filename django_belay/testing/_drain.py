@@ -105,7 +105,7 @@ def drain(
     The jobs see the test's uncommitted data, but their own transactions behave as in a worker. Jobs that they
     enqueue also run if they are due. As in a worker, expired leases are reclaimed, missed wake-ups are
     reconciled, and priorities, limits and pauses apply. Queues take turns.
-    Only the timeouts of steps are enforced.
+    Only the timeouts of steps are enforced. A backoff that a step spends in place takes no time.
 
     Args:
         queue: Run only the jobs in this queue.
@@ -193,6 +193,7 @@ class _Drain:
                 strict_replay=options.strict_replay or interrupt,
             ),
             hooks=replace(signal_hooks(), attempt_failed=self._record_error),
+            skips_backoffs=True,
             crash_test=self._interruptions if interrupt else None,
         )
         self._services.queues.apply(self._storage.list_queues())

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from types import CodeType, FrameType
 from typing import NamedTuple
 
-from django_belay.engine.durable.history.arguments import SCALARS, read_attributes, read_items
+from django_belay.engine.durable.history.arguments import list_parts, read_attributes
 from django_belay.engine.durable.history.fingerprints import fingerprint, is_model
 
 _LENGTH = "__len__"
@@ -90,11 +90,4 @@ def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is
 
 
 def _holds(value: object, part: object) -> bool:
-    pending, seen = [value], set()
-    for item in pending:
-        if item is part:
-            return True
-        if type(item) not in SCALARS and id(item) not in seen:
-            seen.add(id(item))
-            pending += (read_items(item) or {}).values()
-    return False
+    return any(item is part for item in list_parts(value))

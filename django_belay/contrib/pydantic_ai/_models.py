@@ -136,7 +136,7 @@ class _RecordedModel(WrapperModel):
     ) -> ModelResponse:
         steps, suspended = self._steps, _find_suspended(messages)
 
-        @step(name="model", cost=lambda data: _costs.calculate_cost(_load(data), suspended))
+        @step(name="model", max_attempts=1, cost=lambda data: _costs.calculate_cost(_load(data), suspended))
         async def request() -> JSON:
             try:
                 response = await send()

@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic_ai import (
     ApprovalRequired,
+    CallDeferred,
     DeferredToolRequests,
     DeferredToolResults,
     ModelResponse,
@@ -35,6 +36,7 @@ from pydantic_ai.toolsets import (
 from django_belay import approvals
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound, get_prompt
+from django_belay.engine.durable.calls.step_retries import expected_errors
 from django_belay.engine.durable.history.fingerprints import context_types
 from django_belay.exceptions import Interrupt
 from django_belay.steps import current_step, require_attempt, step
@@ -46,6 +48,7 @@ _USAGE = TypeAdapter(RunUsage)
 _DELEGATED = "_belay_usage"
 
 context_types.add(RunContext)  # Its run ID and timestamps differ when a @step tool resumes.
+expected_errors.update([ApprovalRequired, CallDeferred, ModelRetry, ToolFailed])
 
 
 @dataclass
@@ -114,7 +117,7 @@ class _RecordedToolset(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        @step(name=name)
+        @step(name=name, max_attempts=1)
         async def call() -> JSON:
             tool_round.running.append(current_step().name)  # A long name loses the agent run's prefix.
             # Parallel calls share the run's usage, so count this call's part in a copy.

@@ -47,6 +47,7 @@ class InPlaceWaits:
 
     Attributes:
         has_room: Returns whether a queue has a free slot.
+        is_closed: Whether the process is shutting down.
     """
 
     def __init__(self, services: Services) -> None:
@@ -56,7 +57,7 @@ class InPlaceWaits:
         self._replays: defaultdict[str, Iterator[int]] = defaultdict(lambda: count(1))
         self._changed = threading.Event()
         self._backoff = ExponentialBackoff(services.options.busy_poll_s, services.options.idle_poll_s)
-        self._is_paused = self._is_closed = False
+        self._is_paused = self.is_closed = False
         self.has_room: Callable[[str], bool] = lambda queue: False
 
     def add(
@@ -109,7 +110,7 @@ class InPlaceWaits:
 
     def close(self) -> None:
         """Park all runs, now and at their next wait."""
-        self._is_closed = True
+        self.is_closed = True
         _resolve(list(self._entries), False)
         self._changed.set()
 
@@ -168,7 +169,7 @@ class InPlaceWaits:
         """Return whether a run may continue without a claim, which is where pauses and shared limits apply."""
         queues, queue = self._services.queues.state, run.job.queue
         is_served = queue in queues.served and queue not in queues.paused
-        is_stopped = self._is_paused or self._is_closed or run.is_interrupted
+        is_stopped = self._is_paused or self.is_closed or run.is_interrupted
         return is_served and not (is_stopped or queues.served[queue].limits.is_limited)
 
 

@@ -41,7 +41,7 @@ from django_belay.client import aget
 from django_belay.contrib.pydantic_ai import DurableAgent
 from django_belay.exceptions import BudgetExceeded, ConfigurationError, JobCancelled, JobFailed
 from django_belay.steps import current_async_context, current_context, current_step
-from django_belay.testing import drain
+from django_belay.testing import drain, override_belay
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("belay_clock")]
 
@@ -899,3 +899,30 @@ def test_step_that_takes_the_run_context_can_wait(ask) -> None:
         return pause()
 
     assert finish(ask(Script([["wait"]]).agent(wait))) == "paused"
+
+
+@override_belay(STEP_DEFAULTS={"max_attempts": 3, "wait_in_place": 5})
+def test_default_attempts_do_not_multiply_through_an_agent() -> None:
+    calls = []
+
+    def respond(messages: Any, info: Any) -> ModelResponse:
+        calls.append("model")
+        if len(messages) > 1:
+            raise ModelHTTPError(503, "test")
+        return ModelResponse([ToolCallPart("search")])
+
+    @step
+    def search() -> str:
+        calls.append("tool")
+        raise ConnectionError if current_step().attempt == 1 else ModelRetry("Use other words.")
+
+    agent = DurableAgent(Agent(FunctionModel(respond), tools=[search]), max_attempts=2)
+
+    def program() -> Any:
+        try:
+            return step(name="ask")(lambda: agent.run_sync("hi").output)()
+        except ModelHTTPError:
+            return "unavailable"
+
+    assert finish(start(program, max_attempts=2)) == "unavailable"
+    assert calls == ["model", "tool", "tool", "model", "model"]

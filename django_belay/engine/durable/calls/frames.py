@@ -41,6 +41,8 @@ class RunningStep:
     name: str
     attempt: int
     get_key: Callable[[], str]
+    #: The exceptions that the steps inside this attempt have raised.
+    nested_errors: list[BaseException] = field(default_factory=list)
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True, eq=False)

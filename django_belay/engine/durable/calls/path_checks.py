@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from django_belay.contract.job import Job
 from django_belay.engine.durable.waits.base import in_branch
+from django_belay.exceptions import Snooze
 from django_belay.records.fork import failed_steps
 from django_belay.records.reserved import AWAIT, CHILDREN_WAIT
 from django_belay.records.step_history import without_until
@@ -15,6 +16,10 @@ if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls
 
 CURE = "Read changing values, such as a model's status, a query's results or the time, in a step. Guard a code change with patched()."
+
+
+class RetryInNewRun(Snooze):
+    """Ends a run for a step's next attempt. Like a retry of the job, it is meant to roll back a transaction."""
 
 
 def is_concurrent(calls: Calls) -> bool:
@@ -75,7 +80,8 @@ def _find_skipped_retry(calls: Calls, job: Job) -> str | None:
 
 def check_transaction(calls: Calls) -> None:
     """Report a suspension that is about to roll back a finished step."""
-    if step := calls.steps.find_uncommitted():
+    step = calls.steps.find_uncommitted()
+    if step and not isinstance(calls.stop, RetryInNewRun):
         calls.diverge(
             f"It waited inside atomic(), which rolls back the finished step {step!r} and makes it run again.",
             "End the block before the wait, or move the transaction into the step.",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
@@ -15,20 +15,20 @@ from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import argument_checks, path_checks
+from django_belay.engine.durable.calls import argument_checks, path_checks, step_retries
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
-from django_belay.engine.durable.history.arguments import Argument
+from django_belay.engine.durable.history.arguments import Argument, has_hidden_state
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.object_hashes import RECIPIENTS
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch
 from django_belay.engine.durable.waits.timers import Timer
-from django_belay.engine.outcomes import delay_after, is_final
+from django_belay.engine.outcomes import delay_after
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Interrupt, LeaseLost, Snooze, StepMismatch
 from django_belay.inputs import return_codec
@@ -42,7 +42,12 @@ _COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's resul
 
 @dataclass(frozen=True, kw_only=True)
 class StepDefinition:
-    """A ``@step`` function and its options. ``retries`` has the options that it shares with jobs."""
+    """A ``@step`` function and its options.
+
+    Attributes:
+        retries: The options that it shares with jobs.
+        given: The names of those that the decorator sets, which override ``STEP_DEFAULTS``.
+    """
 
     function: Callable[..., Any]
     name: str
@@ -50,6 +55,7 @@ class StepDefinition:
     atomic: bool
     ignored: set[str]
     retries: JobOptions
+    given: set[str]
 
     @cached_property
     def codec(self) -> TypeCodec:
@@ -72,7 +78,10 @@ class StepCall:
         definition: StepDefinition,
         arguments: dict[str, str],
         objects: dict[str, Argument],
+        values: Collection[object],
     ) -> None:
+        """``arguments`` and ``objects`` omit the parameters in ``ignore_args``, but ``values`` does not."""
+        self._values = values
         self._attempt, self._definition, self._objects = attempt, definition, objects
         calls = self._calls = attempt.calls
         self._steps, self._run = calls.steps, attempt.run
@@ -96,7 +105,8 @@ class StepCall:
         self._number = 1
         while self._steps.find(f"{RETRY}{name}:{self._number}"):
             self._number += 1
-        self._has_returned = False
+        self._has_returned = self._has_failed = self._has_waited = False
+        self._nested_errors: list[BaseException] = []
         if history.unreached:  # It has a key for every call and task of earlier runs.
             history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
             history.unreached.get(position, set()).discard(name)
@@ -112,6 +122,10 @@ class StepCall:
         cost, atomic = self._definition.cost, self._definition.atomic
         return StepSpec(name=self._name, cost=cost, atomic=atomic, header=self._header, convert=self._encode)
 
+    @cached_property
+    def _policy(self) -> step_retries.RetryPolicy:
+        return step_retries.RetryPolicy(self._attempt, self._definition.retries, self._definition.given)
+
     def run(self, function: Callable[[], Any]) -> Any:
         with self._calls.durable():
             if self._is_recorded():
@@ -121,13 +135,24 @@ class StepCall:
             try:
                 while True:
                     try:
-                        return self._attempt.run_step(self._name, partial(self._perform, function))
+                        return self._attempt.run_step(self._name, partial(self._make_attempts, function))
                     except _BackOff as backoff:
                         create_timer = self._back_off(backoff)
                     self._attempt.wait(create_timer)
             except (Exception, asyncio.CancelledError) as error:
                 self._note_failure(error)
                 raise
+
+    def _make_attempts(self, function: Callable[[], Any]) -> Any:
+        """Call the function until it returns, fails for good or has a backoff that cannot be spent in place."""
+        while True:
+            try:
+                return self._perform(function)
+            except _BackOff as backoff:
+                until = backoff.until
+                if not (self._may_wait_in_place(until) and step_retries.wait_in_place(self._attempt, until)):
+                    raise
+            self._has_waited = True
 
     def _perform(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
@@ -150,6 +175,8 @@ class StepCall:
         except Exception as error:
             self._retry(error)
             raise
+        finally:
+            self._nested_errors.clear()
 
     def create_coroutine(self, function: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
         """Return the call's coroutine, which must be awaited unless an earlier run has done so."""
@@ -170,13 +197,26 @@ class StepCall:
         try:
             while True:
                 try:
-                    return await coordinator.run_step(self._name, partial(self._perform_async, function))
+                    return await coordinator.run_step(
+                        self._name, partial(self._make_attempts_async, function)
+                    )
                 except _BackOff as backoff:
                     create_timer = self._back_off(backoff)
                 await self._attempt.wait_async(create_timer)
         except (Exception, asyncio.CancelledError) as error:
             self._note_failure(error)
             raise
+
+    async def _make_attempts_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        while True:
+            try:
+                return await self._perform_async(function)
+            except _BackOff as backoff:
+                decide = partial(self._may_wait_in_place, backoff.until)
+                may_wait = await self._attempt.coordinator.call(decide, in_job_thread=self._policy.is_guarded)
+                if not (may_wait and await step_retries.wait_in_place_async(self._attempt, backoff.until)):
+                    raise
+            self._has_waited = True
 
     async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         async def body() -> Any:
@@ -200,6 +240,31 @@ class StepCall:
         except Exception as error:
             await call(partial(self._retry, error))
             raise
+        finally:
+            self._nested_errors.clear()
+
+    def _may_wait_in_place(self, until: datetime) -> bool:
+        """Return whether to spend a backoff in place. End the run if the next attempt needs a new one."""
+        if not self._policy.is_guarded:
+            return False
+        needs_reset = self._attempt.services.hooks.connections_need_reset
+        is_clean = not (needs_reset and needs_reset())
+        if self._has_failed and not (is_clean and self._is_repeatable()):
+            # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
+            is_alone = not self._attempt.root.live_tasks and not in_branch.get()
+            resume_at = until if is_alone else self._attempt.services.clock.now()
+            self._calls.stop = self._calls.stop or path_checks.RetryInNewRun(resume_at)
+            self._calls.check_stop()
+        return is_clean and self._policy.is_short(until)
+
+    def _is_repeatable(self) -> bool:
+        """Return whether another attempt in this run would start as the failed one did."""
+        own_retries = f"{RETRY}{self._name}:"
+        if not all(name.startswith(own_retries) for name in self._history.nested_in(self._name)):
+            return False  # Only a new run replays the step's own durable calls.
+        if any(argument.has_changed() for argument in self._objects.values()):
+            return False
+        return not any(map(has_hidden_state, self._values))
 
     def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
@@ -223,7 +288,7 @@ class StepCall:
     def _new_frame(self) -> Frame:
         if self._definition.retries.timeout:  # Only a new run starts the step's timeout again.
             self._run.steps_with_timeout.add(self._name)
-        step = RunningStep(self._name, self._number, self._make_idempotency_key)
+        step = RunningStep(self._name, self._number, self._make_idempotency_key, self._nested_errors)
         header = self._inner_header
         return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
 
@@ -240,6 +305,8 @@ class StepCall:
                 f"an earlier run called {recorded.call!r} at this point",
                 "That run may have taken another branch, such as an exception handler. ",
             )
+        if self._has_only_default_attempts():
+            return
         before, now = recorded.arguments or {}, self._header.arguments or {}
         differences = argument_checks.list_differences(self._objects, recorded)
         for parameter in sorted({*before, *now} - self._definition.ignored):
@@ -250,6 +317,11 @@ class StepCall:
         for parameter, _ in differences:
             problem = f"Step {self._name!r} got different data in {parameter!r} than in an earlier run."
             self._calls.diverge(problem, _COMPUTE_IN_STEP)
+
+    def _has_only_default_attempts(self) -> bool:
+        """Return whether the call would have no record without ``STEP_DEFAULTS``, so that its arguments may change."""
+        records = (self._name, FAILED + self._name, STARTED + self._name)
+        return self._history.steps.keys().isdisjoint(records) and self._policy.has_default_attempts
 
     def _note_return(self, started_at: datetime) -> None:
         self._has_returned = True
@@ -334,6 +406,7 @@ class StepCall:
                 self._raise_mismatch("an earlier run cancelled it")
             self._skip_failed()
             self._calls.recorded_errors.append(error := decode_exception(value["error"]))
+            self._note_nested_error(error)
             raise error
         if self._name not in self._history.steps and (repeat := self._find_repeat()):
             self._history.used.add(repeat.name)
@@ -349,15 +422,21 @@ class StepCall:
         if self._attempt.has_returned and not self._outer.parents:
             raise LeaseLost
         with self._run.engine():
-            if self._number > 1 and (retry := self._steps.find(f"{RETRY}{self._name}:{self._number - 1}")):
+            retry = self._number > 1 and self._steps.find(f"{RETRY}{self._name}:{self._number - 1}")
+            if retry and not self._has_waited:
                 until = datetime.fromisoformat(read_value(retry)["until"])
                 if until > self._attempt.services.clock.now() and not self._steps.is_read_only:
                     raise _BackOff(until)
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
 
+    def _note_nested_error(self, error: Exception) -> None:
+        if self._outer.step and self._attempt.services.options.step_defaults:
+            self._outer.step.nested_errors.append(error)
+
     def _note_failure(self, error: BaseException) -> None:
         if isinstance(error, Exception):
+            self._note_nested_error(error)
             # The work is done, unless a commit failed, so the job must not catch this and run a fallback.
             if self._has_returned and (isinstance(error, BelayError) or not self._definition.atomic):
                 self._calls.stop = self._calls.stop or error
@@ -368,9 +447,11 @@ class StepCall:
 
     def _retry(self, error: Exception) -> None:
         """Record a failed attempt and back off, unless the failure is final."""
-        options, services = self._definition.retries, self._attempt.services
+        options, services = self._policy.options, self._attempt.services
         job = replace(self._run.job, attempt=self._number, max_attempts=options.max_attempts or 1)
-        if self._has_returned or self._calls.stop or is_final(error, job, options):
+        if self._has_returned or self._calls.stop:
+            return
+        if not self._policy.allows_retry(error, job, self._nested_errors):
             return
         handlers.check_retry(self._calls, error)
         if self._calls.is_recorded(error):
@@ -392,6 +473,7 @@ class StepCall:
             extra=job_log_fields(self._run.job),
         )
         self._number += 1
+        self._has_failed, self._has_waited = True, False
         raise _BackOff(until)
 
     def _encode(self, value: Any) -> Any:

@@ -203,6 +203,30 @@ class Argument:
         return None
 
 
+def has_hidden_state(value: object) -> bool:
+    """Return whether an argument, or an attribute of one of its objects, is a file, an iterator or an array."""
+    for part in list_parts(value):
+        for item in (part, *read_attributes(part).values()):
+            if type(item) not in SCALARS and (is_array(item) or find_streams(item)):
+                return True
+    return False
+
+
+def list_parts(value: object) -> list[object]:
+    """Return a value and everything that its plain data holds, except for scalars."""
+    pending, parts = [value], {}
+    for item in pending:
+        if type(item) not in SCALARS and id(item) not in parts:
+            parts[id(item)] = item
+            pending += (read_items(item) or {}).values()
+    return list(parts.values())
+
+
+def is_array(value: object) -> bool:
+    """Return whether a value follows NumPy's array protocol, as a DataFrame does."""
+    return hasattr(type(value), "__array__") and hasattr(type(value), "__len__")
+
+
 def note_save(instance: Any, fields: Collection[str] | None) -> None:
     """Note that a step has saved these fields, or all fields, of a model instance that may be its argument."""
     saved = _saved.get(instance._state)
