@@ -79,7 +79,7 @@ def plan(job_id: int, *, full: bool) -> dict[str, Any]:
     return {"version": version.pk, "packages": dict(packages), "kept": kept}
 
 
-@step(atomic=ATOMIC)
+@step(atomic=ATOMIC, give_up_on=UnicodeDecodeError)  # Another attempt would read the same bytes.
 @transaction.atomic
 def index_file(version: int, path: str) -> int:
     """Store a file's term counts and return their sum."""

@@ -214,7 +214,6 @@ def test_interruptions_find_a_lost_change(function):
         drain(interrupt=True, with_scheduled=True)
 
 
-@pytest.mark.slow
 def test_interruptions_find_a_changed_data_frame():
     import pandas as pd
 
