@@ -173,7 +173,7 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
     return send_once(
         attempt,
         f"a call of signal() for {name!r}",
-        f"signal-{fingerprint([scope, name, payload])[:12]}",
+        [f"signal-{fingerprint([scope, name, payload])[:12]}"],
         lambda _key: _write_signal(write, join=join),
         lambda _key: [] if join else after_commit(list[int], description=f"skipping signal {name!r}"),
     )

@@ -23,7 +23,7 @@ from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.concurrency.pools import join_submitter
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.messages import send_once
-from django_belay.engine.keys import keep_former_keys
+from django_belay.engine.keys import keep_former_keys, list_versions
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
@@ -145,7 +145,8 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     attempt = current_attempt.get() or join_submitter()
     if attempt is None or not attempt.accepts_calls:
         return _send(to, payload, key)
-    job, address = attempt.job, str(to.unique_key) if isinstance(to, NewJob) else to()
+    job = attempt.job
+    addresses = list_versions(to.unique_key or "") if isinstance(to, NewJob) else [to()]
 
     def get_key(call: str) -> str:
         return f"{job.id}:{job.inserted_at.timestamp()}:{call}" if key is None else key
@@ -153,7 +154,7 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     return send_once(
         attempt,
         "a call of send()",
-        f"send-{fingerprint([address, payload, key])[:12]}",
+        [f"send-{fingerprint([one, payload, key])[:12]}" for one in addresses],
         lambda call: _send(to, payload, get_key(call)),
         lambda call: _skip(_build(to, payload, get_key(call))),
     )

@@ -6,7 +6,7 @@ from django_belay import Debounce, Unique
 from django_belay.records.reserved import SERIAL_KEY
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import deploy, last_error
+from tests.integration.api.programs import deploy, done, finish, last_error, reported, start
 
 clock = programs.clock
 
@@ -70,3 +70,18 @@ def test_continuation_compares_the_keys_of_every_release(held):
     handle = deploy(main, serial=by_language).using(serial=held).enqueue()
     drain(limit=1)
     assert "another serial key" in last_error(handle)
+
+
+def test_message_to_a_former_key_is_not_sent_again():
+    def inbox(ctx, language: str | None = None):
+        while True:
+            done.append(ctx.receive())
+
+    def main(ctx):
+        recipient.send("hello")
+        ctx.wait_signal("go")
+
+    recipient = deploy(inbox, kind="programs.inbox", unique="map-None")
+    handle = start(main)
+    recipient = deploy(inbox, kind="programs.inbox", unique=by_language)
+    assert (finish(handle), len(done), reported()) == ("succeeded", 1, "")

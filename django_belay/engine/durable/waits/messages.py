@@ -153,12 +153,19 @@ def reply(attempt: Attempt, message: Message, value: JSON) -> None:
 
 @ignore_queries
 def send_once(
-    attempt: Attempt, description: str, content: str, send: Callable[[str], T], skip: Callable[[str], T]
+    attempt: Attempt,
+    description: str,
+    contents: list[str],
+    send: Callable[[str], T],
+    skip: Callable[[str], T],
 ) -> T:
-    """Call ``send``, or ``skip`` if an earlier run has recorded this call. Both receive an idempotency key."""
+    """Call ``send``, or ``skip`` if an earlier run has recorded this call. Both receive an idempotency key.
+
+    The first of ``contents`` identifies the call. An earlier run may have recorded it under one of the others.
+    """
     attempt.calls.check_suspended()
     effects, watch = attempt.effects, attempt.services.hooks.watch_transactions
-    call, found = effects.find(content)
+    [call, *_], found = effects.find_any(contents)
     key, remember, effects.has_keys = effects.last_snooze + call, effects.begin(call, is_send=True), True
     if found and found[0]:
         raise NoRecipient(found[0])
