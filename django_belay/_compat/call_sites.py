@@ -10,7 +10,6 @@ import dis
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import pairwise
 from types import CodeType
 from typing import NamedTuple
 
@@ -20,14 +19,6 @@ _Point = tuple[int, int]
 _CALLS = ("PRECALL", "CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
 _VARIABLES = ("LOAD_FAST", "STORE_FAST_LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
-_NO_FALL_THROUGH = (
-    "JUMP_FORWARD",
-    "JUMP_BACKWARD",
-    "RETURN_VALUE",
-    "RETURN_CONST",
-    "RAISE_VARARGS",
-    "RERAISE",
-)
 # Only Python 3.11 runs these in frames of their own.
 _COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>")
 
@@ -47,13 +38,11 @@ class CallSite(NamedTuple):
         name: The call as it is written, without arguments. It is empty if there is none, as in ``await result``.
         number: Its place among the function's calls with that name, starting at 1.
         totals: The number of the function's calls with each name.
-        is_in_loop: Whether the function can come back to the call.
     """
 
     name: str
     number: int
     totals: Mapping[str, int]
-    is_in_loop: bool
 
 
 def list_call_sites(stack: Sequence[Caller]) -> list[CallSite]:
@@ -83,7 +72,7 @@ def _describe(function: CodeType, code: CodeType, offset: int) -> CallSite:
         if call_offset <= offset and first < end <= last:
             found = name, sorted(ends[name]).index(end) + 1
     totals = {name: len(points) for name, points in ends.items()}
-    return CallSite(*found, totals, _is_in_loop(code, running))
+    return CallSite(*found, totals)
 
 
 def _list_blocks(code: CodeType) -> Iterator[CodeType]:
@@ -120,32 +109,3 @@ def _list_calls(code: CodeType) -> Iterator[tuple[int, str, _Point]]:
 def _get_span(instruction: dis.Instruction) -> tuple[_Point, _Point]:
     line, end_line, column, end_column = instruction.positions or dis.Positions()
     return (line or 0, column or 0), (end_line or 0, end_column or 0)
-
-
-def _is_in_loop(code: CodeType, running: dis.Instruction) -> bool:
-    """Return whether an instruction, or a copy of it, can lead back to itself."""
-    return any(
-        one.offset in _find_reachable(code, one)
-        for one in dis.get_instructions(code)
-        if (one.opname, one.positions) == (running.opname, running.positions)
-    )
-
-
-def _find_reachable(code: CodeType, start: dis.Instruction) -> set[int]:
-    """Return the offsets of the instructions that can run after this one."""
-    bytecode = dis.Bytecode(code)
-    instructions = {one.offset: one for one in bytecode}
-    following = dict(pairwise(instructions))
-    handlers = getattr(bytecode, "exception_entries", ())
-    pending = [start]
-    seen: set[int] = set()
-    while pending:
-        one = pending.pop()
-        targets = {handler.target for handler in handlers if handler.start <= one.offset < handler.end}
-        if one.offset in following and not one.opname.startswith(_NO_FALL_THROUGH):
-            targets.add(following[one.offset])
-        if one.opcode in dis.hasjrel and instructions[one.argval].opname != "SEND":  # An await is not a loop.
-            targets.add(one.argval)
-        pending += [instructions[target] for target in targets - seen]
-        seen |= targets
-    return seen

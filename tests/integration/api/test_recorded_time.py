@@ -34,12 +34,14 @@ EDITS = {
     "layout": (BRANCH, BRANCH.replace("await read(ctx)", "await read(\nctx,\n)")),
     "log line": (BRANCH, BRANCH.replace("    began =", LOG)),
     "renamed job": (BRANCH, BRANCH.replace("main", "track") + "main = track"),
+    "later call": (DIRECT, DIRECT.replace("    return", "    await ctx.now()\n    return")),
+}
+MOVES = {
     "renamed wrapper": (WRAPPED, WRAPPED.replace("read", "get_time")),
     "renamed loop": (EXTRACTED, EXTRACTED.replace(" wait(", " poll(")),
     "extracted wrapper": (DIRECT, WRAPPED),
     "extracted loop": (DIRECT, EXTRACTED),
     "inlined loop": (EXTRACTED, DIRECT),
-    "later call": (DIRECT, DIRECT.replace("    return", "    await ctx.now()\n    return")),
 }
 
 
@@ -76,6 +78,11 @@ def run(clock, before, after, *, is_async=False, upgrade=lambda: None):
 @pytest.mark.parametrize("edit", EDITS)
 def test_edit_keeps_the_deadline_and_the_time_after_polling(clock, edit, is_async):
     assert run(clock, *EDITS[edit], is_async=is_async) == [0, 5]
+
+
+@pytest.mark.parametrize("move", MOVES)
+def test_moving_the_calls_keeps_the_deadline(clock, move):
+    assert run(clock, *MOVES[move])[0] == 0
 
 
 def test_records_of_version_1_are_compared_by_their_own_rule(clock, monkeypatch):

@@ -20,7 +20,7 @@ class Clock:
         ]
         [site] = list_call_sites([Caller(frame.f_code, frame.f_lasti, line) for frame, line in frames[::-1]])
         text = f"{site.name} {site.number}/{site.totals[site.name]}" if site.name else "unknown"
-        self.seen.append(text + " loop" * site.is_in_loop)
+        self.seen.append(text)
         return len(self.seen)
 
     time = property(now)
@@ -50,13 +50,13 @@ class Clock:
         ("with c.timer(): str()\nwith c.timer(): str()", "c.timer() 1/2, c.timer() 2/2"),
         ("with nullcontext(now()), c.stack(1, 2): pass", "now() 1/1, c.stack() 1/1"),
         ("now(); any(now for _ in '')", "now() 1/1"),
-        ("while now() < 2: str()\nnow()", "now() 1/2 loop, now() 1/2 loop, now() 2/2"),
-        ("while True:\n  if now(): return now()", "now() 1/2 loop, now() 2/2"),
-        ("for _ in 'a':\n  try: return 1 / 0\n  except Exception: now()", "now() 1/1 loop"),
+        ("while now() < 2: str()\nnow()", "now() 1/2, now() 1/2, now() 2/2"),
+        ("while True:\n  if now(): return now()", "now() 1/2, now() 2/2"),
+        ("for _ in 'a':\n  try: return 1 / 0\n  except Exception: now()", "now() 1/1"),
         ("try: 1 / 0\nexcept Exception: now()\nfinally: now()", "now() 1/2, now() 2/2"),
         ("try: pass\nfinally: now()", "now() 1/1"),
         ("with nullcontext():\n  try: return now()\n  finally: now()", "now() 1/2, now() 2/2"),
-        ("[{now() for _ in 'a'} for _ in 'a']; now()", "now() 1/2 loop, now() 2/2"),
+        ("[{now() for _ in 'a'} for _ in 'a']; now()", "now() 1/2, now() 2/2"),
         pytest.param(f"if not c: {';'.join(f'n{n}' for n in range(300))}\nc.now()", "c.now() 1/1", id="long"),
     ],
 )

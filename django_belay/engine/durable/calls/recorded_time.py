@@ -60,7 +60,6 @@ def _identify(sites: list[CallSite]) -> dict[str, JSON]:
     return {
         "v": _VERSION,
         "calls": [_identify_site(site) for site in sites],
-        "loop": any(site.is_in_loop for site in sites),
         **legacy.REQUIRED_FIELDS,
     }
 
@@ -72,9 +71,8 @@ def _identify_site(site: CallSite) -> JSON:
 def _is_elsewhere(recorded: JSON, sites: list[CallSite]) -> bool:
     """Return whether another call made a record."""
     for (name, number, total), site in zip(recorded["calls"], sites, strict=False):
-        if not site.name or site.totals.get(name) != total:
-            # The recorded call cannot be found. Renaming or extracting a function leaves a call in its loop.
-            return recorded["loop"] and not any(one.is_in_loop for one in sites)
+        if not (name and site.name) or site.totals.get(name, 0) < total:
+            return False  # The recorded call may no longer exist, so the records are matched in order.
         if (name, number) != (site.name, site.number):
             return True
     return False
