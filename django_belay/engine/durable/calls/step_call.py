@@ -16,6 +16,7 @@ from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.calls import argument_checks, path_checks, step_retries
+from django_belay.engine.durable.calls.forced import number_step
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
@@ -91,9 +92,9 @@ class StepCall:
             history = self._history = self._steps.history
         with calls.numbering_lock:
             outer = self._outer = self._find_outer(arguments)
-            position = outer.position
-            outer.steps += 1
-            name = self._name = join_path(outer.path, f"{definition.name}#{outer.steps}")
+            number = number_step(history, outer, definition.name, arguments)
+            position = f"{outer.path}#{number}"
+            name = self._name = join_path(outer.path, f"{definition.name}#{number}")
         hashes = {key: argument.hashes for key, argument in objects.items() if argument.hashes}
         self._header = Header(
             parents=outer.parents, call=name, position=position, arguments=arguments, hashes=hashes

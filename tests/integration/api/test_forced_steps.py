@@ -1,0 +1,115 @@
+"""After a forced retry, steps are numbered past those of the exception handler."""
+
+import asyncio
+
+import pytest
+
+from django_belay import step
+from django_belay.testing import override_belay
+from tests.integration.api import programs, test_forced_retry
+from tests.integration.api.programs import ado, do, done, fail_once, finish, last_error, start
+from tests.integration.api.test_forced_retry import deliver
+
+clock, fail = programs.clock, test_forced_retry.fail
+
+
+@pytest.mark.parametrize("where", ["job", "step", "named step"])
+def test_steps_follow_the_handler(fail, where):
+    def main(ctx):
+        def body():
+            work = (lambda: ctx.step("send", fail_once)) if where == "named step" else fail_once
+            deliver(work, lambda: [step(name="mark")(lambda: do("error"))(), do("log")])
+            do("done")
+            ctx.sleep("pause", 1)
+            do("log")
+
+        step(body)() if where == "step" else body()
+
+    assert (handle := fail(main)).retry(force=True).done
+    assert (finish(handle, interrupt=where == "job"), done) == (
+        "succeeded",
+        ["prepare", "error", "log", "done", "log"],
+    )
+    assert (finish(handle.fork("do#5")), done[5:]) == ("succeeded", ["log"])
+
+
+def test_enqueue_after_a_later_step_is_not_taken_for_the_handlers(fail):
+    def main():
+        deliver(handler=lambda: [programs.later.enqueue("sync"), do("error")])
+        do("done")
+        programs.later.enqueue("sync")
+
+    (handle := fail(main)).retry(force=True)
+    assert (finish(handle), done.count("sync")) == ("succeeded", 2)
+
+
+def test_same_call_after_the_handler_runs(fail):
+    (handle := fail(lambda: [deliver(), do("error")])).retry(force=True)
+    assert (finish(handle), done) == ("succeeded", ["prepare", "error", "error"])
+
+
+def test_second_failure_does_not_repeat_a_refund(fail):
+    def main(ctx):
+        deliver(lambda: 1 / (ctx.attempt // 3), lambda: [do(ctx.attempt), do("refund")])
+        do("done")
+
+    (handle := fail(main)).retry(force=True)
+    assert (finish(handle), handle.retry().done, handle.retry(force=True).done) == ("failed", False, True)
+    assert (finish(handle), done) == ("succeeded", ["prepare", 1, "refund", 2, "done"])
+
+
+def test_tasks_follow_the_handler(fail):
+    async def ship(number):
+        await ado(number)
+
+    async def main(ctx):
+        await asyncio.gather(ship(1), ship(2))
+        try:
+            fail_once()
+        except ConnectionError:
+            await ado(3)
+            await ado(4)
+            raise
+        await asyncio.gather(ship(5), ship(6))
+        await ctx.sleep("pause", 1)
+        await ado(7)
+
+    (handle := fail(main)).retry(force=True)
+    assert (finish(handle), sorted(done)) == ("succeeded", [1, 2, 3, 4, 5, 6, 7])
+
+
+def test_fallback_around_the_handler_is_replayed(fail):
+    def main():
+        do("first")
+        try:
+            raise KeyError
+        except KeyError:
+            deliver()
+        do("done")
+
+    (handle := fail(main)).retry(force=True)
+    assert (finish(handle), done) == ("succeeded", ["first", "prepare", "error", "done"])
+
+
+def test_step_in_finally_runs_again():
+    def main():
+        do("lock")
+        try:
+            fail_once()
+        finally:
+            do("unlock")
+
+    with override_belay(STRICT_REPLAY=True):
+        (handle := start(main)).retry(force=True)
+        assert (finish(handle), done) == ("succeeded", ["lock", "unlock", "unlock"])
+
+
+def test_steps_before_the_handler_must_still_match():
+    (handle := start(lambda ctx: [do("first"), do(ctx.attempt), deliver()])).retry(force=True)
+    assert (finish(handle), done) == ("failed", ["first", 1, "prepare", "error"])
+    assert "different value" in last_error(handle)
+
+
+def test_replayed_failure_offers_its_fork():
+    finish(handle := start(lambda ctx: deliver(step(fail_once), lambda: ctx.sleep("pause", 1))))
+    assert "fork('fail_once#2')" in handle.retry(force=True).reason
