@@ -15,6 +15,8 @@ from tests.integration.api import programs
 from tests.integration.api.programs import deploy, do, done, fail_once, finish, later, start
 
 clock = programs.clock
+# An earlier release's marker identifies only the handler's last call.
+with_several_calls = pytest.mark.parametrize("fail", ["current"], indirect=True)
 
 
 @pytest.fixture(params=["current", "released"])
@@ -67,6 +69,7 @@ def test_each_interface_can_force_a_retry(force):
     assert (finish(handle), done) == ("succeeded", ["prepare", "error"])
 
 
+@with_several_calls
 def test_child_jobs_and_enqueues_follow_the_handler(fail):
     def main(ctx):
         later.enqueue("before")
@@ -88,6 +91,7 @@ def test_child_jobs_and_enqueues_follow_the_handler(fail):
     )
 
 
+@with_several_calls
 def test_call_does_not_get_the_result_of_the_handlers_child(fail):
     outage = [0]
 

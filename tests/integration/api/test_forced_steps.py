@@ -8,12 +8,13 @@ from django_belay import step
 from django_belay.testing import override_belay
 from tests.integration.api import programs, test_forced_retry
 from tests.integration.api.programs import ado, do, done, fail_once, finish, last_error, start
-from tests.integration.api.test_forced_retry import deliver
+from tests.integration.api.test_forced_retry import deliver, with_several_calls
 
 clock, fail = programs.clock, test_forced_retry.fail
 
 
 @pytest.mark.parametrize("where", ["job", "step", "named step"])
+@with_several_calls
 def test_steps_follow_the_handler(fail, where):
     def main(ctx):
         def body():
@@ -43,11 +44,21 @@ def test_enqueue_after_a_later_step_is_not_taken_for_the_handlers(fail):
     assert (finish(handle), done.count("sync")) == ("succeeded", 2)
 
 
+@pytest.mark.parametrize("fail", ["released"], indirect=True)
+def test_longer_handler_of_an_earlier_release_leads_to_a_fork(fail):
+    handle = fail(lambda: [deliver(handler=lambda: [do("error"), do("log")]), do("done")])
+    handle.retry(force=True)
+    assert finish(handle) == "failed"
+    assert "from 'do#2' instead, fork it" in last_error(handle)
+    assert (finish(handle.fork("do#2")), done) == ("succeeded", ["prepare", "error", "log", "done"])
+
+
 def test_same_call_after_the_handler_runs(fail):
     (handle := fail(lambda: [deliver(), do("error")])).retry(force=True)
     assert (finish(handle), done) == ("succeeded", ["prepare", "error", "error"])
 
 
+@with_several_calls
 def test_second_failure_does_not_repeat_a_refund(fail):
     def main(ctx):
         deliver(lambda: 1 / (ctx.attempt // 3), lambda: [do(ctx.attempt), do("refund")])
@@ -58,6 +69,7 @@ def test_second_failure_does_not_repeat_a_refund(fail):
     assert (finish(handle), done) == ("succeeded", ["prepare", 1, "refund", 2, "done"])
 
 
+@with_several_calls
 def test_tasks_follow_the_handler(fail):
     async def ship(number):
         await ado(number)

@@ -48,7 +48,7 @@ class ChildCall:
 
     def _is_passed(self) -> bool:
         history, name = self._attempt.calls.history, self._attempt.calls.qualify(self._name)
-        if not (history.passed or history.maybe_passed) or CALLED + name not in history.steps:
+        if not history.passed or CALLED + name not in history.steps:
             return False
         is_same = read_value(history.steps[CALLED + name])["input"] in self._list_digests()
         return forced.passes_spawn(history, SPAWN + name, is_same=is_same)

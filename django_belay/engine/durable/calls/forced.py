@@ -16,7 +16,7 @@ from django_belay.records.step_history import join_path
 
 def number_step(history: History, frame: Frame, name: str, arguments: Mapping[str, str]) -> int:
     """Count a ``@step`` call and return its number."""
-    if not (history.passed or history.maybe_passed):
+    if not history.passed:
         frame.steps += 1
         return frame.steps
 
@@ -24,11 +24,7 @@ def number_step(history: History, frame: Frame, name: str, arguments: Mapping[st
         recorded = history.calls[f"{frame.path}#{number}"]
         return recorded.call == join_path(frame.path, f"{name}#{number}") and recorded.arguments == arguments
 
-    while (recorded := history.calls.get(frame.position)) is not None:
-        if recorded.call in history.maybe_passed and not is_same(frame.steps + 1):
-            history.pass_from(recorded.call)
-        if recorded.call not in history.passed:
-            break
+    while frame.position in history.calls and history.calls[frame.position].call in history.passed:
         frame.steps += 1
         frame.passed += (frame.steps,)
     for number in frame.passed if sys.exception() else ():
@@ -41,6 +37,4 @@ def number_step(history: History, frame: Frame, name: str, arguments: Mapping[st
 
 def passes_spawn(history: History, spawn: str, *, is_same: bool) -> bool:
     """Return whether a ``ctx.call()`` must take the next number, because a handler recorded this one."""
-    if spawn in history.maybe_passed and not is_same:
-        history.pass_from(spawn)
     return spawn in history.passed and not (is_same and sys.exception())

@@ -50,7 +50,6 @@ class History:
         placed: The names of the records that say when the job observed them.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
         passed: The calls and records of the exception handlers that a forced retry passes over.
-        maybe_passed: Those that may be a handler's, in order. An earlier release did not record where one began.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
     """
 
@@ -82,7 +81,6 @@ class History:
                 self._expected.append((step.name, call))
         self._expected.reverse()
         self.passed: set[str] = set()
-        self.maybe_passed: dict[str, None] = {}
         for name in self._sequence:
             if name.startswith(FORCED):
                 self._read_forced_retry(name)
@@ -98,12 +96,6 @@ class History:
         records = self._list_records(handled.calls)
         self.passed |= records
         start = next((index for index, name in enumerate(names) if name in records), len(names))
-        if not handled.is_complete:  # The handler followed at least one finished call.
-            work = (
-                index for index, name in enumerate(names) if name.startswith(SPAWN) or not is_reserved(name)
-            )
-            start = min(start, next(work, start) + 1)
-            self.maybe_passed = dict.fromkeys(name.removeprefix(FAILED) for name in names[start:])
         optional = set(names[start:])
         self._expected = [(name, call) for name, call in self._expected if name not in optional]
         for name in optional:
@@ -118,15 +110,6 @@ class History:
             if call.startswith(SPAWN):
                 names.update(prefix + call.removeprefix(SPAWN) for prefix in (CALLED, SPAWN_INPUT))
         return names
-
-    def pass_from(self, call: str) -> None:
-        """Treat a call in ``maybe_passed`` as the start of the handler, unless it is known to be a part of it."""
-        if call not in self.passed:
-            names, path = list(self.maybe_passed), call.removeprefix(SPAWN).rpartition("/")[0]
-            later = names[names.index(call) :]
-            self.passed |= self._list_records(
-                name for name in later if name.removeprefix(SPAWN).startswith(path)
-            )
 
     def _get_sort_key(self, name: str) -> tuple[int, int]:
         after, number = self.placed.get(name, (name, 0))
