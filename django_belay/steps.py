@@ -68,7 +68,7 @@ def step(
     atomic: bool = False,
     ignore_args: Collection[str] = (),
     timeout: float | timedelta | None = None,
-    max_attempts: int | None = None,
+    max_attempts: int = 1,
     backoff: Backoff | None = None,
     retry_on: _Errors | None = None,
     give_up_on: _Errors = (),
@@ -165,7 +165,7 @@ def _decorate(
                 for key, value in arguments.items()
                 if type(value) not in SCALARS and key not in ignored
             },
-            arguments.values(),
+            [arguments.get(key) for key in ignored],
         )
         if retries.timeout is not None:
             limit = await_with_timeout if is_async else functools.partial(call_with_timeout, attempt)

@@ -49,7 +49,7 @@ def explain(handled: HandledError) -> str:
     return format_html("{} {}", cause, advice)
 
 
-def describe_cures() -> str:
+def describe_retry_hint() -> str:
     text = _(
         "To keep retries, use {abort}, call a plain function in the handler, or give the failing step attempts with {option} or {setting}."
     )

@@ -10,7 +10,7 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
 from django_belay.exceptions import InvalidInput
 from django_belay.records import cleanup
-from django_belay.records.handled_error import CURES, find_handled_error
+from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.reserved import (
     ANSWER,
     AWAIT,
@@ -65,7 +65,7 @@ def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str 
         if handled := find_handled_error(job, steps):
             raise InvalidInput(
                 f"Name the step to fork job {job.id} from, because its exception handler {handled.action}. "
-                f"{handled.advise(job.id)} {CURES}"
+                f"{handled.advise(job.id)} {RETRY_HINT}"
             )
         if failed := next((call for call in failed_steps(job) if FAILED + call in recorded), None):
             raise InvalidInput(

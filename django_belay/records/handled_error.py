@@ -15,9 +15,9 @@ from django_belay.records.cleanup import CLEANED_UP, UNDONE
 from django_belay.records.step_history import read_value
 
 _MAX_LISTED: Final = 5
-CURES: Final = (
-    "To retry safely, declare the call with ctx.on_abort(), call a plain function instead, or put the code that "
-    "can fail in a step with attempts of its own (max_attempts on the step, or BELAY['STEP_DEFAULTS'])."
+RETRY_HINT: Final = (
+    "To keep automatic retries in future jobs, declare the handler's step with ctx.on_abort(), call a plain function "
+    "instead, or put the code that can fail in a step with more attempts (max_attempts or BELAY['STEP_DEFAULTS'])."
 )
 
 
@@ -55,7 +55,7 @@ class HandledError:
         return f"{listed}, …" if len(self.calls) > _MAX_LISTED else listed
 
     def advise(self, job_id: int) -> str:
-        """Say how to finish the job."""
+        """Describe how to finish the job."""
         if self.can_force:
             return (
                 "If the results of its earlier steps still hold, continue it with retry(force=True) or "

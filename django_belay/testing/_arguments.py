@@ -23,10 +23,11 @@ class DeepArgument(arguments.Argument):
         return {"contents": _hash_contents(value)} if arguments.is_array(value) else super().read_items(value)
 
     def read_attributes(self, value: object) -> dict[str, Any]:
-        return {
-            name: item if type(item) in arguments.SCALARS else [_hash_contents(item)]
-            for name, item in super().read_attributes(value).items()
-        }
+        attributes = super().read_attributes(value)
+        for name, item in attributes.items():
+            if type(item) not in arguments.SCALARS:  # An object may be a client, whose changes don't matter.
+                attributes[name] = [_hash_contents(item) if arguments.is_array(item) else fingerprint(item)]
+        return attributes
 
     def holds_only_data(self, value: object) -> bool:
         return arguments.is_python_object(value) and _hash_contents(value) != NOT_DATA

@@ -39,12 +39,26 @@ def _list_uses(code: CodeType) -> Iterator[_Use]:
             yield _Use(name, one.offset, verb == "LOAD" and "CLEAR" not in one.opname, attribute)
 
 
-def _find_later_reads(caller: FrameType) -> dict[str, set[str]]:
-    """Return the variables that the rest of a function reads before it assigns them, with their attributes."""
+def _list_later_uses(caller: FrameType) -> list[_Use]:
+    return [use for use in _list_uses(caller.f_code) if use.offset > caller.f_lasti]
+
+
+def _list_uses_of_next_pass(caller: FrameType) -> list[_Use]:
+    """Return the uses from the running call, around the innermost ``for`` loop and back to that call."""
+    now, uses = caller.f_lasti, list(_list_uses(caller.f_code))
+    for loop in reversed(list(dis.get_instructions(caller.f_code))):
+        if loop.opname == "FOR_ITER" and loop.offset < now < loop.argval:
+            rest = [use for use in uses if now < use.offset < loop.argval]
+            return rest + [use for use in uses if loop.offset < use.offset < now]
+    return []
+
+
+def _find_reads(uses: list[_Use]) -> dict[str, set[str]]:
+    """Return the variables that are read before they are assigned, with the attributes that are read."""
     reads: defaultdict[str, set[str]] = defaultdict(set)
     assigned = set()
-    for use in _list_uses(caller.f_code):
-        if use.offset <= caller.f_lasti or use.name in assigned:
+    for use in uses:
+        if use.name in assigned:
             continue
         if use.is_read:
             reads[use.name].add(use.attribute)
@@ -59,7 +73,7 @@ def list_needed_variables(caller: FrameType) -> Iterator[tuple[str, str]]:
     A model instance includes the fields that are read, if the function does nothing else with it.
     """
     code = caller.f_code
-    needed = {*code.co_cellvars, *_find_later_reads(caller)} - {*code.co_freevars}
+    needed = {*code.co_cellvars, *_find_reads(_list_later_uses(caller))} - {*code.co_freevars}
     reads = [use for use in _list_uses(code) if use.is_read]
     for name, value in list(caller.f_locals.items()):
         if name in needed and not name.startswith("_"):
@@ -76,7 +90,9 @@ def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is
         is_returned: Whether the step returned the object. Its result may then replace the object wherever that
             is held, as in ``self.state = enrich(self.state)``.
     """
-    for name, read in _find_later_reads(caller).items():
+    if any(caller.f_locals.get(name) is part for name in _find_reads(_list_uses_of_next_pass(caller))):
+        return True
+    for name, read in _find_reads(_list_later_uses(caller)).items():
         value = caller.f_locals.get(name)
         attributes = read_attributes(value)
         if read <= {"pk", *attributes}:  # The function does nothing else with the variable.

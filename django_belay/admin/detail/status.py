@@ -113,7 +113,7 @@ class StatusSummary:
         sentences = list(getattr(self, f"_{self.job.state}")())
         sentences[1:1] = filter(None, (self._describe_step(), self.obstacle))
         if self.history.handled and self.job.state in ("failed", "cancelled"):
-            sentences += [handled_errors.explain(self.history.handled), handled_errors.describe_cures()]
+            sentences += [handled_errors.explain(self.history.handled), handled_errors.describe_retry_hint()]
         elif self.history.markers and self.job.state in ("failed", "cancelled"):
             sentences.append(_("Its work may have been undone, so it can be forked but not retried."))
         elif has_error(self.job, *MISMATCHES):

@@ -11,12 +11,32 @@ from collections.abc import MappingView
 from datetime import date, time
 from typing import Any
 
+from django_belay.contract.job import Job
 from django_belay.engine.durable.history.arguments import SCALARS, Argument, read_items
 from django_belay.engine.durable.history.fingerprints import NOT_DATA, context_types, fingerprint
+from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.object_hashes import DjangoValues
+from django_belay.records.fork import failed_steps
+
+UNVERSIONED = "unversioned"
 
 
-def has_other_data(argument: Argument, recorded: list[str]) -> bool:
+def may_be_in_loop(history: History, job: Job, call: str) -> bool:
+    """Return false if the job called a step once and moved on.
+
+    The first hash can't tell an email's recipients from its subject, so a difference stops a job only in a loop.
+    """
+    failed = failed_steps(job)
+    calls = {*(header.call for header in history.calls.values()), *failed}
+    count = list(map(_get_step, calls)).count(_get_step(call))
+    return count != 1 or not (failed or history.get_last_call() != call)
+
+
+def _get_step(call: str) -> str:
+    return call.rpartition("/")[2].rpartition("#")[0]
+
+
+def has_different_data(argument: Argument, recorded: list[str]) -> bool:
     try:
         return bool(argument.hashes) and _hash(argument.value, argument.django, is_inner=False) != recorded[0]
     except Exception:  # The argument is cyclic, unreadable or not comparable.

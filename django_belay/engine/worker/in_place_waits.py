@@ -85,9 +85,9 @@ class InPlaceWaits:
             return
         if next(self._replays[run.definition.kind]) == SUGGEST_AFTER:
             worker_log.warning(
-                "Jobs of kind %r keep replaying a long step history after short waits (%s records in job %s). "
-                "Unless they rely on code outside steps running again, set @job(wait_in_place=seconds) to keep "
-                "them in memory. wait_in_place=0 silences this message.",
+                "Jobs of kind %r keep replaying a long step history (%s records in job %s). "
+                "If their waits are short and they don't rely on code outside steps running again, set "
+                "@job(wait_in_place=seconds) to keep them in memory. wait_in_place=0 silences this message.",
                 run.definition.kind,
                 f"{records:,}",
                 run.job.id,

@@ -21,7 +21,7 @@ from django_belay.exceptions import ApprovalNotPending, JobNotFound, NoRecipient
 from django_belay.records.approval_record import describe_answer
 from django_belay.records.cleanup import UNDONE
 from django_belay.records.debounce import is_next
-from django_belay.records.handled_error import CURES, find_handled_error
+from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import ANSWER, RECEIPT_SCOPE
 from django_belay.records.shared_budget import shares_budget
@@ -348,7 +348,7 @@ def _reject_handled(storage: Storage, job_id: int, *, force: bool) -> Controlled
     handled = find_handled_error(job, storage.get_steps(job_id))
     if handled is None or job.state not in Retry.states or (force and handled.can_force):
         return None
-    reason = f"{HANDLER_REASON} {handled.action}. {handled.advise(job_id)} {CURES}"
+    reason = f"{HANDLER_REASON} {handled.action}. {handled.advise(job_id)} {RETRY_HINT}"
     return Controlled(job_id=job_id, state=job.state, reason=reason)
 
 

@@ -30,6 +30,8 @@ from django.utils.translation import gettext_lazy
 
 from django_belay import approvals, step
 from django_belay._compat import django_values
+from django_belay.engine.durable.calls.argument_checks import is_same_work
+from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.records.step_history import Header, read_header
 
@@ -141,6 +143,8 @@ def test_other_data_is_a_divergence(driver, make):
     new_column=lambda n: evolving_model(n).objects.filter(name="a"),
     set_order=lambda n: User.objects.filter(Q(pk=n) | Q(pk=3 - n), pk__in=[n, 3 - n]),
     compiled=lambda n: compiled(Permission.objects.select_related("content_type"), n),
+    choice=lambda n: Group(name="a" if n == 1 else models.TextChoices("Name", "a").a),
+    decimal=lambda n: Group(name=Decimal("1.5" + "0" * n)),
     plain=lambda n: Client(n),
     batch_order=lambda n: {key: Group(name=str(key)) for key in (n, 3 - n)},
     client=lambda n: Box(Plain(Client([n, threading.Lock()]))),
@@ -162,9 +166,9 @@ def test_stored_hashes_never_change(driver, monkeypatch):
     driver.deploy(lambda: [use(values), use([Box({"a": day(1)})])]).finish()
     first, plain = map(read_header, driver.store.get_steps(driver.id))
     assert first.hashes["value"] == {
-        "data-1-django-0": "a25f5ecdedb76c8e",
+        "data-1-django-0": "811bbcb8bffb2ba3",
         "recipients-1": "e76b320f16a4ed1b",
-        "times-1-django-0": "0e06749db75cbd35",
+        "details-1-django-0": "5d2a112706b5aa5b",
     }
     assert (plain.hashes, plain.effects) == (None, None)
 
@@ -186,8 +190,16 @@ def test_unversioned_hash_is_compared_by_its_own_rule(driver, monkeypatch, versi
     record = Header(call="use#1", position="#1", arguments={"value": fingerprint(objects())}).wrap("old")
     record["$call"]["data"] = {"value": ["9d21283951c5bd69", "6c1f617ae726f394"]}
     driver.record({"use#1": record})
-    assert driver.deploy(lambda: use(objects(name))).finish() == "old"
-    assert bool(driver.divergences) is is_reported
+    row = driver.deploy(lambda: use(objects(name))).run()
+    assert ("different value for 'value'" in str(row.errors), driver.divergences) == (is_reported, [])
+
+
+def test_two_tries_of_a_transaction_may_differ_in_their_details():
+    def examine(to, n):
+        return Argument([EmailMessage(body=str(n), to=[to]), User(last_login=day(n))], django_values)
+
+    recorded = Header(hashes={"value": examine("a", 1).hashes})
+    assert [is_same_work({"value": examine(to, 2)}, recorded) for to in "ab"] == [True, False]
 
 
 def test_worker_does_not_read_what_an_object_holds(driver):

@@ -369,22 +369,18 @@ def test_run_waits_in_place_after_a_step_with_a_timeout_has_failed(start):
 
 
 @pytest.mark.parametrize(
-    ("options", "short_s", "expected"),
+    ("options", "expected"),
     [
-        pytest.param({}, LONG_S, 1, id="helpful"),
-        pytest.param({}, -1, 0, id="long pauses"),
-        pytest.param({"records": 0}, LONG_S, 0, id="short history"),
-        pytest.param({"wait_in_place": 0}, LONG_S, 0, id="declined"),
-        pytest.param({"max_attempts": 1}, LONG_S, 0, id="last attempt"),
-        pytest.param({"concurrency": 1}, LONG_S, 0, id="one thread"),
-        pytest.param(
-            {"queues": {"default": QueueOptions(limits=Limits(global_limit=5))}}, LONG_S, 0, id="limit"
-        ),
+        pytest.param({}, 1, id="helpful"),
+        pytest.param({"records": 0}, 0, id="short history"),
+        pytest.param({"wait_in_place": 0}, 0, id="declined"),
+        pytest.param({"max_attempts": 1}, 0, id="last attempt"),
+        pytest.param({"concurrency": 1}, 0, id="one thread"),
+        pytest.param({"queues": {"default": QueueOptions(limits=Limits(global_limit=5))}}, 0, id="limit"),
     ],
 )
-def test_option_is_suggested_once_where_it_would_help(start, monkeypatch, caplog, options, short_s, expected):
+def test_option_is_suggested_once_where_it_would_help(start, monkeypatch, caplog, options, expected):
     monkeypatch.setattr(in_place, "MANY_RECORDS", 10)
-    monkeypatch.setattr(in_place, "SHORT_PAUSE", timedelta(seconds=short_s))
     monkeypatch.setattr(in_place_waits, "SUGGEST_AFTER", 2)
     options = {"wait_in_place": None, "records": 10, **options}
     job = start(lambda ctx: [ctx.wait_signal(name) for name in "abcd"], **options)

@@ -89,12 +89,11 @@ def field_that_is_not_read_again(ctx):
     do(group.pk)
 
 
-def refilled_batch(ctx):
-    batch = []
-    for number in range(2):
-        batch[:] = [9, number]
-        use(batch, list.sort)
-        ctx.sleep("pause", 1)
+def clients_that_keep_a_token(ctx):
+    client, service = Importer({"log": print}), Importer(Importer())
+    use(client, lambda client: setattr(client, "token", "a"))
+    use(service, lambda service: setattr(service.count, "token", "a"))
+    ctx.sleep("pause", 1)
 
 
 def caches_and_clients(ctx):
@@ -109,7 +108,7 @@ def caches_and_clients(ctx):
     returned_state,
     rows_that_are_not_read_again,
     field_that_is_not_read_again,
-    refilled_batch,
+    clients_that_keep_a_token,
     caches_and_clients,
 )
 @pytest.mark.parametrize("interrupt", [False, True])
@@ -147,7 +146,16 @@ def partial_save(ctx):
     use(user)
 
 
-FOUND_BY_A_WORKER = counter, list_for_a_later_step, ignored_result, partial_save
+def first_of_several_rows(ctx):
+    rows = [{"price": 10, "stage": 1} for _ in range(3)]
+    for row in rows:
+        use(row, lambda row: row.update(price=9))
+    ctx.sleep("pause", 1)
+    rows[0]["stage"] = 2
+    use(rows[0])
+
+
+FOUND_BY_A_WORKER = first_of_several_rows, counter, list_for_a_later_step, ignored_result, partial_save
 
 
 @each(*FOUND_BY_A_WORKER)
@@ -189,8 +197,12 @@ def list_on_self():
     Importer().reject()
 
 
-def list_in_a_nested_object():
-    use(Importer(Importer()), lambda outer: outer.count.errors.append(1))
+def row_that_the_next_pass_reads():
+    row = {"price": 10}
+    for month in range(2):
+        do(row["price"])
+        if month == 0:
+            use(row, lambda row: row.update(price=9))
 
 
 def object_with_other_data():
@@ -205,7 +217,7 @@ def object_with_other_data():
     field_that_the_job_reads,
     list_that_both_extend,
     list_on_self,
-    list_in_a_nested_object,
+    row_that_the_next_pass_reads,
     object_with_other_data,
 )
 def test_interruptions_find_a_lost_change(function):

@@ -34,9 +34,13 @@ EDITS = {
     "layout": (BRANCH, BRANCH.replace("await read(ctx)", "await read(\nctx,\n)")),
     "log line": (BRANCH, BRANCH.replace("    began =", LOG)),
     "renamed job": (BRANCH, BRANCH.replace("main", "track") + "main = track"),
-    "later call": (DIRECT, DIRECT.replace("    return", "    await ctx.now()\n    return")),
 }
 MOVES = {
+    "later call": (DIRECT, DIRECT.replace("    return", "    await ctx.now()\n    return")),
+    "guarded call": (
+        DIRECT,
+        DIRECT.replace("    began =", "    if log is None: await ctx.now()\n    began ="),
+    ),
     "renamed wrapper": (WRAPPED, WRAPPED.replace("read", "get_time")),
     "renamed loop": (EXTRACTED, EXTRACTED.replace(" wait(", " poll(")),
     "extracted wrapper": (DIRECT, WRAPPED),

@@ -7,9 +7,10 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
+import requests
 from asgiref.sync import sync_to_async
-from django.contrib.auth.models import Group
-from django.db import transaction
+from django.contrib.auth.models import Group, User
+from django.db import connection, transaction
 
 from django_belay import conf, current_step, step
 from django_belay.checks import check_belay
@@ -133,6 +134,29 @@ def test_attempts_do_not_multiply_through_nested_steps(options, attempts):
     assert (run(main), done) == (["succeeded"], attempts)
 
 
+def test_default_attempts_follow_the_options_of_an_enclosing_step():
+    def main():
+        with suppress(OSError):
+            step(name="outer", give_up_on=OSError)(lambda: step(fail)())()
+
+    assert (run(main), done) == (["succeeded"], [1])
+
+
+def test_unchanged_data_and_clients_are_retried_in_place():
+    def main(ctx):
+        values = [
+            ctx,
+            ctx.log,
+            requests.Session(),
+            SimpleNamespace(page=1),
+            Group.objects.create(),
+            {"a": [1]},
+        ]
+        step(take)(values, len)
+
+    assert run(main) == ["succeeded"]
+
+
 def test_wait_that_timed_out_is_not_retried():
     def main(ctx):
         with suppress(Exception):
@@ -157,7 +181,31 @@ def rename(group):
     return group.name
 
 
+def with_a_cursor():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 'a'")
+        step(take)(cursor, lambda cursor: cursor.fetchone()[0])
+
+
+def with_a_closure():
+    group = Group()
+    step(name="take")(lambda: take(group, rename))()
+
+
+def with_a_queryset():
+    Group.objects.get_or_create()
+    step(take)(Group.objects.all(), lambda groups: rename(next(iter(groups))))
+
+
 USED_UP = {
+    "cursor": with_a_cursor,
+    "closure": with_a_closure,
+    "queryset": with_a_queryset,
+    "related": lambda: step(take)(User.groups.through(group=Group()), lambda link: rename(link.group)),
+    "held_instance": lambda: step(take)(
+        SimpleNamespace(group=Group(), log=print), lambda one: rename(one.group)
+    ),
+    "ignored_list": lambda: step(ignore_args="source")(take)(["b", "a"], list.pop),
     "file": lambda: step(take)(io.StringIO("ab"), lambda file: file.read(1)),
     "iterator": lambda: step(take)([iter("ab")], lambda rows: next(rows[0])),
     "ignored": lambda: step(ignore_args="source")(take)(iter("ab"), next),

@@ -15,9 +15,7 @@ class Clock:
         self.seen = []
 
     def now(self, *args, **kwargs):
-        frames = [
-            one for one in walk_stack(inspect.currentframe()) if one[0].f_code.co_filename == "<string>"
-        ]
+        frames = [one for one in walk_stack(inspect.currentframe()) if "is_example" in one[0].f_globals]
         [site] = list_call_sites([Caller(frame.f_code, frame.f_lasti, line) for frame, line in frames[::-1]])
         text = f"{site.name} {site.number}/{site.totals[site.name]}" if site.name else "unknown"
         self.seen.append(text)
@@ -61,7 +59,7 @@ class Clock:
     ],
 )
 def test_call_is_described_as_it_is_written(source, expected):
-    names = {"nullcontext": nullcontext}
+    names = {"nullcontext": nullcontext, "is_example": True}
     exec(f"async def main(c, now):\n{indent(source, '  ')}", names)
     for _ in range(20):  # The interpreter rewrites code that runs often.
         clock = Clock()

@@ -7,12 +7,12 @@ iterators are therefore only noted during the replay, and reported when a step i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import is_model
-from django_belay.engine.durable.history.object_hashes import TIMES
+from django_belay.engine.durable.history.object_hashes import DETAILS, RECIPIENTS
 from django_belay.engine.legacy import arguments as legacy
 from django_belay.exceptions import StepMismatch
 from django_belay.records.step_history import Header
@@ -21,12 +21,15 @@ if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
 
 
+#: A run remembers only its latest lost changes, so that replaying a long import doesn't hold all its rows.
+MAX_LOST_CHANGES = 1_000
+
+
 class LostChange(NamedTuple):
     """A ``part`` of an argument that lacks the change which a replayed step made to it."""
 
     step: str
     parameter: str
-    argument: Argument
     part: object
 
 
@@ -38,14 +41,23 @@ def list_differences(arguments: Mapping[str, Argument], recorded: Header) -> lis
             if argument.hashes.get(name, before) != before:
                 differences.append((parameter, name))
         unversioned = (recorded.unversioned_hashes or {}).get(parameter)
-        if unversioned and legacy.has_other_data(argument, unversioned):
-            differences.append((parameter, ""))
+        if unversioned and legacy.has_different_data(argument, unversioned):
+            differences.append((parameter, legacy.UNVERSIONED))
     return differences
 
 
+def is_mismatch(attempt: Attempt, argument: Argument, hash_name: str, call: str) -> bool:
+    """Return whether a different hash is a ``StepMismatch`` instead of a divergence."""
+    if hash_name == legacy.UNVERSIONED:
+        return RECIPIENTS in argument.hashes and legacy.may_be_in_loop(
+            attempt.calls.history, attempt.run.job, call
+        )
+    return hash_name == RECIPIENTS
+
+
 def is_same_work(arguments: Mapping[str, Argument], recorded: Header) -> bool:
-    """Return whether the hashes match another call's, except for times, which differ between two tries."""
-    return all(name.startswith(TIMES) for _, name in list_differences(arguments, recorded))
+    """Return whether the hashes match another call's, except for the details that can differ between two tries."""
+    return all(name.startswith(DETAILS) for _, name in list_differences(arguments, recorded))
 
 
 def replay_effects(
@@ -72,10 +84,13 @@ def replay_effects(
             part, attributes = argument.value, []
         is_object_state = attributes and not is_model(part)  # Such as a counter on self.
         if is_object_state or (test and test.is_read_later(part, attributes, is_returned=is_returned)):
-            _report_change(attempt, recorded.call, parameter)
-        else:  # Keep one change per parameter, so that replaying a long import doesn't hold all its rows.
-            change = LostChange(recorded.call, parameter, argument, part)
-            attempt.calls.lost_changes[function.__qualname__, parameter] = change
+            _report_change(attempt, recorded.call, parameter, attributes if is_object_state else ())
+            continue
+        with attempt.calls.numbering_lock:
+            changes = attempt.calls.lost_changes
+            changes[id(part)] = LostChange(recorded.call, parameter, part)
+            if len(changes) > MAX_LOST_CHANGES:
+                del changes[next(iter(changes))]
 
 
 def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Argument]) -> None:
@@ -96,11 +111,9 @@ def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Ar
                     "Pass each step a list, or open the file in the step."
                 )
                 raise calls.stop
-        for key, change in list(calls.lost_changes.items()):
-            if argument.contains(change.part):
-                calls.lost_changes.pop(key, None)
-                if not change.argument.is_overwritten(change.part):  # The job may have refilled it.
-                    _report_change(attempt, change.step, change.parameter)
+        for part, _ in (*argument.containers, *argument.watched):
+            if change := calls.lost_changes.get(id(part)):
+                _report_change(attempt, change.step, change.parameter)
 
 
 def _is_global(value: object, *functions: Callable[..., Any]) -> bool:
@@ -109,8 +122,10 @@ def _is_global(value: object, *functions: Callable[..., Any]) -> bool:
     return any(item is value for namespace in namespaces for item in list(namespace.values()))
 
 
-def _report_change(attempt: Attempt, step: str, parameter: str) -> None:
+def _report_change(attempt: Attempt, step: str, parameter: str, attributes: Sequence[str] = ()) -> None:
+    hint = "Return the new value from the step or, for a model instance, save it in the step."
+    if attributes:
+        hint = f"Return the new value of {attributes[0]!r} or, if it is a cache, start its name with an underscore."
     attempt.calls.diverge(
-        f"Step {step!r} changed its argument {parameter!r}, which a replay does not repeat.",
-        "Return the new value from the step or, for a model instance, save it in the step.",
+        f"Step {step!r} changed its argument {parameter!r}, which a replay does not repeat.", hint
     )

@@ -34,7 +34,7 @@ class ChildCall:
         self._codec = return_codec(job.definition.function)
         self._input = job.definition.codec.encode(args, kwargs, max_depth=attempt.services.options.max_depth)
         self._name = self._take_name()
-        while self._is_passed():
+        while self._is_bypassed():
             self._name = self._take_name()
         handlers.note_call(attempt.calls, SPAWN + attempt.calls.qualify(self._name))
 
@@ -46,12 +46,12 @@ class ChildCall:
         recorded = (name for name in names if CALLED + calls.qualify(name) in calls.history.steps)
         return next(recorded, names[0])
 
-    def _is_passed(self) -> bool:
+    def _is_bypassed(self) -> bool:
         history, name = self._attempt.calls.history, self._attempt.calls.qualify(self._name)
-        if not history.passed or CALLED + name not in history.steps:
+        if not history.bypassed or CALLED + name not in history.steps:
             return False
         is_same = read_value(history.steps[CALLED + name])["input"] in self._list_digests()
-        return forced.passes_spawn(history, SPAWN + name, is_same=is_same)
+        return forced.bypasses_spawn(history, SPAWN + name, is_same=is_same)
 
     def _list_digests(self) -> Sequence[str]:
         text = json_text(self._job.definition.codec.normalize(self._input))

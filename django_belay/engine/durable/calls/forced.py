@@ -16,7 +16,7 @@ from django_belay.records.step_history import join_path
 
 def number_step(history: History, frame: Frame, name: str, arguments: Mapping[str, str]) -> int:
     """Count a ``@step`` call and return its number."""
-    if not history.passed:
+    if not history.bypassed:
         frame.steps += 1
         return frame.steps
 
@@ -24,17 +24,17 @@ def number_step(history: History, frame: Frame, name: str, arguments: Mapping[st
         recorded = history.calls[f"{frame.path}#{number}"]
         return recorded.call == join_path(frame.path, f"{name}#{number}") and recorded.arguments == arguments
 
-    while frame.position in history.calls and history.calls[frame.position].call in history.passed:
+    while frame.position in history.calls and history.calls[frame.position].call in history.bypassed:
         frame.steps += 1
-        frame.passed += (frame.steps,)
-    for number in frame.passed if sys.exception() else ():
+        frame.bypassed += (frame.steps,)
+    for number in frame.bypassed if sys.exception() else ():
         if is_same(number):
-            frame.passed = tuple(other for other in frame.passed if other != number)
+            frame.bypassed = tuple(other for other in frame.bypassed if other != number)
             return number
     frame.steps += 1
     return frame.steps
 
 
-def passes_spawn(history: History, spawn: str, *, is_same: bool) -> bool:
+def bypasses_spawn(history: History, spawn: str, *, is_same: bool) -> bool:
     """Return whether a ``ctx.call()`` must take the next number, because a handler recorded this one."""
-    return spawn in history.passed and not (is_same and sys.exception())
+    return spawn in history.bypassed and not (is_same and sys.exception())

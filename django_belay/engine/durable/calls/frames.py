@@ -16,6 +16,7 @@ from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.unawaited import Unawaited
 from django_belay.exceptions import Cancel
 from django_belay.records.step_history import Header, join_path
+from django_belay.registry import JobOptions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +44,7 @@ class RunningStep:
     get_key: Callable[[], str]
     #: The exceptions that the steps inside this attempt have raised.
     nested_errors: list[BaseException] = field(default_factory=list)
+    options: JobOptions | None = None
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True, eq=False)
@@ -59,7 +61,7 @@ class Frame:
         owner: The asyncio task or the thread that runs the frame.
         submitted_at: The monotonic time at which the frame's call was submitted to a thread pool, if it was.
         steps: The number of ``@step`` calls so far.
-        passed: The numbers of the calls that a forced retry has passed over, and that a handler can still replay.
+        bypassed: The numbers of the calls that a forced retry has passed over, and that a handler can still replay.
         counts: The number of other calls so far, by name.
         tasks: The paths of the tasks that the frame has created.
         handles_cancel: Whether the frame is a task that was started while handling ``Cancel``.
@@ -78,7 +80,7 @@ class Frame:
     owner: object = None
     submitted_at: float | None = None
     steps: int = 0
-    passed: tuple[int, ...] = ()
+    bypassed: tuple[int, ...] = ()
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
     handles_cancel: bool = field(init=False)

@@ -30,7 +30,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
 from django_belay.records.cleanup import UNDONE
-from django_belay.records.handled_error import CURES
+from django_belay.records.handled_error import RETRY_HINT
 from django_belay.records.reserved import EFFECTS, NESTED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
 
@@ -101,7 +101,7 @@ class Calls:
         receiving: The ``ctx.receive()`` calls of tasks, which give their messages back if the job returns.
         spawn_of_child: The name of the spawn that returned each child job's ID.
         effects: The run's side effects, once it has needed them.
-        lost_changes: The latest change that a replay has left undone, for each step function and parameter.
+        lost_changes: The changes to arguments that the replay has not repeated, by the ID of the changed object.
         is_polling: Whether the job's own code has snoozed it.
     """
 
@@ -130,7 +130,7 @@ class Calls:
         self.effects: SideEffects | None = None
         self.is_polling = False
         self.skipped_streams = SkippedStreams()
-        self.lost_changes: dict[tuple[str, str], LostChange] = {}
+        self.lost_changes: dict[int, LostChange] = {}
         self.receiving: set[MessageWait] = set()
 
     @property
@@ -167,7 +167,7 @@ class Calls:
             handled = handlers.describe(self, error)
             advice = f"Its exception handler {handled.action}. {handled.advise(self._run.job.id)}"
             notes = vars(error).setdefault("__notes__", [])  # It may be frozen.
-            notes += [RECORDED_FAILURE, advice, CURES]
+            notes += [RECORDED_FAILURE, advice, RETRY_HINT]
 
     @property
     def must_end(self) -> bool:

@@ -71,8 +71,8 @@ def _identify_site(site: CallSite) -> JSON:
 def _is_elsewhere(recorded: JSON, sites: list[CallSite]) -> bool:
     """Return whether another call made a record."""
     for (name, number, total), site in zip(recorded["calls"], sites, strict=False):
-        if not (name and site.name) or site.totals.get(name, 0) < total:
-            return False  # The recorded call may no longer exist, so the records are matched in order.
+        if not (name and site.name) or site.totals.get(name) != total:
+            return False  # The function's calls have changed, so the records are matched in order.
         if (name, number) != (site.name, site.number):
             return True
     return False

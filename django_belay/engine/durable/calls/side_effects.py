@@ -142,7 +142,7 @@ class SideEffects:
         """Return whether the run has made the durable call that followed a recorded call."""
         _, index, unfinished = self._results[f"{call}:0"]
         for name in (self._names[number] for number in range(index + 1, len(self._names))):
-            if name in self._calls.history.passed:
+            if name in self._calls.history.bypassed:
                 continue
             if not name.startswith((*HIDDEN_STEPS, ATTEMPT_STEP, RETRY)) and name not in unfinished:
                 return without_until(name) in self._calls.history.used

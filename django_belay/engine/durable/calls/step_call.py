@@ -22,9 +22,9 @@ from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
-from django_belay.engine.durable.history.arguments import Argument, has_hidden_state
+from django_belay.engine.durable.history import hidden_state
+from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import fingerprint
-from django_belay.engine.durable.history.object_hashes import RECIPIENTS
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch
@@ -79,10 +79,9 @@ class StepCall:
         definition: StepDefinition,
         arguments: dict[str, str],
         objects: dict[str, Argument],
-        values: Collection[object],
+        ignored: Collection[object],
     ) -> None:
-        """``arguments`` and ``objects`` omit the parameters in ``ignore_args``, but ``values`` does not."""
-        self._values = values
+        self._ignored = ignored  # The values of the parameters in ignore_args.
         self._attempt, self._definition, self._objects = attempt, definition, objects
         calls = self._calls = attempt.calls
         self._steps, self._run = calls.steps, attempt.run
@@ -214,7 +213,9 @@ class StepCall:
                 return await self._perform_async(function)
             except _BackOff as backoff:
                 decide = partial(self._may_wait_in_place, backoff.until)
-                may_wait = await self._attempt.coordinator.call(decide, in_job_thread=self._policy.is_guarded)
+                may_wait = await self._attempt.coordinator.call(
+                    decide, in_job_thread=self._policy.checks_repeatability
+                )
                 if not (may_wait and await step_retries.wait_in_place_async(self._attempt, backoff.until)):
                     raise
             self._has_waited = True
@@ -246,11 +247,20 @@ class StepCall:
 
     def _may_wait_in_place(self, until: datetime) -> bool:
         """Return whether to spend a backoff in place. End the run if the next attempt needs a new one."""
-        if not self._policy.is_guarded:
+        if not self._policy.checks_repeatability:
             return False
         needs_reset = self._attempt.services.hooks.connections_need_reset
         is_clean = not (needs_reset and needs_reset())
         if self._has_failed and not (is_clean and self._is_repeatable()):
+            reason = (
+                "the step may have changed its state"
+                if is_clean
+                else "its transaction or connection must be reset"
+            )
+            message = "Job %s will replay its step history before it retries step %r, because %s."
+            worker_log.info(
+                message, self._run.job.id, self._name, reason, extra=job_log_fields(self._run.job)
+            )
             # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
             is_alone = not self._attempt.root.live_tasks and not in_branch.get()
             resume_at = until if is_alone else self._attempt.services.clock.now()
@@ -263,9 +273,12 @@ class StepCall:
         own_retries = f"{RETRY}{self._name}:"
         if not all(name.startswith(own_retries) for name in self._history.nested_in(self._name)):
             return False  # Only a new run replays the step's own durable calls.
-        if any(argument.has_changed() for argument in self._objects.values()):
+        for argument in self._objects.values():
+            if argument.has_changed() or hidden_state.is_in_argument(argument):
+                return False
+        if any(map(hidden_state.is_in_ignored, self._ignored)):
             return False
-        return not any(map(has_hidden_state, self._values))
+        return not hidden_state.is_in_closure(self._definition.function)
 
     def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
@@ -289,7 +302,13 @@ class StepCall:
     def _new_frame(self) -> Frame:
         if self._definition.retries.timeout:  # Only a new run starts the step's timeout again.
             self._run.steps_with_timeout.add(self._name)
-        step = RunningStep(self._name, self._number, self._make_idempotency_key, self._nested_errors)
+        step = RunningStep(
+            self._name,
+            self._number,
+            self._make_idempotency_key,
+            self._nested_errors,
+            self._definition.retries,
+        )
         header = self._inner_header
         return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
 
@@ -310,8 +329,13 @@ class StepCall:
             return
         before, now = recorded.arguments or {}, self._header.arguments or {}
         differences = argument_checks.list_differences(self._objects, recorded)
+        mismatched = [
+            parameter
+            for parameter, hash_name in differences
+            if argument_checks.is_mismatch(self._attempt, self._objects[parameter], hash_name, self._name)
+        ]
         for parameter in sorted({*before, *now} - self._definition.ignored):
-            if before.get(parameter) != now.get(parameter) or (parameter, RECIPIENTS) in differences:
+            if before.get(parameter) != now.get(parameter) or parameter in mismatched:
                 self._raise_mismatch(
                     f"an earlier run passed a different value for {parameter!r}", f"{_COMPUTE_IN_STEP} "
                 )
@@ -452,7 +476,7 @@ class StepCall:
         job = replace(self._run.job, attempt=self._number, max_attempts=options.max_attempts or 1)
         if self._has_returned or self._calls.stop:
             return
-        if not self._policy.allows_retry(error, job, self._nested_errors):
+        if not self._policy.allows_retry(error, job, self._outer, self._nested_errors):
             return
         handlers.check_retry(self._calls, error)
         if self._calls.is_recorded(error):

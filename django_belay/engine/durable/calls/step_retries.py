@@ -15,11 +15,12 @@ from typing import Any
 
 from django_belay.contract.job import Job
 from django_belay.engine.durable.attempt import Attempt
+from django_belay.engine.durable.calls.frames import Frame
 from django_belay.engine.outcomes import is_final
 from django_belay.exceptions import SignalTimeout
 from django_belay.registry import JobOptions
 
-#: The exceptions that are a step's answer instead of a failure. Default attempts don't apply to them.
+#: The exceptions that are an expected result instead of a failure. Default attempts don't apply to them.
 expected_errors: set[type[Exception]] = {SignalTimeout}
 #: How often a backoff in place checks whether the job has been cancelled or the worker is stopping.
 CHECK_INTERVAL_S = 0.5
@@ -30,7 +31,7 @@ class RetryPolicy:
 
     Attributes:
         has_default_attempts: Whether the step is retried only because of the setting.
-        is_guarded: Whether to check that a failed attempt can be repeated in the same run. A step that only sets
+        checks_repeatability: Whether to check that a failed attempt can be repeated in the same run. A step that only sets
             ``max_attempts`` always backs off like a sleep.
     """
 
@@ -42,9 +43,11 @@ class RetryPolicy:
         defaults = {name: value for name, value in defaults.items() if name not in given}
         self.options = replace(options, **defaults)
         self.has_default_attempts = "max_attempts" in defaults
-        self.is_guarded = self.has_default_attempts or bool(self.options.wait_in_place)
+        self.checks_repeatability = self.has_default_attempts or bool(self.options.wait_in_place)
 
-    def allows_retry(self, error: Exception, job: Job, nested_errors: Collection[BaseException]) -> bool:
+    def allows_retry(
+        self, error: Exception, job: Job, caller: Frame, nested_errors: Collection[BaseException]
+    ) -> bool:
         """Return whether the step gets another attempt.
 
         Args:
@@ -58,6 +61,9 @@ class RetryPolicy:
         run = self._attempt.run
         if run.job.max_attempts == 1 or is_final(error, job, run.definition.options):
             return False
+        for frame in caller.chain():
+            if frame.step and frame.step.options and is_final(error, job, frame.step.options):
+                return False
         if isinstance(error, tuple(expected_errors)):
             return False
         return _find_origins(error).isdisjoint(map(id, nested_errors))

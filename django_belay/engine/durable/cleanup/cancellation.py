@@ -50,7 +50,7 @@ from django_belay.records.cleanup import (
     is_compensating,
 )
 from django_belay.records.erasure import check_input_not_erased
-from django_belay.records.handled_error import CURES, find_handled_error
+from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.reserved import CLEANUP, RETRY
 from django_belay.records.step_history import Header, read_value
 from django_belay.storage.base import NewStep
@@ -116,7 +116,9 @@ class Cleanup:
         elif UNDONE in self._steps.history.steps:
             handled = find_handled_error(self.job, list(self._steps.history.steps.values()))
             assert handled is not None
-            raise Fail(f"The job's exception handler {handled.action}. {handled.advise(self.job.id)} {CURES}")
+            raise Fail(
+                f"The job's exception handler {handled.action}. {handled.advise(self.job.id)} {RETRY_HINT}"
+            )
         else:
             self._steps.defers_cancel = NEEDED in self._steps.history.steps
 

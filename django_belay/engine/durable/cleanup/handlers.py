@@ -15,7 +15,7 @@ from django_belay.engine.durable.cleanup.stack import list_callers
 from django_belay.engine.outcomes import is_final
 from django_belay.engine.run import Run
 from django_belay.exceptions import BelayError, ChildrenFailed, Fail
-from django_belay.records.handled_error import CURES, HandledError
+from django_belay.records.handled_error import RETRY_HINT, HandledError
 from django_belay.records.reserved import FAILED, SPAWN
 from django_belay.records.step_history import read_header
 
@@ -72,7 +72,7 @@ def check_retry(calls: Calls, error: BaseException) -> None:
     else:
         calls.diverge(
             f"It called {name!r} while handling {type(handled).__name__}, and a retry does not run earlier steps again.",
-            CURES,
+            RETRY_HINT,
         )
 
 
@@ -131,9 +131,9 @@ def _has_moved_on(calls: Calls, names: Sequence[str]) -> bool:
     """Return whether the job left its handler, and called another step before it raised the error again."""
     headers = filter(None, map(read_header, list(calls.history.steps.values())))
     positions = {header.position: header.call for header in headers if header.arguments is not None}
-    own = {*names, *calls.history.passed}
+    own = {*names, *calls.history.bypassed}
     for position, call in positions.items():
-        if call in own and call not in calls.history.passed:
+        if call in own and call not in calls.history.bypassed:
             path, _, number = position.rpartition("#")
             if positions.get(f"{path}#{int(number) + 1}", call) not in own:
                 return True

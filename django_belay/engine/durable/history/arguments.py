@@ -56,7 +56,7 @@ class Argument:
     """
 
     def __init__(self, value: object, django: DjangoValues, *, is_self: bool = False) -> None:
-        self.value, self.django = value, django
+        self.value, self.django, self._is_self = value, django, is_self
         self.containers: list[Snapshot] = []
         self.watched: list[Snapshot] = []
         self.hashed: list[object] = []
@@ -66,7 +66,6 @@ class Argument:
             if is_self and not is_model(value):
                 self._watch(value)
             self._visit(value, ())
-        self._sizes = self._read_sizes()
         self._hashes_before = self.compute_hashes()
         is_used = any(hasattr(instance._state, "_belay_is_used") for instance in self._unsaved)
         is_changed = any(id(item) in _changed for item in self.hashed)
@@ -110,38 +109,16 @@ class Argument:
         return read_attributes(value)
 
     def holds_only_data(self, value: object) -> bool:
-        """Return whether every attribute has a data type, unlike a client's lock, session or function."""
-        return is_python_object(value) and all(
-            issubclass(type(item), _DATA_TYPES) or is_model(item) or _list_fields(type(item)) is not None
-            for item in read_attributes(value).values()
-        )
+        return holds_only_data(value)
 
     def compute_hashes(self) -> dict[str, str]:
         return hash_objects(self.hashed, self._unsaved, self.django)
 
-    def _read_sizes(self) -> list[int]:
-        attributes = (item for one in self.watched for item in read_attributes(one.value).values())
-        return [
-            len(item)
-            for item in attributes
-            if type(item) not in SCALARS and issubclass(type(item), _COLLECTIONS)
-        ]
-
-    def contains(self, part: object) -> bool:
-        return any(one.value is part for one in (*self.containers, *self.watched))
-
-    def is_overwritten(self, part: object) -> bool:
-        """Return whether an item or attribute of a part has been replaced or removed since the call."""
-        before = next(one.contents for one in (*self.containers, *self.watched) if one.value is part)
-        now = self.read_items(part) or self.read_attributes(part)
-        return _differs(before, {key: item for key, item in now.items() if key in before})
-
     def has_changed(self) -> bool:
-        """Return whether anything visible has changed since the call, including the size of an attribute."""
+        """Return whether anything visible has changed since the call."""
         return (
             self._find_changed_container() is not None
             or any(_differs(one.contents, self.read_attributes(one.value)) for one in self.watched)
-            or self._read_sizes() != self._sizes
             or self.compute_hashes() != self._hashes_before
         )
 
@@ -194,7 +171,7 @@ class Argument:
         match effects.get("set"):
             case [index, names, before] if index < len(self.watched):
                 item, attributes = self.watched[index]
-                if _hash_attributes(attributes, names) == before:
+                if _hash_attributes(attributes, names) == before and not self._is_client(item):
                     return item, names
         # Earlier releases recorded that a container had changed, but not which.
         index = 0 if "changed" in effects else effects.get("container")
@@ -202,14 +179,21 @@ class Argument:
             return self.containers[index].value, []
         return None
 
+    def _is_client(self, value: object) -> bool:
+        """Look into a watched object's collections too, which is only worth its cost before a report."""
+        if self._is_self or is_model(value):
+            return False
+        parts = list_parts(read_attributes(value))
+        return not all(_has_data_type(part) or holds_only_data(part) for part in parts)
 
-def has_hidden_state(value: object) -> bool:
-    """Return whether an argument, or an attribute of one of its objects, is a file, an iterator or an array."""
-    for part in list_parts(value):
-        for item in (part, *read_attributes(part).values()):
-            if type(item) not in SCALARS and (is_array(item) or find_streams(item)):
-                return True
-    return False
+
+def holds_only_data(value: object) -> bool:
+    """Return whether every attribute has a data type, unlike a client's lock, session or function."""
+    return is_python_object(value) and all(map(_has_data_type, read_attributes(value).values()))
+
+
+def _has_data_type(value: object) -> bool:
+    return issubclass(type(value), _DATA_TYPES) or is_model(value) or _list_fields(type(value)) is not None
 
 
 def list_parts(value: object) -> list[object]:

@@ -49,6 +49,10 @@ def describe(value: object, parents: tuple[int, ...] = ()) -> str:
     try:
         if id(value) in parents or len(parents) > _MAX_DEPTH:
             raise RecursionError
+        if type(value) is str:  # Shortcuts for the commonest types.
+            return f"s{len(value)}:{value}"
+        if type(value) is int:
+            return hex(value)
         return _describe_by_type(value, (*parents, id(value)))
     except Exception:
         if len(parents) > 1:
@@ -60,8 +64,6 @@ def _describe_by_type(value: Any, parents: tuple[int, ...]) -> str:
     cls = type(value)  # isinstance() would evaluate lazy objects and accept mocks.
     if value is None or cls is bool:
         return str(value)
-    if cls is str:  # The commonest types come first, for speed.
-        return f"s{len(value)}:{value}"
     if is_model(value):
         label = value._meta.label_lower
         return f"m[s{len(label)}:{label},{describe(value.pk, parents)}]"

@@ -49,7 +49,7 @@ class History:
         unreached: The recorded calls and tasks at each position that this run has not started yet.
         placed: The names of the records that say when the job observed them.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
-        passed: The calls and records of the exception handlers that a forced retry passes over.
+        bypassed: The calls and records of the exception handlers that a forced retry passes over.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
     """
 
@@ -80,7 +80,7 @@ class History:
             if call := _get_expected_call(step, header):
                 self._expected.append((step.name, call))
         self._expected.reverse()
-        self.passed: set[str] = set()
+        self.bypassed: set[str] = set()
         for name in self._sequence:
             if name.startswith(FORCED):
                 self._read_forced_retry(name)
@@ -94,7 +94,7 @@ class History:
         names = self._sequence[: self._order[marker]]
         handled = HandledError.read(self.steps[marker], [self.steps[name] for name in names])
         records = self._list_records(handled.calls)
-        self.passed |= records
+        self.bypassed |= records
         start = next((index for index, name in enumerate(names) if name in records), len(names))
         optional = set(names[start:])
         self._expected = [(name, call) for name, call in self._expected if name not in optional]
@@ -233,7 +233,7 @@ class History:
 
     def _is_unused_call(self, name: str) -> bool:
         is_call = not is_reserved(name) or (name.startswith(_CALLS) and not name.startswith(CHILDREN_WAIT))
-        return is_call and without_until(name) not in self.used and name not in self.passed
+        return is_call and without_until(name) not in self.used and name not in self.bypassed
 
     def has_later_calls(self) -> bool:
         """Return whether this run has recorded nothing and has yet to reach the last recorded call."""
@@ -250,7 +250,7 @@ class History:
         calls = (
             name for name in reversed(self._sequence) if not is_reserved(name) or name.startswith(_CALLS)
         )
-        return next((name for name in calls if name not in self.passed), "")
+        return next((name for name in calls if name not in self.bypassed), "")
 
     def iter_before(self, name: str) -> Iterator[str]:
         """Yield the names of the earlier runs' records that precede this one, nearest first."""

@@ -13,14 +13,15 @@ from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
 from typing import Any, Protocol
+from uuid import UUID
 
 from django_belay.engine.durable.history.fingerprints import describe, fingerprint
 from django_belay.engine.durable.history.streams import describe_file, is_file
 
 #: The name of the hash of all emails' recipients.
 RECIPIENTS = "recipients-1"
-#: The start of the name of the hash of all dates and times.
-TIMES = "times-1"
+#: The start of the name of the hash of dates, times, files and the content of emails.
+DETAILS = "details-1"
 
 
 class DjangoValues(Protocol):
@@ -59,38 +60,41 @@ def hash_objects(
         texts = [encoder.encode(one) for one in objects if is_hashed(one, django)]
         texts += map(encoder.encode_instance, unsaved)
         hashes[f"data-1-django-{django.VERSION}"] = fingerprint("".join(sorted(texts)))
-        if encoder.times:
-            hashes[f"{TIMES}-django-{django.VERSION}"] = fingerprint("".join(sorted(encoder.times)))
+        if encoder.details:
+            hashes[f"{DETAILS}-django-{django.VERSION}"] = fingerprint("".join(sorted(encoder.details)))
     return hashes
 
 
 class _Encoder(json.JSONEncoder):
-    """Writes an object's data as text, faster than ``fingerprint()`` would, and collects its times."""
+    """Writes an object's data as text, and collects its details separately."""
 
     def __init__(self, django: DjangoValues) -> None:
         super().__init__(sort_keys=True)
         self._django = django
-        self.times: list[str] = []
+        self.details: list[str] = []
 
     def encode_instance(self, instance: Any) -> str:
         """Encode an unsaved instance. A step may get thousands, so this avoids ``encode()`` for most fields."""
-        fields = self._django.read_given_fields(instance)
-        for name, value in fields.items():
-            if type(value) not in (str, int, bool, float, Decimal):
-                fields[name] = self.encode(value)
-        return ascii(fields)
+        texts = []
+        for name, value in self._django.read_given_fields(instance).items():
+            is_simple = issubclass(type(value), (str, int, float, Decimal, UUID))
+            texts.append(f"{name}={describe(value) if is_simple else self.encode(value)}")
+        return ",".join(texts) + ";"
 
     def default(self, value: Any) -> object:
         cls = type(value)
-        if self._django.is_known(value):
-            return self._django.split_value(value)
-        if issubclass(cls, (date, time)):
-            self.times.append(describe(value))
-            return "time"
+        if parts := self._django.split_value(value):
+            identity, content = parts
+            if content is not None:
+                self.details.append(self.encode(content))
+            return identity
+        if issubclass(cls, (date, time)) or is_file(value):
+            self.details.append(describe(describe_file(value) if is_file(value) else value))
+            return "detail"
         if cls is range:
             return [value.start, value.stop, value.step]
         if issubclass(cls, deque):
             return list(value)
         if issubclass(cls, MappingView):
             return sorted(map(self.encode, value))
-        return describe_file(value) if is_file(value) else describe(value)
+        return describe(value)

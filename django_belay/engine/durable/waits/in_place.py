@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from datetime import timedelta
 from time import monotonic
 from typing import TYPE_CHECKING
 
@@ -17,9 +16,8 @@ from django_belay.engine.telemetry import call_hook
 if TYPE_CHECKING:
     from django_belay.engine.durable.attempt import Attempt
 
-#: Only the replays of at least this many records, after a pause of at most this long, lead to a suggestion.
+#: Only the replays of at least this many records lead to a suggestion.
 MANY_RECORDS = 100
-SHORT_PAUSE = timedelta(seconds=30)
 
 
 def wait(attempt: Attempt, waits: Sequence[Wait[object]]) -> bool:
@@ -57,7 +55,7 @@ def _get_time_limit(attempt: Attempt, waits: Sequence[Wait[object]]) -> float:
         total_s = legacy.get_time_left(run, attempt.calls.history)
         limit_s = min(services.options.wait_in_place_s - waited_s, total_s)
     else:
-        if _was_replay_avoidable(attempt) and not _must_park(attempt, waits):
+        if attempt.calls.history.loaded >= MANY_RECORDS and not _must_park(attempt, waits):
             services.in_place_waits.count_replay(run, attempt.calls.history.loaded)
         return 0
     return 0 if limit_s <= 0 or _must_park(attempt, waits) else limit_s
@@ -74,15 +72,6 @@ def _must_park(attempt: Attempt, waits: Sequence[Wait[object]]) -> bool:
         or calls.history.find_unreached()  # Parking reports that the run has left its history.
         or (calls.effects and calls.effects.is_unsettled)
     )
-
-
-def _was_replay_avoidable(attempt: Attempt) -> bool:
-    """Return whether the run has replayed a long history soon after the previous run's last record."""
-    history = attempt.calls.history
-    if history.loaded < MANY_RECORDS:
-        return False
-    recorded_at = list(history.steps.values())[history.loaded - 1].inserted_at
-    return recorded_at is not None and attempt.run.claimed_at - recorded_at <= SHORT_PAUSE
 
 
 @contextmanager
