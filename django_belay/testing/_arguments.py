@@ -25,7 +25,7 @@ class DeepArgument(arguments.Argument):
     def read_attributes(self, value: object) -> dict[str, Any]:
         attributes = super().read_attributes(value)
         for name, item in attributes.items():
-            if type(item) not in arguments.SCALARS:  # An object may be a client, whose changes don't matter.
+            if type(item) not in arguments.SCALARS:  # Don't look inside other objects, which may be clients.
                 attributes[name] = [_hash_contents(item) if arguments.is_array(item) else fingerprint(item)]
         return attributes
 

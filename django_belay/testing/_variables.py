@@ -6,6 +6,7 @@ import dis
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from itertools import pairwise
 from types import CodeType, FrameType
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from django_belay.engine.durable.history.arguments import list_parts, read_attri
 from django_belay.engine.durable.history.fingerprints import fingerprint, is_model
 
 _LENGTH = "__len__"
+_NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS", "RERAISE")
 
 
 class _Use(NamedTuple):
@@ -43,14 +45,25 @@ def _list_later_uses(caller: FrameType) -> list[_Use]:
     return [use for use in _list_uses(caller.f_code) if use.offset > caller.f_lasti]
 
 
-def _list_uses_of_next_pass(caller: FrameType) -> list[_Use]:
-    """Return the uses from the running call, around the innermost ``for`` loop and back to that call."""
-    now, uses = caller.f_lasti, list(_list_uses(caller.f_code))
-    for loop in reversed(list(dis.get_instructions(caller.f_code))):
-        if loop.opname == "FOR_ITER" and loop.offset < now < loop.argval:
-            rest = [use for use in uses if now < use.offset < loop.argval]
-            return rest + [use for use in uses if loop.offset < use.offset < now]
-    return []
+def _find_reachable_reads(caller: FrameType, name: str) -> set[str]:
+    """Return the attributes of a variable that the function can read before it assigns it, following its loops."""
+    instructions = {one.offset: one for one in dis.get_instructions(caller.f_code)}
+    following = dict(pairwise(instructions))
+    uses = {use.offset: use for use in reversed(list(_list_uses(caller.f_code))) if use.name == name}
+    pending = [max(offset for offset in instructions if offset <= caller.f_lasti)]
+    seen, attributes = set(), set()
+    for offset in pending:
+        use, instruction = uses.get(offset), instructions[offset]
+        if offset in seen or (use and not use.is_read):
+            continue
+        seen.add(offset)
+        if use:
+            attributes.add(use.attribute)
+        if instruction.opcode in dis.hasjrel:
+            pending.append(instruction.argval)
+        if offset in following and not instruction.opname.startswith(_NO_FALL_THROUGH):
+            pending.append(following[offset])
+    return attributes
 
 
 def _find_reads(uses: list[_Use]) -> dict[str, set[str]]:
@@ -90,10 +103,12 @@ def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is
         is_returned: Whether the step returned the object. Its result may then replace the object wherever that
             is held, as in ``self.state = enrich(self.state)``.
     """
-    if any(caller.f_locals.get(name) is part for name in _find_reads(_list_uses_of_next_pass(caller))):
-        return True
-    for name, read in _find_reads(_list_later_uses(caller)).items():
-        value = caller.f_locals.get(name)
+    later = _find_reads(_list_later_uses(caller))
+    for name, value in list(caller.f_locals.items()):
+        # The next pass of a loop reads a list of rows for its next row, so it only counts for the object itself.
+        read = _find_reachable_reads(caller, name) if value is part else later.get(name)
+        if not read:
+            continue
         attributes = read_attributes(value)
         if read <= {"pk", *attributes}:  # The function does nothing else with the variable.
             attributes = {key: item for key, item in attributes.items() if key in read}

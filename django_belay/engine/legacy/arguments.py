@@ -24,7 +24,7 @@ UNVERSIONED = "unversioned"
 def may_be_in_loop(history: History, job: Job, call: str) -> bool:
     """Return false if the job called a step once and moved on.
 
-    The first hash can't tell an email's recipients from its subject, so a difference stops a job only in a loop.
+    An unversioned hash can't tell an email's recipients from its subject, so a difference stops a job only in a loop.
     """
     failed = failed_steps(job)
     calls = {*(header.call for header in history.calls.values()), *failed}

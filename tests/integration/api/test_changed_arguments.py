@@ -198,10 +198,10 @@ def list_on_self():
 
 
 def row_that_the_next_pass_reads():
-    row = {"price": 10}
-    for month in range(2):
+    row, months = {"price": 10}, [1, 0]
+    while months:
         do(row["price"])
-        if month == 0:
+        if months.pop() == 0:
             use(row, lambda row: row.update(price=9))
 
 

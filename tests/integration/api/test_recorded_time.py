@@ -85,8 +85,10 @@ def test_edit_keeps_the_deadline_and_the_time_after_polling(clock, edit, is_asyn
 
 
 @pytest.mark.parametrize("move", MOVES)
-def test_moving_the_calls_keeps_the_deadline(clock, move):
+def test_moving_the_calls_keeps_the_deadline_and_warns(clock, move, caplog):
+    recorded_time._warn_of_changed_calls.cache_clear()
     assert run(clock, *MOVES[move])[0] == 0
+    assert "matched in order" in caplog.text
 
 
 def test_records_of_version_1_are_compared_by_their_own_rule(clock, monkeypatch):

@@ -4,6 +4,7 @@ import asyncio
 import io
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
@@ -197,7 +198,27 @@ def with_a_queryset():
     step(take)(Group.objects.all(), lambda groups: rename(next(iter(groups))))
 
 
+def with_a_list_in_a_closure():
+    rows = ["b", "a"]
+    step(name="take")(transaction.atomic(lambda: take(rows, list.pop)))()
+
+
+@dataclass
+class Reader:
+    def __post_init__(self):
+        self.rows = iter("ab")
+
+    def read(self):
+        take(self.rows, next)
+
+
 USED_UP = {
+    "closure_list": with_a_list_in_a_closure,
+    "dataclass": lambda: step(Reader.read)(Reader()),
+    "bound_method": lambda: step(Reader().read)(),
+    "nested_object": lambda: step(take)(
+        SimpleNamespace(reader=Reader(), log=print), lambda one: next(one.reader.rows)
+    ),
     "cursor": with_a_cursor,
     "closure": with_a_closure,
     "queryset": with_a_queryset,

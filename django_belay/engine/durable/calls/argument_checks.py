@@ -123,7 +123,7 @@ def _is_global(value: object, *functions: Callable[..., Any]) -> bool:
 
 
 def _report_change(attempt: Attempt, step: str, parameter: str, attributes: Sequence[str] = ()) -> None:
-    hint = "Return the new value from the step or, for a model instance, save it in the step."
+    hint = "Change a copy and return it or, for a model instance, save it in the step."
     if attributes:
         hint = f"Return the new value of {attributes[0]!r} or, if it is a cache, start its name with an underscore."
     attempt.calls.diverge(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from functools import cache
 from inspect import currentframe
 from itertools import islice
 from traceback import walk_stack
@@ -13,6 +14,7 @@ from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.legacy import recorded_time as legacy
+from django_belay.engine.telemetry import worker_log
 from django_belay.records.reserved import NOW
 from django_belay.records.step_history import Header, read_value
 
@@ -48,7 +50,7 @@ def now(attempt: Attempt, stack: list[Caller]) -> datetime:
                 record = steps.record_step(name, Header(parents=calls.frame.parents).wrap(value))
             recorded = read_value(record)
             if recorded.get("v") == _VERSION:
-                is_elsewhere = _is_elsewhere(recorded, sites)
+                is_elsewhere = _is_elsewhere(recorded, sites, attempt.job.kind)
             else:
                 is_elsewhere = legacy.is_elsewhere(recorded, stack)
             if not is_elsewhere:
@@ -68,11 +70,24 @@ def _identify_site(site: CallSite) -> JSON:
     return [site.name, site.number, site.totals[site.name]] if site.name else ["", 0, 0]
 
 
-def _is_elsewhere(recorded: JSON, sites: list[CallSite]) -> bool:
-    """Return whether another call made a record."""
+def _is_elsewhere(recorded: JSON, sites: list[CallSite], kind: str) -> bool:
+    """Return whether another call made a record. If that is unknown, the records are matched in order."""
     for (name, number, total), site in zip(recorded["calls"], sites, strict=False):
-        if not (name and site.name) or site.totals.get(name) != total:
-            return False  # The function's calls have changed, so the records are matched in order.
+        if not (name and site.name):
+            return False
+        if site.totals.get(name) != total:
+            _warn_of_changed_calls(kind, name)
+            return False
         if (name, number) != (site.name, site.number):
             return True
     return False
+
+
+@cache
+def _warn_of_changed_calls(kind: str, name: str) -> None:
+    worker_log.warning(
+        "The calls of %s in %r have changed since one of its jobs started, so its times from ctx.now() are matched "
+        "in order. A call after a polling loop can get a time from inside that loop.",
+        name,
+        kind,
+    )

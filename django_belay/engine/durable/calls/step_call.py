@@ -22,9 +22,9 @@ from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
 from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
-from django_belay.engine.durable.history import hidden_state
 from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.history.hidden_state import has_hidden_state
 from django_belay.engine.durable.history.steps import CostOption, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.durable.waits.base import in_branch
@@ -251,12 +251,8 @@ class StepCall:
             return False
         needs_reset = self._attempt.services.hooks.connections_need_reset
         is_clean = not (needs_reset and needs_reset())
-        if self._has_failed and not (is_clean and self._is_repeatable()):
-            reason = (
-                "the step may have changed its state"
-                if is_clean
-                else "its transaction or connection must be reset"
-            )
+        reason = self._find_reason_for_new_run(is_clean) if self._has_failed else None
+        if reason:
             message = "Job %s will replay its step history before it retries step %r, because %s."
             worker_log.info(
                 message, self._run.job.id, self._name, reason, extra=job_log_fields(self._run.job)
@@ -268,17 +264,19 @@ class StepCall:
             self._calls.check_stop()
         return is_clean and self._policy.is_short(until)
 
-    def _is_repeatable(self) -> bool:
-        """Return whether another attempt in this run would start as the failed one did."""
+    def _find_reason_for_new_run(self, are_connections_clean: bool) -> str | None:
+        """Return why another attempt in this run might not start as the failed one did."""
+        if not are_connections_clean:
+            return "its transaction must be rolled back or its connection is broken"
         own_retries = f"{RETRY}{self._name}:"
         if not all(name.startswith(own_retries) for name in self._history.nested_in(self._name)):
-            return False  # Only a new run replays the step's own durable calls.
-        for argument in self._objects.values():
-            if argument.has_changed() or hidden_state.is_in_argument(argument):
-                return False
-        if any(map(hidden_state.is_in_ignored, self._ignored)):
-            return False
-        return not hidden_state.is_in_closure(self._definition.function)
+            return "the step has made durable calls"
+        for parameter, argument in self._objects.items():
+            if argument.has_changed():
+                return f"the step has changed {parameter!r}"
+        if has_hidden_state(self._definition.function, self._objects.values(), self._ignored):
+            return "the step may have read a stream or changed an object"
+        return None
 
     def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""

@@ -1,13 +1,16 @@
 """Find state that a step's failed attempt may have changed without ``Argument`` noticing.
 
 Another attempt in the same run would then read the rest of a file, or add to ``self.order.total`` twice. This only
-runs after a failure, and a needless result of true only costs a replay.
+runs after a failure, and a false positive only costs a replay.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from logging import Logger
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from django_belay.engine.durable.history.arguments import (
@@ -21,47 +24,53 @@ from django_belay.engine.durable.history.arguments import (
 from django_belay.engine.durable.history.fingerprints import is_model
 from django_belay.engine.durable.history.streams import find_streams
 
+#: How many objects deep to search. The connection pool of an HTTP client, which has streams of its own, is deeper.
+_DEPTH = 2
 
-def is_in_argument(argument: Argument) -> bool:
-    """Return whether an argument has a stream, or an object whose attributes hold state."""
-    watched = {id(one.value) for one in argument.watched}
-    for part in list_parts(argument.value):
-        if _is_stream_or_array(part):
+
+def has_hidden_state(
+    function: Callable[..., Any], arguments: Iterable[Argument], ignored: Iterable[object]
+) -> bool:
+    """Return whether a step can reach a stream, or a model instance or mutable data that is not watched."""
+    unwatched = [*ignored, *_list_held(inspect.unwrap(function))]
+    in_clients = []  # A client's own data, such as a session's headers, is not the job's state.
+    for argument in arguments:
+        watched = {id(one.value) for one in (*argument.containers, *argument.watched)}
+        for part in list_parts(argument.value):
+            if _is_stream_or_array(part):
+                return True
+            if is_model(part) or id(part) in watched:
+                unwatched += _list_held(part)
+            else:
+                in_clients += _list_held(part)
+    if any(map(_is_mutable_data, unwatched)):
+        return True
+    values = unwatched + in_clients
+    for _ in range(_DEPTH):
+        parts = list_parts(values)
+        if any(is_model(part) or _is_stream_or_array(part) for part in parts):
             return True
-        if read_items(part) is not None:
-            continue
-        attributes = _list_attributes(part)
-        if _holds_instance_or_stream(attributes):
-            return True
-        # A client's own data, such as a session's headers, is not the job's state.
-        if (is_model(part) or id(part) in watched) and any(map(_is_mutable_data, attributes)):
-            return True
+        values = [held for part in parts for held in _list_held(part)]
     return False
 
 
-def is_in_ignored(value: object) -> bool:
-    """Return whether an argument in ``ignore_args``, whose changes are not watched, has any state."""
-    return _is_mutable_data(value) or _holds_instance_or_stream([value, *_list_attributes(value)])
-
-
-def is_in_closure(function: Callable[..., Any]) -> bool:
-    """Return whether a local function uses a model instance or a stream of the code around it."""
-    values = []
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # The variable has no value yet.
-            values += [cell.cell_contents, *_list_attributes(cell.cell_contents)]
-    return _holds_instance_or_stream(values)
-
-
-def _list_attributes(value: Any) -> list[object]:
-    attributes = read_attributes(value)
+def _list_held(value: Any) -> list[object]:
+    """Return what an object refers to, other than the items of plain data."""
+    cls = type(value)
+    if issubclass(cls, (type, ModuleType, Logger)):
+        return []
+    if cls is MethodType:
+        return [value.__self__]
+    if cls is FunctionType:
+        variables = []
+        for cell in value.__closure__ or ():
+            with suppress(ValueError):  # The variable has no value yet.
+                variables.append(cell.cell_contents)
+        return variables
+    attributes, fields = read_attributes(value), read_items(value) or {}
     if is_model(value):  # Replace its state with the related instances that it has loaded.
         attributes |= attributes.pop("_state").fields_cache
-    return list(attributes.values())
-
-
-def _holds_instance_or_stream(values: list[object]) -> bool:
-    return any(is_model(part) or _is_stream_or_array(part) for part in list_parts(values))
+    return [item for name, item in attributes.items() if name not in fields]
 
 
 def _is_stream_or_array(value: object) -> bool:
@@ -71,4 +80,6 @@ def _is_stream_or_array(value: object) -> bool:
 
 def _is_mutable_data(value: object) -> bool:
     parts = (part for part in list_parts(value) if not issubclass(type(part), (tuple, frozenset)))
-    return any(read_items(part) is not None or holds_only_data(part) for part in parts)
+    return any(
+        read_items(part) is not None or (read_attributes(part) and holds_only_data(part)) for part in parts
+    )
