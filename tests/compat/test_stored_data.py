@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 
 import pytest
 
@@ -286,14 +287,17 @@ def list_handled(project, prefix=""):
 
 def check_depot(project):
     report = json.loads(project.python(REPORT_DEPOT))
+    # These records identify a call by Python 3.11's bytecode. Otherwise they are matched in order, with a warning.
+    after_polling = "new" if sys.version_info < (3, 12) else "old"
+    assert ("matched in order" in (project.path / "worker.log").read_text()) == (after_polling == "old")
     loops = ("querysets", "aggregates", "instances", "emails", "methods", "objects")
     assert report == {
         **{kind: ["old", "old", "new"] for kind in loops},
         "reading": [["a", "old"], ["b", "old"], ["c", "new"]],
         "timed": [True, "old", "old", "old", "new", "new"],
         "expiring": ["old", "old", "old", "new"],
-        "polling": ["old", "new"],
-        "wrapped_polling": ["old", "new"],
+        "polling": ["old", after_polling],
+        "wrapped_polling": ["old", after_polling],
         "saga": "new",
         "serial": [["old", "old"], ["old", "new"], ["new", "new"], ["new", "new"], ["new", "new"]],
         "divergences": [],

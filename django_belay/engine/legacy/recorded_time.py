@@ -13,11 +13,11 @@ from django_belay.engine.durable.history.fingerprints import fingerprint
 REQUIRED_FIELDS: dict[str, JSON] = {"location": []}
 
 
-def is_elsewhere(recorded: JSON, stack: Sequence[Caller]) -> bool:
-    """Return whether another part of the same code made a record."""
+def is_elsewhere(recorded: JSON, stack: Sequence[Caller]) -> bool | None:
+    """Return whether another part of the same code made a record, or ``None`` if the code has changed."""
     for (old_code, old_position), (code, offset, line) in zip(recorded["location"], stack, strict=False):
         if old_code != fingerprint([code.co_code, code.co_linetable]):
-            return False  # Positions cannot be compared across a change to the function.
+            return None  # Positions cannot be compared across a change to the function.
         column = next(islice(code.co_positions(), offset // 2, None))[2]
         if old_position != f"{line - code.co_firstlineno}:{column}":
             return True

@@ -50,9 +50,11 @@ def now(attempt: Attempt, stack: list[Caller]) -> datetime:
                 record = steps.record_step(name, Header(parents=calls.frame.parents).wrap(value))
             recorded = read_value(record)
             if recorded.get("v") == _VERSION:
-                is_elsewhere = _is_elsewhere(recorded, sites, attempt.job.kind)
+                is_elsewhere = _is_elsewhere(recorded, sites)
             else:
                 is_elsewhere = legacy.is_elsewhere(recorded, stack)
+            if is_elsewhere is None:
+                _warn_of_changed_calls(attempt.job.kind)
             if not is_elsewhere:
                 return datetime.fromisoformat(recorded["time"])
 
@@ -70,24 +72,22 @@ def _identify_site(site: CallSite) -> JSON:
     return [site.name, site.number, site.totals[site.name]] if site.name else ["", 0, 0]
 
 
-def _is_elsewhere(recorded: JSON, sites: list[CallSite], kind: str) -> bool:
-    """Return whether another call made a record. If that is unknown, the records are matched in order."""
+def _is_elsewhere(recorded: JSON, sites: list[CallSite]) -> bool | None:
+    """Return whether another call made a record, or ``None`` if the function's calls have changed."""
     for (name, number, total), site in zip(recorded["calls"], sites, strict=False):
         if not (name and site.name):
             return False
         if site.totals.get(name) != total:
-            _warn_of_changed_calls(kind, name)
-            return False
+            return None
         if (name, number) != (site.name, site.number):
             return True
     return False
 
 
 @cache
-def _warn_of_changed_calls(kind: str, name: str) -> None:
+def _warn_of_changed_calls(kind: str) -> None:
     worker_log.warning(
-        "The calls of %s in %r have changed since one of its jobs started, so its times from ctx.now() are matched "
+        "The code of %r has changed since one of its jobs started, so its times from ctx.now() are matched "
         "in order. A call after a polling loop can get a time from inside that loop.",
-        name,
         kind,
     )
