@@ -71,9 +71,19 @@ def test_retries(guide):
         def body(ctx, call_next):
             if ctx.kind == "shop.notify_support":
                 note(sorted(ctx.job.input.items()))
-            elif ctx.attempt == 1:
+            elif ctx.attempt == 1 and ctx.kind != "shop.deliver":
                 raise [PaymentError, CardDeclined, KeyError, ValueError][ctx.job.input["order_id"]]("No.")
             return call_next(ctx)
+
+        @job
+        def deliver(ctx):
+            from django_belay import step
+            step(note)("packed")
+            try:
+                return 1 / (ctx.attempt - 1)
+            except ZeroDivisionError:
+                step(note)("error")
+                raise
     """
     guide.open("retries.md", files={"shop/errors.py": errors}, jobs=jobs, settings=WITH_BODIES)
     guide.execute("""
@@ -93,6 +103,11 @@ def test_retries(guide):
     guide.execute("job_id = shipment.id")
     guide.run_next()
     assert guide("shipment.result(60), shipment.refresh().job.attempt") == [None, 2]
+
+    guide.execute("delivery = deliver.enqueue(); job_id = delivery.id")
+    guide.wait_for_state("failed", "delivery")
+    guide.run_next()
+    assert (guide("delivery.result(60)"), guide.notes()[1:]) == (1, ["packed", "error"])
 
 
 def test_execution(guide):
