@@ -35,7 +35,6 @@ QUICK_MODULES = (
     "tests/admin/test_overview.py",
     "tests/integration/api/test_control.py",
     "tests/integration/api/test_enqueue.py",
-    "tests/integration/api/test_everyday_programs.py",
     "tests/integration/api/test_handles.py",
     "tests/integration/api/test_waits.py",
     "tests/integration/api/test_workflows.py",
