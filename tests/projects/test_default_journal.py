@@ -194,13 +194,14 @@ def test_parallel_tests_leave_no_temporary_journal(tmp_path, start_method):
             def test(self):
                 touch.enqueue("test")
                 note(os.listdir("tmp"))
+                Path("noted").touch()  # "notes" exists before it is written.
                 wait_for("never")
 
         class Failing(TestCase):
             @expectedFailure
             def test(self):
                 touch.enqueue("test")
-                wait_for("notes")
+                wait_for("noted")
         """,
     )
     (tmp_path / "tmp").mkdir()
