@@ -11,8 +11,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from types import CodeType
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
+#: Which call made a record, from the point of view of the running call.
+Origin = Literal["this call", "another call", "unknown"]
 #: A line and a column.
 _Point = tuple[int, int]
 
@@ -36,7 +38,7 @@ class CallSite(NamedTuple):
 
     Attributes:
         name: The call as it is written, without arguments. It is empty if there is none, as in ``await result``.
-        number: Its place among the function's calls with that name, starting at 1.
+        number: Its place among the function's calls with that name, starting at 1. It is 0 if there is no name.
         totals: The number of the function's calls with each name.
     """
 
@@ -83,7 +85,7 @@ def _list_blocks(code: CodeType) -> Iterator[CodeType]:
 
 
 def _list_calls(code: CodeType) -> Iterator[tuple[int, str, _Point]]:
-    """Yield the offset, name and end of each call and of each attribute, which may be a property."""
+    """Yield the offset, name and end of each named call and of each attribute, which may be a property."""
     name = ""
     names: dict[_Point, tuple[str, _Point]] = {}  # The name that starts at each point, and its end.
     for instruction in dis.get_instructions(code):
@@ -99,9 +101,10 @@ def _list_calls(code: CodeType) -> Iterator[tuple[int, str, _Point]]:
         if operation in _CALLS:
             # A call starts with its name and is longer. The compiler's own calls, as of __exit__(), are not.
             callee, callee_end = names.get(start, ("", end))
-            yield instruction.offset, f"{callee}()" if callee_end < end else "", end
-            if operation != "PRECALL":
-                names.pop(start, None)
+            if callee_end < end:
+                yield instruction.offset, f"{callee}()", end
+                if operation != "PRECALL":  # Its result may be called too, as in getattr(carrier, name)().
+                    names[start] = f"{callee}()", end
         elif name and operation != "EXTENDED_ARG":
             names[start] = name, end
 

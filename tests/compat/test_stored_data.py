@@ -289,7 +289,9 @@ def check_depot(project):
     report = json.loads(project.python(REPORT_DEPOT))
     # These records identify a call by Python 3.11's bytecode. Otherwise they are matched in order, with a warning.
     after_polling = "new" if sys.version_info < (3, 12) else "old"
-    assert ("matched in order" in (project.path / "worker.log").read_text()) == (after_polling == "old")
+    assert ("which call of ctx.now()" in (project.path / "worker.log").read_text()) == (
+        after_polling == "old"
+    )
     loops = ("querysets", "aggregates", "instances", "emails", "methods", "objects")
     assert report == {
         **{kind: ["old", "old", "new"] for kind in loops},

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
-from django_belay._compat.call_sites import Caller
+from django_belay._compat.call_sites import Caller, Origin
 from django_belay.contract.job import JSON
 from django_belay.engine.durable.history.fingerprints import fingerprint
 
@@ -13,12 +13,12 @@ from django_belay.engine.durable.history.fingerprints import fingerprint
 REQUIRED_FIELDS: dict[str, JSON] = {"location": []}
 
 
-def is_elsewhere(recorded: JSON, stack: Sequence[Caller]) -> bool | None:
-    """Return whether another part of the same code made a record, or ``None`` if the code has changed."""
+def find_origin(recorded: JSON, stack: Sequence[Caller]) -> Origin:
+    """Return which call made a record."""
     for (old_code, old_position), (code, offset, line) in zip(recorded["location"], stack, strict=False):
         if old_code != fingerprint([code.co_code, code.co_linetable]):
-            return None  # Positions cannot be compared across a change to the function.
+            return "unknown"  # Positions cannot be compared across a change to the function.
         column = next(islice(code.co_positions(), offset // 2, None))[2]
         if old_position != f"{line - code.co_firstlineno}:{column}":
-            return True
-    return False
+            return "another call"
+    return "this call"

@@ -15,6 +15,7 @@ from tests.integration.api.programs import deploy, done, reported, start
 
 clock = programs.clock
 
+WARNING = "can't tell which call of ctx.now() recorded a time"
 LOOP = """\
     while not done and await ctx.now() < began + 30 * DAY:
         await ctx.sleep("poll", DAY)
@@ -84,11 +85,31 @@ def test_edit_keeps_the_deadline_and_the_time_after_polling(clock, edit, is_asyn
     assert run(clock, *EDITS[edit], is_async=is_async) == [0, 5]
 
 
+@pytest.mark.parametrize(
+    "call",
+    [
+        "await {}.get('carrier', NAME)(ARGUMENTS)",
+        "await getattr(log, 'carrier', NAME)(ARGUMENTS)",
+        "result = NAME(ARGUMENTS); await result",
+    ],
+)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_loop_can_be_called_indirectly(clock, call, is_async, caplog):
+    wait = call.replace("NAME", "wait").replace("ARGUMENTS", "ctx, began")
+    only_the_loop = EXTRACTED.replace("await wait(ctx, began)", wait)
+    track = call.replace("NAME", "track").replace("ARGUMENTS", "ctx").replace("await", "return await")
+    whole_job = DIRECT.replace("main", "track") + f"async def main(ctx):\n    {track}\n"
+    for source in only_the_loop, whole_job:
+        done.clear()
+        assert run(clock, source, source, is_async=is_async) == [0, 5]
+    assert WARNING not in caplog.text
+
+
 @pytest.mark.parametrize("move", MOVES)
-def test_moving_the_calls_keeps_the_deadline_and_warns(clock, move, caplog):
-    recorded_time._warn_of_changed_calls.cache_clear()
+def test_moving_the_calls_keeps_the_deadline_and_warns_once(clock, move, caplog, monkeypatch):
+    monkeypatch.setattr(recorded_time, "_warned_kinds", set())
     assert run(clock, *MOVES[move])[0] == 0
-    assert "matched in order" in caplog.text
+    assert caplog.text.count(WARNING) == 1
 
 
 def test_records_of_version_1_are_compared_by_their_own_rule(clock, monkeypatch):

@@ -43,6 +43,7 @@ class Clock:
         ("str(now); now(now()); lambda: now()", "now() 1/2, now() 2/2"),
         ("c.time; c.time", "c.time 1/2, c.time 2/2"),
         ("[c][0].now(); ([c][0]\n.now())", ".now() 1/2, .now() 2/2"),
+        ("getattr(c, 'now')(); vars().get('now')()", "getattr()() 1/1, .get()() 1/1"),
         ("await c.anow(); await (\nc\n.anow()\n)", "c.anow() 1/2, c.anow() 2/2"),
         ("result = c.anow(); str(); await result", "unknown"),
         ("with c.timer(): str()\nwith c.timer(): str()", "c.timer() 1/2, c.timer() 2/2"),

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from datetime import datetime
-from functools import cache
 from inspect import currentframe
 from itertools import islice
 from traceback import walk_stack
 
-from django_belay._compat.call_sites import Caller, CallSite, list_call_sites
-from django_belay.contract.job import JSON
+from django_belay._compat.call_sites import Caller, CallSite, Origin, list_call_sites
+from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.concurrency.tasks import find_frame
 from django_belay.engine.legacy import recorded_time as legacy
-from django_belay.engine.telemetry import worker_log
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.reserved import NOW
 from django_belay.records.step_history import Header, read_value
 
@@ -22,6 +21,7 @@ from django_belay.records.step_history import Header, read_value
 _VERSION = 2
 # The packages that call a job's code.
 _CALLERS = ("django_belay.", "asyncio.", "asgiref.", "concurrent.", "threading")
+_warned_kinds: set[str] = set()
 
 
 def locate_call() -> list[Caller]:
@@ -50,12 +50,12 @@ def now(attempt: Attempt, stack: list[Caller]) -> datetime:
                 record = steps.record_step(name, Header(parents=calls.frame.parents).wrap(value))
             recorded = read_value(record)
             if recorded.get("v") == _VERSION:
-                is_elsewhere = _is_elsewhere(recorded, sites)
+                origin = _find_origin(recorded, sites)
             else:
-                is_elsewhere = legacy.is_elsewhere(recorded, stack)
-            if is_elsewhere is None:
-                _warn_of_changed_calls(attempt.job.kind)
-            if not is_elsewhere:
+                origin = legacy.find_origin(recorded, stack)
+            if origin == "unknown":
+                _warn_of_unknown_origin(attempt.job)
+            if origin != "another call":
                 return datetime.fromisoformat(recorded["time"])
 
 
@@ -63,31 +63,29 @@ def _identify(sites: list[CallSite]) -> dict[str, JSON]:
     """Describe a call. ``[["poll()", 1, 1], ["ctx.now()", 2, 3]]`` is the second of three in the only ``poll()``."""
     return {
         "v": _VERSION,
-        "calls": [_identify_site(site) for site in sites],
+        "calls": [[site.name, site.number, site.totals.get(site.name, 0)] for site in sites],
         **legacy.REQUIRED_FIELDS,
     }
 
 
-def _identify_site(site: CallSite) -> JSON:
-    return [site.name, site.number, site.totals[site.name]] if site.name else ["", 0, 0]
-
-
-def _is_elsewhere(recorded: JSON, sites: list[CallSite]) -> bool | None:
-    """Return whether another call made a record, or ``None`` if the function's calls have changed."""
+def _find_origin(recorded: JSON, sites: list[CallSite]) -> Origin:
+    """Return which call made a record. That is unknown if a function's calls have changed."""
     for (name, number, total), site in zip(recorded["calls"], sites, strict=False):
-        if not (name and site.name):
-            return False
-        if site.totals.get(name) != total:
-            return None
+        if site.totals.get(name, 0) != total:
+            return "unknown"
         if (name, number) != (site.name, site.number):
-            return True
-    return False
+            return "another call"
+    return "this call"
 
 
-@cache
-def _warn_of_changed_calls(kind: str) -> None:
+def _warn_of_unknown_origin(job: Job) -> None:
+    if job.kind in _warned_kinds:
+        return
+    _warned_kinds.add(job.kind)
     worker_log.warning(
-        "The code of %r has changed since one of its jobs started, so its times from ctx.now() are matched "
-        "in order. A call after a polling loop can get a time from inside that loop.",
-        kind,
+        "Job %s (%s) can't tell which call of ctx.now() recorded a time, usually because its code or the version "
+        "of Python has changed. If it has a polling loop, a later call may return a time from inside that loop.",
+        job.id,
+        job.kind,
+        extra=job_log_fields(job),
     )
