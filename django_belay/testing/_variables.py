@@ -15,6 +15,7 @@ from django_belay.engine.durable.history.fingerprints import fingerprint, is_mod
 
 _LENGTH = "__len__"
 _NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS", "RERAISE")
+_MAY_RAISE = ("CALL", "RAISE_VARARGS", "RERAISE")
 
 
 class _Use(NamedTuple):
@@ -46,11 +47,17 @@ def _list_later_uses(caller: FrameType) -> list[_Use]:
 
 
 def _find_reachable_reads(caller: FrameType, name: str) -> set[str]:
-    """Return the attributes of a variable that the function can read before it assigns it, following its loops."""
-    instructions = {one.offset: one for one in dis.get_instructions(caller.f_code)}
+    """Return the attributes of a variable that the function can read before it assigns it.
+
+    This follows loops and branches, and the exception handlers of the calls after the current one.
+    """
+    bytecode = dis.Bytecode(caller.f_code)
+    instructions = {one.offset: one for one in bytecode}
+    handlers = bytecode.exception_entries  # type: ignore[attr-defined]
     following = dict(pairwise(instructions))
     uses = {use.offset: use for use in reversed(list(_list_uses(caller.f_code))) if use.name == name}
-    pending = [max(offset for offset in instructions if offset <= caller.f_lasti)]
+    current = max(offset for offset in instructions if offset <= caller.f_lasti)
+    pending = [current]
     seen, attributes = set(), set()
     for offset in pending:
         use, instruction = uses.get(offset), instructions[offset]
@@ -63,6 +70,8 @@ def _find_reachable_reads(caller: FrameType, name: str) -> set[str]:
             pending.append(instruction.argval)
         if offset in following and not instruction.opname.startswith(_NO_FALL_THROUGH):
             pending.append(following[offset])
+        if offset != current and instruction.opname.startswith(_MAY_RAISE):
+            pending += [handler.target for handler in handlers if handler.start <= offset < handler.end]
     return attributes
 
 
@@ -105,7 +114,7 @@ def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is
     """
     later = _find_reads(_list_later_uses(caller))
     for name, value in list(caller.f_locals.items()):
-        # The next pass of a loop reads a list of rows for its next row, so it only counts for the object itself.
+        # Follow loops only for the changed object. A loop reads the list that holds it just to get the next row.
         read = _find_reachable_reads(caller, name) if value is part else later.get(name)
         if not read:
             continue

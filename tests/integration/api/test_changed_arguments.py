@@ -82,6 +82,24 @@ def rows_that_are_not_read_again(ctx):
     do(len(rows))
 
 
+def rows_that_only_another_branch_reads(ctx):
+    for row in [{"name": "a"}, {}]:
+        if row:
+            use(row, dict.popitem)
+        else:
+            do(row)
+        ctx.sleep("pause", 1)
+
+
+def returned_state_that_a_handler_reads(ctx):
+    state = {}
+    try:
+        state = enrich(state)
+        ctx.sleep("pause", 1)
+    except ValueError:
+        do(state)
+
+
 def field_that_is_not_read_again(ctx):
     group = Group.objects.get_or_create()[0]
     use(group, lambda group: setattr(group, "name", "new"))
@@ -106,7 +124,9 @@ def caches_and_clients(ctx):
 
 @each(
     returned_state,
+    returned_state_that_a_handler_reads,
     rows_that_are_not_read_again,
+    rows_that_only_another_branch_reads,
     field_that_is_not_read_again,
     clients_that_keep_a_token,
     caches_and_clients,
@@ -186,6 +206,16 @@ def field_that_the_job_reads():
     return group.name
 
 
+def field_that_a_handler_reads():
+    group = Group.objects.get_or_create()[0]
+    try:
+        use(group, lambda group: setattr(group, "name", "new"))
+        use("no number", int)
+    except ValueError:
+        do("failed")
+        return group.name
+
+
 def list_that_both_extend():
     messages = []
     for question in "ab":
@@ -215,6 +245,7 @@ def object_with_other_data():
     rows_that_the_job_reads,
     ignored_result_that_the_job_reads,
     field_that_the_job_reads,
+    field_that_a_handler_reads,
     list_that_both_extend,
     list_on_self,
     row_that_the_next_pass_reads,
