@@ -5,7 +5,10 @@ import io
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import requests
@@ -150,6 +153,9 @@ def test_unchanged_data_and_clients_are_retried_in_place():
             ctx.log,
             requests.Session(),
             SimpleNamespace(page=1),
+            Mock(),
+            Path("report.csv"),
+            lambda: ctx.attempt,
             Group.objects.create(),
             {"a": [1]},
         ]
@@ -203,6 +209,35 @@ def with_a_list_in_a_closure():
     step(name="take")(transaction.atomic(lambda: take(rows, list.pop)))()
 
 
+def with_a_local_helper():
+    rows = ["b", "a"]
+
+    def pop(_):
+        return rows.pop()
+
+    step(name="take")(lambda: take(None, pop))()
+
+
+def with_a_callback():
+    rows = ["b", "a"]
+    step(take)(None, lambda _: rows.pop())
+
+
+def with_a_default():
+    rows = iter("ab")
+    step(name="take")(lambda rows=rows: take(rows, next))()
+
+
+class Batch:
+    __slots__ = ("rows", "unset")
+
+    def __init__(self):
+        self.rows = ["b", "a"]
+
+    def read(self):
+        take(self.rows, list.pop)
+
+
 @dataclass
 class Reader:
     def __post_init__(self):
@@ -214,6 +249,13 @@ class Reader:
 
 USED_UP = {
     "closure_list": with_a_list_in_a_closure,
+    "local_helper": with_a_local_helper,
+    "callback": with_a_callback,
+    "default": with_a_default,
+    "slots": lambda: step(Batch.read)(Batch()),
+    "bound_list": lambda: step(Batch().read)(),
+    "builtin_method": lambda: step(take)(io.StringIO("ab").read, lambda read: read(1)),
+    "partial": lambda: step(take)(partial(next, iter("ab")), lambda read: read()),
     "dataclass": lambda: step(Reader.read)(Reader()),
     "bound_method": lambda: step(Reader().read)(),
     "nested_object": lambda: step(take)(

@@ -258,8 +258,7 @@ class StepCall:
                 message, self._run.job.id, self._name, reason, extra=job_log_fields(self._run.job)
             )
             # Other tasks or branches must not be held up, so their job resumes now and waits in its new run.
-            is_alone = not self._attempt.root.live_tasks and not in_branch.get()
-            resume_at = until if is_alone else self._attempt.services.clock.now()
+            resume_at = until if self._is_alone() else self._attempt.services.clock.now()
             self._calls.stop = self._calls.stop or path_checks.RetryInNewRun(resume_at)
             self._calls.check_stop()
         return is_clean and self._policy.is_short(until)
@@ -275,17 +274,21 @@ class StepCall:
             if argument.has_changed():
                 return f"the step has changed {parameter!r}"
         if has_hidden_state(self._definition.function, self._objects.values(), self._ignored):
-            return "the step may have read a stream or changed an object"
+            return "the step can reach a file, a model instance or other data that it may have changed"
         return None
 
     def _back_off(self, backoff: _BackOff) -> Callable[[], Timer]:
         """Return the wait before the next attempt. Without other tasks, that always starts in a new run."""
-        if not self._attempt.root.live_tasks and not in_branch.get():
+        if self._is_alone():
             self._calls.stop = self._calls.stop or Snooze(backoff.until)
             self._calls.check_stop()
         self._calls.restart(self._name)
         self._steps.untrack_name(self._name)
         return partial(Timer, self._attempt, backoff.until)
+
+    def _is_alone(self) -> bool:
+        """Return whether no other task or branch of the job may be running."""
+        return not self._attempt.root.live_tasks and not in_branch.get()
 
     def _find_outer(self, arguments: dict[str, str]) -> Frame:
         frame = find_frame(self._calls.frame)

@@ -9,8 +9,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from logging import Logger
-from types import FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 from django_belay.engine.durable.history.arguments import (
@@ -26,23 +27,25 @@ from django_belay.engine.durable.history.streams import find_streams
 
 #: How many objects deep to search. The connection pool of an HTTP client, which has streams of its own, is deeper.
 _DEPTH = 2
+_FUNCTION_TYPES = (FunctionType, MethodType, BuiltinMethodType, partial)
 
 
 def has_hidden_state(
     function: Callable[..., Any], arguments: Iterable[Argument], ignored: Iterable[object]
 ) -> bool:
     """Return whether a step can reach a stream, or a model instance or mutable data that is not watched."""
-    unwatched = [*ignored, *_list_held(inspect.unwrap(function))]
+    unwatched = [*ignored, inspect.unwrap(function)]
     in_clients = []  # A client's own data, such as a session's headers, is not the job's state.
     for argument in arguments:
-        watched = {id(one.value) for one in (*argument.containers, *argument.watched)}
+        compared = {id(one.value) for one in (*argument.containers, *argument.watched)}
         for part in list_parts(argument.value):
             if _is_stream_or_array(part):
                 return True
-            if is_model(part) or id(part) in watched:
+            if is_model(part) or type(part) in _FUNCTION_TYPES or id(part) in compared:
                 unwatched += _list_held(part)
             else:
                 in_clients += _list_held(part)
+    unwatched = _follow_functions(unwatched)
     if any(map(_is_mutable_data, unwatched)):
         return True
     values = unwatched + in_clients
@@ -54,23 +57,47 @@ def has_hidden_state(
     return False
 
 
+def _follow_functions(values: list[object]) -> list[object]:
+    """Return the values and everything that the functions among them hold, such as a helper's closure."""
+    pending, found = list(values), {}
+    for value in pending:
+        if id(value) not in found:
+            found[id(value)] = value
+            if type(value) in _FUNCTION_TYPES:
+                pending += _list_held(value)
+    return list(found.values())
+
+
 def _list_held(value: Any) -> list[object]:
     """Return what an object refers to, other than the items of plain data."""
     cls = type(value)
     if issubclass(cls, (type, ModuleType, Logger)):
         return []
-    if cls is MethodType:
-        return [value.__self__]
+    if cls in (MethodType, BuiltinMethodType):
+        return [value.__self__, *_list_held(value.__self__)]
     if cls is FunctionType:
-        variables = []
+        variables = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
         for cell in value.__closure__ or ():
             with suppress(ValueError):  # The variable has no value yet.
                 variables.append(cell.cell_contents)
         return variables
-    attributes, fields = read_attributes(value), read_items(value) or {}
+    attributes = read_attributes(value) | _read_slots(value)
+    fields = read_items(value) or {}
     if is_model(value):  # Replace its state with the related instances that it has loaded.
         attributes |= attributes.pop("_state").fields_cache
     return [item for name, item in attributes.items() if name not in fields]
+
+
+def _read_slots(value: object) -> dict[str, object]:
+    slots = {}
+    for cls in type(value).__mro__:
+        if cls.__module__.startswith("django_belay."):  # The job's context holds the state of the run.
+            continue
+        for name, member in vars(cls).items():
+            if type(member) is MemberDescriptorType and not name.startswith("__"):
+                with suppress(AttributeError):  # The slot has no value yet.
+                    slots[name] = member.__get__(value)
+    return slots
 
 
 def _is_stream_or_array(value: object) -> bool:
