@@ -16,7 +16,7 @@ from django_belay.records.handled_error import HandledError, find_handled_error
 
 
 def read_handled_error(job: Any) -> HandledError | None:
-    """Read the record of a model instance's handler. Only that of an earlier release needs the whole history."""
+    """Return what a job's exception handler did. The records of earlier releases need the whole history."""
 
     def read(**filters: Any) -> HandledError | None:
         steps = Step.objects.filter(job_id=job.pk, **filters).order_by("seq")

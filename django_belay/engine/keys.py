@@ -141,12 +141,14 @@ class CallKeys:
         return key and qualify(key, self._identity)
 
     def list_former_keys(self, option: KeyOption, key: str, input: dict[str, Any]) -> list[str]:
-        """Like ``list_former()``, for the options whose chosen keys are shared by all kinds."""
+        """Like ``list_former_kinds_and_keys()``, for the options whose chosen keys are shared by all kinds."""
         if option is True:
-            return [old for _, old in self.list_former(option, key, input)]
+            return [old for _, old in self.list_former_kinds_and_keys(option, key, input)]
         return list_versions(key)[1:]
 
-    def list_former(self, option: KeyOption, key: str, input: dict[str, Any]) -> list[tuple[str, str]]:
+    def list_former_kinds_and_keys(
+        self, option: KeyOption, key: str, input: dict[str, Any]
+    ) -> list[tuple[str, str]]:
         """Return the kind and key of a call under each alias, older encryption key and earlier release.
 
         ``key`` is the result of ``get()``.

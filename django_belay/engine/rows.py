@@ -156,7 +156,7 @@ class RowBuilder:
         call = partial(
             make_call, delay=as_seconds(debounce.delay) or 0, max_delay=as_seconds(debounce.max_delay)
         )
-        pairs = self._keys.list_former(debounce.key, key, value)
+        pairs = self._keys.list_former_kinds_and_keys(debounce.key, key, value)
         former = [str(call(replace(job, kind=kind), old).unique_key) for kind, old in pairs]
         job, held = call(job, key), {one: old for old in former for one in (old, current_key(old))}
         job.unique_key = with_former(str(job.unique_key), held)

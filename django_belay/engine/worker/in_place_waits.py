@@ -63,7 +63,7 @@ class InPlaceWaits:
     def add(
         self, run: Run, signal: Awaiting | None, limit_s: float, due_s: float | None, records: int
     ) -> Future[bool]:
-        """Let a run that has ``records`` wait for a signal, or until ``due_s`` have passed.
+        """Let a run wait for a signal, or until ``due_s`` have passed. ``records`` is the length of its history.
 
         The result is true if the wait may have ended. It is false if the run must park, as it must after
         ``limit_s``. The caller may cancel it.

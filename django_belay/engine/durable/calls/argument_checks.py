@@ -7,7 +7,7 @@ iterators are therefore only noted during the replay, and reported when a step i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_belay.engine.durable.history.arguments import Argument
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 #: A run remembers only its latest lost changes, so that replaying a long import doesn't hold all its rows.
 MAX_LOST_CHANGES = 1_000
+_DATA_HINT = "Change a copy and return it or, for a model instance, save it in the step."
 
 
 class LostChange(NamedTuple):
@@ -69,7 +70,7 @@ def replay_effects(
         for stream, use in zip(argument.streams, effects.get("streams", ()), strict=False):
             if use and stream.lacks_writes(use):
                 attempt.calls.skipped_streams.add(stream, recorded.call, is_written=True)
-                _report_change(attempt, recorded.call, parameter)
+                _report_change(attempt, recorded.call, parameter, "Open and write the file in one step.")
             elif use and not stream.repeat(use):
                 attempt.calls.skipped_streams.add(stream, recorded.call, is_written=False)
 
@@ -82,15 +83,17 @@ def replay_effects(
         is_returned, test = "returned" in effects, attempt.services.crash_test
         if is_returned:  # The job should use the result in place of the whole argument.
             part, attributes = argument.value, []
-        is_object_state = attributes and not is_model(part)  # Such as a counter on self.
-        if is_object_state or (test and test.is_read_later(part, attributes, is_returned=is_returned)):
-            _report_change(attempt, recorded.call, parameter, attributes if is_object_state else ())
-            continue
-        with attempt.calls.numbering_lock:
-            changes = attempt.calls.lost_changes
-            changes[id(part)] = LostChange(recorded.call, parameter, part)
-            if len(changes) > MAX_LOST_CHANGES:
-                del changes[next(iter(changes))]
+        if attributes and not is_model(part):  # Such as a counter on self.
+            hint = f"Return the new value of {attributes[0]!r} or, if it is a cache, start its name with an underscore."
+            _report_change(attempt, recorded.call, parameter, hint)
+        elif test and test.is_read_later(part, attributes, is_returned=is_returned):
+            _report_change(attempt, recorded.call, parameter, _DATA_HINT)
+        else:
+            with attempt.calls.numbering_lock:
+                changes = attempt.calls.lost_changes
+                changes[id(part)] = LostChange(recorded.call, parameter, part)
+                if len(changes) > MAX_LOST_CHANGES:
+                    del changes[next(iter(changes))]
 
 
 def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Argument]) -> None:
@@ -113,7 +116,7 @@ def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Ar
                 raise calls.stop
         for part, _ in (*argument.containers, *argument.watched):
             if change := calls.lost_changes.get(id(part)):
-                _report_change(attempt, change.step, change.parameter)
+                _report_change(attempt, change.step, change.parameter, _DATA_HINT)
 
 
 def _is_global(value: object, *functions: Callable[..., Any]) -> bool:
@@ -122,10 +125,7 @@ def _is_global(value: object, *functions: Callable[..., Any]) -> bool:
     return any(item is value for namespace in namespaces for item in list(namespace.values()))
 
 
-def _report_change(attempt: Attempt, step: str, parameter: str, attributes: Sequence[str] = ()) -> None:
-    hint = "Change a copy and return it or, for a model instance, save it in the step."
-    if attributes:
-        hint = f"Return the new value of {attributes[0]!r} or, if it is a cache, start its name with an underscore."
+def _report_change(attempt: Attempt, step: str, parameter: str, hint: str) -> None:
     attempt.calls.diverge(
         f"Step {step!r} changed its argument {parameter!r}, which a replay does not repeat.", hint
     )

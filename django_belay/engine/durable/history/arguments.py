@@ -180,7 +180,7 @@ class Argument:
         return None
 
     def _is_client(self, value: object) -> bool:
-        """Return whether an object's collections hold more than data. This is only worth its cost before a report."""
+        """Return whether an object is a client, because it holds more than data. This is slow, so call it last."""
         if self._is_self or is_model(value):
             return False
         parts = list_parts(read_attributes(value))
