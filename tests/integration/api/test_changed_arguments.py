@@ -1,5 +1,6 @@
 """A step that changes its argument is reported only if that matters: cheaply by a worker, thoroughly by a test."""
 
+import re
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -11,7 +12,7 @@ from django_belay import step
 from django_belay.exceptions import StepMismatch
 from django_belay.testing import drain, override_belay
 from tests.integration.api import programs
-from tests.integration.api.programs import deploy, do, done, finish, reported, start
+from tests.integration.api.programs import deploy, do, done, finish, last_error, reported, start
 
 clock = programs.clock
 
@@ -107,6 +108,32 @@ def field_that_is_not_read_again(ctx):
     do(group.pk)
 
 
+@step
+def insert(groups) -> list[int]:
+    return [group.pk for group in Group.objects.bulk_create(groups)]
+
+
+def inserted_instances_that_are_not_needed(ctx):
+    insert(groups := [Group(name="a"), group := Group(name="b")])
+    ctx.sleep("pause", 1)
+    do([one.name for one in groups] + [group.natural_key()])
+
+
+def inserted_instance_that_gets_its_key(ctx):
+    group = Group()
+    [group.pk] = insert([group])
+    ctx.sleep("pause", 1)
+    use(group)
+    do(group.pk)
+
+
+def instance_that_was_not_inserted(ctx):
+    groups = [Group(name="a"), Group(name="b")]
+    use(groups, lambda groups: groups[0].save())
+    ctx.sleep("pause", 1)
+    use(groups[1])
+
+
 def clients_that_keep_a_token(ctx):
     client, service = Importer({"log": print}), Importer(Importer())
     use(client, lambda client: setattr(client, "token", "a"))
@@ -128,6 +155,9 @@ def caches_and_clients(ctx):
     rows_that_are_not_read_again,
     rows_that_only_another_branch_reads,
     field_that_is_not_read_again,
+    inserted_instances_that_are_not_needed,
+    inserted_instance_that_gets_its_key,
+    instance_that_was_not_inserted,
     clients_that_keep_a_token,
     caches_and_clients,
 )
@@ -255,6 +285,49 @@ def test_interruptions_find_a_lost_change(function):
     deploy(function).enqueue()
     with pytest.raises(StepMismatch, match=r"changed its argument|different data"):
         drain(interrupt=True, with_scheduled=True)
+
+
+def inserted_instance_for_a_later_step(ctx):
+    use(group := Group(), Group.save)
+    ctx.sleep("pause", 1)
+    use(group)
+
+
+def inserted_batch_for_later_steps(ctx):
+    insert(groups := [Group(name="a"), Group(name="b")])
+    ctx.sleep("pause", 1)
+    use(groups[1:])
+
+
+def key_of_an_inserted_instance():
+    use(group := Group(), Group.save)
+    do(group.id)
+
+
+NO_KEY = "saved a new model instance in '(value|groups)'"
+
+
+@each(inserted_instance_for_a_later_step, inserted_batch_for_later_steps)
+def test_worker_reports_an_instance_that_has_lost_its_key(function):
+    assert finish(start(function)) == "succeeded"
+    assert re.search(NO_KEY, reported())
+
+
+@each(inserted_instance_for_a_later_step, inserted_batch_for_later_steps, key_of_an_inserted_instance)
+def test_interruptions_find_an_instance_that_has_lost_its_key(function):
+    deploy(function).enqueue()
+    with pytest.raises(StepMismatch, match=NO_KEY):
+        drain(interrupt=True, with_scheduled=True)
+
+
+def test_mismatch_names_the_step_that_inserted_the_instance():
+    def main(ctx):
+        use(group := Group(), Group.save)
+        use(group)
+        ctx.sleep("pause", 1)
+
+    assert finish(handle := start(main)) == "failed"
+    assert "Step 'use#1' saved a new model instance" in last_error(handle)
 
 
 def test_interruptions_find_a_changed_data_frame():

@@ -39,6 +39,7 @@ from django_belay.records.step_history import Header, join_path, read_value, unw
 from django_belay.registry import JobOptions
 
 _COMPUTE_IN_STEP = "Compute changing values, such as the time or a query's results, in a step."
+_GUARD_CHANGE = "If the code has changed, revert the change or guard it with patched()."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -337,12 +338,15 @@ class StepCall:
         ]
         for parameter in sorted({*before, *now} - self._definition.ignored):
             if before.get(parameter) != now.get(parameter) or parameter in mismatched:
+                argument = self._objects.get(parameter)
+                lost_key = argument and argument_checks.explain_lost_key(self._attempt, argument)
+                advice = " ".join(lost_key) if lost_key else _COMPUTE_IN_STEP
                 self._raise_mismatch(
-                    f"an earlier run passed a different value for {parameter!r}", f"{_COMPUTE_IN_STEP} "
+                    f"an earlier run passed a different value for {parameter!r}", f"{advice} "
                 )
         for parameter, _ in differences:
             problem = f"Step {self._name!r} got different data in {parameter!r} than in an earlier run."
-            self._calls.diverge(problem, _COMPUTE_IN_STEP)
+            self._calls.diverge(problem, f"{_COMPUTE_IN_STEP} {_GUARD_CHANGE}")
 
     def _has_only_default_attempts(self) -> bool:
         """Return whether the call would have no record without ``STEP_DEFAULTS``, so that its arguments may change."""
@@ -380,8 +384,7 @@ class StepCall:
         recorded = self._history.calls.get(self._header.position)
         origin = repr(recorded.call) if recorded else "an earlier step"
         self._calls.stop = self._calls.stop or StepMismatch(
-            f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}"
-            "If the code has changed, revert the change or guard it with patched(). "
+            f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}{_GUARD_CHANGE} "
             f"To repeat the job's work from {origin} instead, fork it from there."
         )
         raise self._calls.stop

@@ -51,6 +51,7 @@ class Argument:
         containers: The collections, dataclasses and Pydantic models in the argument, outermost first.
         watched: The objects whose attributes the step may set: ``self``, saved instances and objects of plain data.
         hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
+        new_instances: The model instances that have no primary key.
         hashes: The hashes to store with the call, by name.
         streams: The files and iterators that the step can use through the argument.
     """
@@ -66,6 +67,7 @@ class Argument:
             if is_self and not is_model(value):
                 self._watch(value)
             self._visit(value, ())
+        self.new_instances = [instance for instance in self._unsaved if instance.pk is None]
         self._hashes_before = self.compute_hashes()
         is_used = any(hasattr(instance._state, "_belay_is_used") for instance in self._unsaved)
         is_changed = any(id(item) in _changed for item in self.hashed)
@@ -139,6 +141,10 @@ class Argument:
                 break
         if effects and result is self.value:
             effects["returned"] = True
+        # A step usually inserts a whole batch, so the exceptions make the shorter list.
+        still_new = [index for index, instance in enumerate(self.new_instances) if instance.pk is None]
+        if len(still_new) < len(self.new_instances):
+            effects["inserted_all_but"] = still_new
         uses = [stream.find_use() for stream in self.streams]
         if any(uses):
             effects["streams"] = uses
@@ -178,6 +184,13 @@ class Argument:
         if index is not None and index < len(self.containers):
             return self.containers[index].value, []
         return None
+
+    def list_lost_inserts(self, effects: Mapping[str, Any]) -> list[object]:
+        """Return the instances that lack the primary key which the recorded step gave them."""
+        if "inserted_all_but" not in effects:
+            return []
+        still_new = set(effects["inserted_all_but"])
+        return [instance for index, instance in enumerate(self.new_instances) if index not in still_new]
 
     def _is_client(self, value: object) -> bool:
         """Return whether an object is a client, because it holds more than data. This is slow, so call it last."""
