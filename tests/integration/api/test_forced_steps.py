@@ -1,6 +1,7 @@
 """After a forced retry, steps are numbered past those of the exception handler."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -59,7 +60,7 @@ def test_same_call_after_the_handler_runs(fail):
 
 
 @with_several_calls
-def test_second_failure_does_not_repeat_a_refund(fail):
+def test_second_failure_does_not_repeat_a_refund(fail, caplog):
     def main(ctx):
         deliver(lambda: 1 / (ctx.attempt // 3), lambda: [do(ctx.attempt), do("refund")])
         do("done")
@@ -67,6 +68,7 @@ def test_second_failure_does_not_repeat_a_refund(fail):
     (handle := fail(main)).retry(force=True)
     assert (finish(handle), handle.retry().done, handle.retry(force=True).done) == ("failed", False, True)
     assert (finish(handle), done) == ("succeeded", ["prepare", 1, "refund", 2, "done"])
+    assert re.findall("does not repeat '(.*?)'", caplog.text) == ["do#3"]
 
 
 @with_several_calls

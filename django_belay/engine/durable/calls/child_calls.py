@@ -36,7 +36,9 @@ class ChildCall:
         self._name = self._take_name()
         while self._is_bypassed():
             self._name = self._take_name()
-        handlers.note_call(attempt.calls, SPAWN + attempt.calls.qualify(self._name))
+        spawn = SPAWN + attempt.calls.qualify(self._name)
+        forced.warn_if_skipped(attempt.calls.history, attempt.job, spawn)
+        handlers.note_call(attempt.calls, spawn)
 
     def _take_name(self) -> str:
         calls, job = self._attempt.calls, self._job

@@ -9,8 +9,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
+from django_belay.contract.job import Job
 from django_belay.engine.durable.calls.frames import Frame
 from django_belay.engine.durable.history.index import History
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.step_history import join_path
 
 
@@ -33,6 +35,15 @@ def number_step(history: History, frame: Frame, name: str, arguments: Mapping[st
             return number
     frame.steps += 1
     return frame.steps
+
+
+def warn_if_skipped(history: History, job: Job, call: str) -> None:
+    """Tell the person who forced the retry that a handler's call will return its old result."""
+    if call in history.bypassed:
+        message = (
+            "Job %s (%s) does not repeat %r, which its exception handler called before the forced retry."
+        )
+        worker_log.warning(message, job.id, job.kind, call, extra=job_log_fields(job))
 
 
 def bypasses_spawn(history: History, spawn: str, *, is_same: bool) -> bool:

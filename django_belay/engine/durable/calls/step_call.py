@@ -15,8 +15,7 @@ from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import argument_checks, path_checks, step_retries
-from django_belay.engine.durable.calls.forced import number_step
+from django_belay.engine.durable.calls import argument_checks, forced, path_checks, step_retries
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
@@ -92,7 +91,7 @@ class StepCall:
             history = self._history = self._steps.history
         with calls.numbering_lock:
             outer = self._outer = self._find_outer(arguments)
-            number = number_step(history, outer, definition.name, arguments)
+            number = forced.number_step(history, outer, definition.name, arguments)
             position = f"{outer.path}#{number}"
             name = self._name = join_path(outer.path, f"{definition.name}#{number}")
         hashes = {key: argument.hashes for key, argument in objects.items() if argument.hashes}
@@ -102,6 +101,7 @@ class StepCall:
         self._inner_header = Header(
             parents=(*outer.parents, name), call=name, position=position, arguments=arguments, hashes=hashes
         )
+        forced.warn_if_skipped(history, attempt.job, name)
         handlers.note_call(calls, name)
         self._number = 1
         while self._steps.find(f"{RETRY}{name}:{self._number}"):
