@@ -15,7 +15,6 @@ from django_belay.engine.durable.history.fingerprints import fingerprint, is_mod
 
 _LENGTH = "__len__"
 _NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS", "RERAISE")
-_MAY_RAISE = ("CALL", "RAISE_VARARGS", "RERAISE")
 
 
 class _Use(NamedTuple):
@@ -47,17 +46,11 @@ def _list_later_uses(caller: FrameType) -> list[_Use]:
 
 
 def _find_reachable_reads(caller: FrameType, name: str) -> set[str]:
-    """Return the attributes of a variable that the function can read before it assigns it.
-
-    This follows loops and branches, and the exception handlers of the calls after the current one.
-    """
-    bytecode = dis.Bytecode(caller.f_code)
-    instructions = {one.offset: one for one in bytecode}
-    handlers = bytecode.exception_entries  # type: ignore[attr-defined]
+    """Return the attributes of a variable that the function can read before it assigns it, following its loops."""
+    instructions = {one.offset: one for one in dis.get_instructions(caller.f_code)}
     following = dict(pairwise(instructions))
     uses = {use.offset: use for use in reversed(list(_list_uses(caller.f_code))) if use.name == name}
-    current = max(offset for offset in instructions if offset <= caller.f_lasti)
-    pending = [current]
+    pending = [max(offset for offset in instructions if offset <= caller.f_lasti)]
     seen, attributes = set(), set()
     for offset in pending:
         use, instruction = uses.get(offset), instructions[offset]
@@ -70,8 +63,6 @@ def _find_reachable_reads(caller: FrameType, name: str) -> set[str]:
             pending.append(instruction.argval)
         if offset in following and not instruction.opname.startswith(_NO_FALL_THROUGH):
             pending.append(following[offset])
-        if offset != current and instruction.opname.startswith(_MAY_RAISE):
-            pending += [handler.target for handler in handlers if handler.start <= offset < handler.end]
     return attributes
 
 
@@ -134,8 +125,9 @@ def reads_key_later(caller: FrameType, instances: list[object]) -> bool:
     for name, value in list(caller.f_locals.items()):
         if any(value is instance for instance in instances):
             read = _find_reachable_reads(caller, name)
-            may_set_key = "" in read  # As in customer.pk = create(customer).
-            if read & {"pk", value._meta.pk.attname} and not may_set_key:
+            # Any other use of the variable may set the key, as in customer.pk = create(customer).
+            reads_only_attributes = "" not in read
+            if reads_only_attributes and read & {"pk", value._meta.pk.attname}:
                 return True
     return False
 
