@@ -1,12 +1,13 @@
 """A step that changes its argument is reported only if that matters: cheaply by a worker, thoroughly by a test."""
 
-import re
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 
 import pytest
 import requests
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.models import Group, Permission, User
+from django.contrib.contenttypes.models import ContentType
 
 from django_belay import step
 from django_belay.exceptions import StepMismatch
@@ -101,6 +102,15 @@ def returned_state_that_a_handler_reads(ctx):
         do(state)
 
 
+def row_that_a_handler_logs(ctx):
+    row = {"id": 1, "name": "a"}
+    try:
+        use(row, dict.popitem)
+        ctx.sleep("pause", 1)
+    except ValueError:
+        print(row["id"])
+
+
 def field_that_is_not_read_again(ctx):
     group = Group.objects.get_or_create()[0]
     use(group, lambda group: setattr(group, "name", "new"))
@@ -123,15 +133,40 @@ def inserted_instance_that_gets_its_key(ctx):
     group = Group()
     [group.pk] = insert([group])
     ctx.sleep("pause", 1)
+    use(group, Group.save)
     use(group)
     do(group.pk)
+
+
+def inserted_instance_that_is_loaded(ctx):
+    group = Group()
+    with nullcontext():
+        group = Group.objects.get(pk__in=insert([group]))
+    ctx.sleep("pause", 1)
+    do(group.pk)
+
+
+def copies_of_an_instance(ctx):
+    group = Group.objects.get_or_create(name="original")[0]
+    for name in "ab":
+        group.pk, group._state.adding, group.name = None, True, name
+        insert([group])
+        ctx.sleep("pause", 1)
+
+
+def copies_that_only_clear_the_key(ctx):
+    group = Group.objects.get_or_create(name="original")[0]
+    for name in "ab":
+        group.pk, group.name = None, name
+        insert([group])
+        ctx.sleep("pause", 1)
 
 
 def instance_that_was_not_inserted(ctx):
     groups = [Group(name="a"), Group(name="b")]
     use(groups, lambda groups: groups[0].save())
     ctx.sleep("pause", 1)
-    use(groups[1])
+    use(groups[1], Group.save)
 
 
 def clients_that_keep_a_token(ctx):
@@ -154,9 +189,13 @@ def caches_and_clients(ctx):
     returned_state_that_a_handler_reads,
     rows_that_are_not_read_again,
     rows_that_only_another_branch_reads,
+    row_that_a_handler_logs,
     field_that_is_not_read_again,
     inserted_instances_that_are_not_needed,
     inserted_instance_that_gets_its_key,
+    inserted_instance_that_is_loaded,
+    copies_of_an_instance,
+    copies_that_only_clear_the_key,
     instance_that_was_not_inserted,
     clients_that_keep_a_token,
     caches_and_clients,
@@ -236,16 +275,6 @@ def field_that_the_job_reads():
     return group.name
 
 
-def field_that_a_handler_reads():
-    group = Group.objects.get_or_create()[0]
-    try:
-        use(group, lambda group: setattr(group, "name", "new"))
-        use("no number", int)
-    except ValueError:
-        do("failed")
-        return group.name
-
-
 def list_that_both_extend():
     messages = []
     for question in "ab":
@@ -275,7 +304,6 @@ def object_with_other_data():
     rows_that_the_job_reads,
     ignored_result_that_the_job_reads,
     field_that_the_job_reads,
-    field_that_a_handler_reads,
     list_that_both_extend,
     list_on_self,
     row_that_the_next_pass_reads,
@@ -287,13 +315,21 @@ def test_interruptions_find_a_lost_change(function):
         drain(interrupt=True, with_scheduled=True)
 
 
-def inserted_instance_for_a_later_step(ctx):
-    use(group := Group(), Group.save)
+def instance_that_is_saved_again(ctx):
+    use(group := Group(name="a"), Group.save)
     ctx.sleep("pause", 1)
-    use(group)
+    group.name = "b"
+    use(group, Group.save)
 
 
-def inserted_batch_for_later_steps(ctx):
+def instance_with_a_relation_that_is_saved_again(ctx):
+    kind = ContentType.objects.get_or_create(model="report")[0]
+    use(permission := Permission(codename="read", content_type=kind), Permission.save)
+    ctx.sleep("pause", 1)
+    use(permission, Permission.save)
+
+
+def inserted_batch_for_a_later_step(ctx):
     insert(groups := [Group(name="a"), Group(name="b")])
     ctx.sleep("pause", 1)
     use(groups[1:])
@@ -304,19 +340,24 @@ def key_of_an_inserted_instance():
     do(group.id)
 
 
-NO_KEY = "saved a new model instance in '(value|groups)'"
+@pytest.mark.parametrize(("is_strict", "state"), [(False, "succeeded"), (True, "failed")])
+def test_worker_reports_an_instance_that_is_inserted_twice(is_strict, state):
+    with override_belay(STRICT_REPLAY=is_strict):
+        assert finish(handle := start(instance_that_is_saved_again)) == state
+    assert "saved a new model instance" in (last_error(handle) if is_strict else reported())
 
 
-@each(inserted_instance_for_a_later_step, inserted_batch_for_later_steps)
-def test_worker_reports_an_instance_that_has_lost_its_key(function):
-    assert finish(start(function)) == "succeeded"
-    assert re.search(NO_KEY, reported())
+@override_belay(STRICT_REPLAY=True)
+def test_worker_lets_a_later_step_read_an_inserted_instance():
+    assert finish(start(inserted_batch_for_a_later_step)) == "succeeded"
 
 
-@each(inserted_instance_for_a_later_step, inserted_batch_for_later_steps, key_of_an_inserted_instance)
+@each(
+    instance_with_a_relation_that_is_saved_again, inserted_batch_for_a_later_step, key_of_an_inserted_instance
+)
 def test_interruptions_find_an_instance_that_has_lost_its_key(function):
     deploy(function).enqueue()
-    with pytest.raises(StepMismatch, match=NO_KEY):
+    with pytest.raises(StepMismatch, match="saved a new model instance"):
         drain(interrupt=True, with_scheduled=True)
 
 

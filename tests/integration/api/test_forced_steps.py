@@ -68,7 +68,7 @@ def test_second_failure_does_not_repeat_a_refund(fail, caplog):
     (handle := fail(main)).retry(force=True)
     assert (finish(handle), handle.retry().done, handle.retry(force=True).done) == ("failed", False, True)
     assert (finish(handle), done) == ("succeeded", ["prepare", 1, "refund", 2, "done"])
-    assert re.findall("does not repeat '(.*?)'", caplog.text) == ["do#3"]
+    assert re.findall("skipped '(.*?)'", caplog.text) == ["do#3"]
 
 
 @with_several_calls

@@ -154,6 +154,7 @@ def test_unchanged_data_and_clients_are_retried_in_place():
             requests.Session(),
             SimpleNamespace(page=1),
             Mock(),
+            partial(int, "1"),
             Path("report.csv"),
             lambda: ctx.attempt,
             Group.objects.create(),

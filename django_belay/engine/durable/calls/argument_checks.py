@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django_belay.engine.durable.calls import inserted_instances
 from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import is_model
 from django_belay.engine.durable.history.object_hashes import DETAILS, RECIPIENTS
@@ -74,11 +75,8 @@ def replay_effects(
             elif use and not stream.repeat(use):
                 attempt.calls.skipped_streams.add(stream, recorded.call, is_written=False)
 
-        instances, test = argument.list_lost_inserts(effects), attempt.services.crash_test
-        if instances and test and test.is_key_read_later(instances):
-            attempt.calls.diverge(*_explain_insert(recorded.call, parameter))
-        for instance in instances:
-            _remember(attempt, LostChange(recorded.call, parameter, instance))
+        if instances := argument.list_lost_inserts(effects):
+            inserted_instances.note_replay(attempt, recorded.call, parameter, instances)
 
         lost = argument.find_lost_change(effects)
         if lost is None:
@@ -86,7 +84,7 @@ def replay_effects(
         part, attributes = lost
         if attributes and _is_global(part, function, attempt.run.definition.function):
             continue
-        is_returned = "returned" in effects
+        is_returned, test = "returned" in effects, attempt.services.crash_test
         if is_returned:  # The job should use the result in place of the whole argument.
             part, attributes = argument.value, []
         if attributes and not is_model(part):  # Such as a counter on self.
@@ -95,15 +93,11 @@ def replay_effects(
         elif test and test.is_read_later(part, attributes, is_returned=is_returned):
             _report_change(attempt, recorded.call, parameter, _DATA_HINT)
         else:
-            _remember(attempt, LostChange(recorded.call, parameter, part))
-
-
-def _remember(attempt: Attempt, change: LostChange) -> None:
-    with attempt.calls.numbering_lock:
-        changes = attempt.calls.lost_changes
-        changes[id(change.part)] = change
-        if len(changes) > MAX_LOST_CHANGES:
-            del changes[next(iter(changes))]
+            with attempt.calls.numbering_lock:
+                changes = attempt.calls.lost_changes
+                changes[id(part)] = LostChange(recorded.call, parameter, part)
+                if len(changes) > MAX_LOST_CHANGES:
+                    del changes[next(iter(changes))]
 
 
 def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Argument]) -> None:
@@ -127,23 +121,7 @@ def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Ar
         for part, _ in (*argument.containers, *argument.watched):
             if change := calls.lost_changes.get(id(part)):
                 _report_change(attempt, change.step, change.parameter, _DATA_HINT)
-        if explanation := explain_lost_key(attempt, argument):
-            calls.diverge(*explanation)
-
-
-def explain_lost_key(attempt: Attempt, argument: Argument) -> tuple[str, str] | None:
-    """Return the problem and its cure if an argument has an instance that a replayed step inserted."""
-    for instance in argument.new_instances:
-        if change := attempt.calls.lost_changes.get(id(instance)):
-            return _explain_insert(change.step, change.parameter)
-    return None
-
-
-def _explain_insert(step: str, parameter: str) -> tuple[str, str]:
-    return (
-        f"Step {step!r} saved a new model instance in {parameter!r}, which has no primary key after a replay.",
-        "Return the primary key from the step, and load the instance with it.",
-    )
+        inserted_instances.check_before_running(attempt, argument)
 
 
 def _is_global(value: object, *functions: Callable[..., Any]) -> bool:

@@ -13,6 +13,7 @@ from django_belay.contract.job import Job
 from django_belay.engine.durable.calls.frames import Frame
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.records.reserved import SPAWN
 from django_belay.records.step_history import join_path
 
 
@@ -41,9 +42,9 @@ def warn_if_skipped(history: History, job: Job, call: str) -> None:
     """Tell the person who forced the retry that a handler's call will return its old result."""
     if call in history.bypassed:
         message = (
-            "Job %s (%s) does not repeat %r, which its exception handler called before the forced retry."
+            "Job %s (%s) skipped %r, because its exception handler made that call before the forced retry."
         )
-        worker_log.warning(message, job.id, job.kind, call, extra=job_log_fields(job))
+        worker_log.warning(message, job.id, job.kind, call.removeprefix(SPAWN), extra=job_log_fields(job))
 
 
 def bypasses_spawn(history: History, spawn: str, *, is_same: bool) -> bool:

@@ -15,7 +15,13 @@ from django_belay.contract.job import Step
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls import argument_checks, forced, path_checks, step_retries
+from django_belay.engine.durable.calls import (
+    argument_checks,
+    forced,
+    inserted_instances,
+    path_checks,
+    step_retries,
+)
 from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
@@ -339,8 +345,8 @@ class StepCall:
         for parameter in sorted({*before, *now} - self._definition.ignored):
             if before.get(parameter) != now.get(parameter) or parameter in mismatched:
                 argument = self._objects.get(parameter)
-                lost_key = argument and argument_checks.explain_lost_key(self._attempt, argument)
-                advice = " ".join(lost_key) if lost_key else _COMPUTE_IN_STEP
+                lost_key = argument and inserted_instances.find_problem(argument.keyless)
+                advice = f"{lost_key} {inserted_instances.CURE}" if lost_key else _COMPUTE_IN_STEP
                 self._raise_mismatch(
                     f"an earlier run passed a different value for {parameter!r}", f"{advice} "
                 )
@@ -363,6 +369,7 @@ class StepCall:
             effects = {key: argument.find_effects(result) for key, argument in self._objects.items()}
             effects = {key: found for key, found in effects.items() if found}
             self._header.effects = self._inner_header.effects = effects
+            inserted_instances.check_after_running(self._attempt, self._objects)
 
     def _delays_for_tasks(self) -> Iterator[float]:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""

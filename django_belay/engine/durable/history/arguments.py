@@ -51,7 +51,7 @@ class Argument:
         containers: The collections, dataclasses and Pydantic models in the argument, outermost first.
         watched: The objects whose attributes the step may set: ``self``, saved instances and objects of plain data.
         hashed: The objects that ``hashes`` describes besides unsaved instances, such as querysets and emails.
-        new_instances: The model instances that have no primary key.
+        keyless: The model instances that have no primary key, although they are not new.
         hashes: The hashes to store with the call, by name.
         streams: The files and iterators that the step can use through the argument.
     """
@@ -67,7 +67,8 @@ class Argument:
             if is_self and not is_model(value):
                 self._watch(value)
             self._visit(value, ())
-        self.new_instances = [instance for instance in self._unsaved if instance.pk is None]
+        self._new = [one for one in self._unsaved if one.pk is None and one._state.adding]
+        self.keyless = [one for one in self._unsaved if not one._state.adding]
         self._hashes_before = self.compute_hashes()
         is_used = any(hasattr(instance._state, "_belay_is_used") for instance in self._unsaved)
         is_changed = any(id(item) in _changed for item in self.hashed)
@@ -141,9 +142,9 @@ class Argument:
                 break
         if effects and result is self.value:
             effects["returned"] = True
-        # A step usually inserts a whole batch, so the exceptions make the shorter list.
-        still_new = [index for index, instance in enumerate(self.new_instances) if instance.pk is None]
-        if len(still_new) < len(self.new_instances):
+        # A step usually inserts the whole batch, so store the indexes of the instances that it did not insert.
+        still_new = [index for index, instance in enumerate(self._new) if instance.pk is None]
+        if len(still_new) < len(self._new):
             effects["inserted_all_but"] = still_new
         uses = [stream.find_use() for stream in self.streams]
         if any(uses):
@@ -190,7 +191,7 @@ class Argument:
         if "inserted_all_but" not in effects:
             return []
         still_new = set(effects["inserted_all_but"])
-        return [instance for index, instance in enumerate(self.new_instances) if index not in still_new]
+        return [instance for index, instance in enumerate(self._new) if index not in still_new]
 
     def _is_client(self, value: object) -> bool:
         """Return whether an object is a client, because it holds more than data. This is slow, so call it last."""

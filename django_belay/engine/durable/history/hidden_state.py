@@ -75,6 +75,8 @@ def _list_held(value: Any) -> list[object]:
         return []
     if cls in (MethodType, BuiltinMethodType):
         return [value.__self__, *_list_held(value.__self__)]
+    if cls is partial:
+        return [value.func, *value.args, *value.keywords.values()]
     if cls is FunctionType:
         variables = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
         for cell in value.__closure__ or ():
