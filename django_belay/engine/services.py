@@ -66,9 +66,6 @@ class CrashTest(Protocol):
     def is_read_later(self, part: object, attributes: list[str], *, is_returned: bool) -> bool:
         """Return whether the job's code goes on to read a part of an argument that a step has changed."""
 
-    def is_key_read_later(self, instances: list[object]) -> bool:
-        """Return whether the job's code goes on to read the primary key of an instance that a step has inserted."""
-
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Services:

@@ -21,7 +21,7 @@ from django_belay.engine.durable.history.arguments import Argument
 from django_belay.exceptions import Park, ReplayDiverged, Snooze
 from django_belay.steps import require_attempt
 from django_belay.testing._arguments import DeepArgument
-from django_belay.testing._variables import list_needed_variables, reads_key_later, reads_later
+from django_belay.testing._variables import list_needed_variables, reads_later
 
 MAX_POINTS = 1_000
 _WRITE = re.compile(r"\s*(?:INSERT\b.*?\bINTO|UPDATE|DELETE\s+FROM)\s+\W?(\w+)", re.IGNORECASE)
@@ -73,9 +73,6 @@ class Interruptions:
     def is_read_later(self, part: object, attributes: list[str], *, is_returned: bool) -> bool:
         callers = _list_project_frames(require_attempt())
         return any(reads_later(caller, part, attributes, is_returned=is_returned) for caller in callers)
-
-    def is_key_read_later(self, instances: list[object]) -> bool:
-        return any(reads_key_later(caller, instances) for caller in _list_project_frames(require_attempt()))
 
     def run(self, job_id: int, execute: Callable[[], bool]) -> None:
         """Call ``execute`` until it returns true, because it has stored an outcome, or is not interrupted."""

@@ -120,17 +120,5 @@ def reads_later(caller: FrameType, part: object, changed: Collection[str], *, is
     return False
 
 
-def reads_key_later(caller: FrameType, instances: list[object]) -> bool:
-    """Return whether the rest of a function reads the primary key of a variable that is one of the instances."""
-    for name, value in list(caller.f_locals.items()):
-        if any(value is instance for instance in instances):
-            read = _find_reachable_reads(caller, name)
-            # Any other use of the variable may set the key, as in customer.pk = create(customer).
-            reads_only_attributes = "" not in read
-            if reads_only_attributes and read & {"pk", value._meta.pk.attname}:
-                return True
-    return False
-
-
 def _holds(value: object, part: object) -> bool:
     return any(item is part for item in list_parts(value))

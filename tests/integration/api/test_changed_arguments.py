@@ -316,13 +316,6 @@ def test_interruptions_find_a_lost_change(function):
 
 
 def instance_that_is_saved_again(ctx):
-    use(group := Group(name="a"), Group.save)
-    ctx.sleep("pause", 1)
-    group.name = "b"
-    use(group, Group.save)
-
-
-def instance_with_a_relation_that_is_saved_again(ctx):
     kind = ContentType.objects.get_or_create(model="report")[0]
     use(permission := Permission(codename="read", content_type=kind), Permission.save)
     ctx.sleep("pause", 1)
@@ -335,26 +328,12 @@ def inserted_batch_for_a_later_step(ctx):
     use(groups[1:])
 
 
-def key_of_an_inserted_instance():
-    use(group := Group(), Group.save)
-    do(group.id)
-
-
-@pytest.mark.parametrize(("is_strict", "state"), [(False, "succeeded"), (True, "failed")])
-def test_worker_reports_an_instance_that_is_inserted_twice(is_strict, state):
-    with override_belay(STRICT_REPLAY=is_strict):
-        assert finish(handle := start(instance_that_is_saved_again)) == state
-    assert "saved a new model instance" in (last_error(handle) if is_strict else reported())
-
-
 @override_belay(STRICT_REPLAY=True)
 def test_worker_lets_a_later_step_read_an_inserted_instance():
     assert finish(start(inserted_batch_for_a_later_step)) == "succeeded"
 
 
-@each(
-    instance_with_a_relation_that_is_saved_again, inserted_batch_for_a_later_step, key_of_an_inserted_instance
-)
+@each(instance_that_is_saved_again, inserted_batch_for_a_later_step)
 def test_interruptions_find_an_instance_that_has_lost_its_key(function):
     deploy(function).enqueue()
     with pytest.raises(StepMismatch, match="saved a new model instance"):

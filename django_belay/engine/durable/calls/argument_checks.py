@@ -76,7 +76,7 @@ def replay_effects(
                 attempt.calls.skipped_streams.add(stream, recorded.call, is_written=False)
 
         if instances := argument.list_lost_inserts(effects):
-            inserted_instances.note_replay(attempt, recorded.call, parameter, instances)
+            inserted_instances.note_replay(recorded.call, parameter, instances)
 
         lost = argument.find_lost_change(effects)
         if lost is None:
@@ -121,7 +121,9 @@ def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Ar
         for part, _ in (*argument.containers, *argument.watched):
             if change := calls.lost_changes.get(id(part)):
                 _report_change(attempt, change.step, change.parameter, _DATA_HINT)
-        inserted_instances.check_before_running(attempt, argument)
+        # A worker doesn't report a lost key, because the step may not need it.
+        if attempt.services.crash_test and (lost_key := inserted_instances.find_problem(argument)):
+            calls.diverge(lost_key, inserted_instances.CURE)
 
 
 def _is_global(value: object, *functions: Callable[..., Any]) -> bool:

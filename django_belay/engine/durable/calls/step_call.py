@@ -345,7 +345,7 @@ class StepCall:
         for parameter in sorted({*before, *now} - self._definition.ignored):
             if before.get(parameter) != now.get(parameter) or parameter in mismatched:
                 argument = self._objects.get(parameter)
-                lost_key = argument and inserted_instances.find_problem(argument.keyless)
+                lost_key = argument and inserted_instances.find_problem(argument)
                 advice = f"{lost_key} {inserted_instances.CURE}" if lost_key else _COMPUTE_IN_STEP
                 self._raise_mismatch(
                     f"an earlier run passed a different value for {parameter!r}", f"{advice} "
@@ -369,7 +369,6 @@ class StepCall:
             effects = {key: argument.find_effects(result) for key, argument in self._objects.items()}
             effects = {key: found for key, found in effects.items() if found}
             self._header.effects = self._inner_header.effects = effects
-            inserted_instances.check_after_running(self._attempt, self._objects)
 
     def _delays_for_tasks(self) -> Iterator[float]:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""
