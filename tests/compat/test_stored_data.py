@@ -219,7 +219,9 @@ def test_unfinished_jobs_resume(project, release, name):
     if with_studio:
         check_studio(project)
     if with_market:
-        check_market(project, has_moved=(name, project.storage) == ("export.belay", "journal"))
+        # The journal rounds a job's insertion time on import. Only f8ddcde9 put the exact time in an enqueue's key.
+        has_moved = (name, project.storage) == ("export.belay", "journal")
+        check_market(project, repeats_enqueue=has_moved and release.name == "f8ddcde9")
     if with_depot and name == "journal.tar.gz":
         check_outbox(project)
     if with_depot:
@@ -259,9 +261,8 @@ def check_studio(project):
     ]  # fmt: skip
 
 
-def check_market(project, has_moved):
-    # The key of an unrecorded enqueue includes the job's insertion time, which the journal rounds on import.
-    unrecorded = ["unrecorded"] * (2 if has_moved else 1)
+def check_market(project, repeats_enqueue):
+    unrecorded = ["unrecorded"] * (2 if repeats_enqueue else 1)
     assert json.loads(project.python(REPORT_MARKET)) == {
         "race": [[["bid", "old"], ["closed", "new"]]],
         "task_race": [["c", "b", "a"]],
