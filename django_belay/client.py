@@ -151,23 +151,27 @@ def enqueue_job(
     return JobHandle.of_insertion(enqueue.insert_many([job], now))
 
 
-def fork(job_id: int, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle:
+def fork(
+    job_id: int, from_step: str | None = None, *, budget: Budget | None = None, force: bool = False
+) -> JobHandle:
     """Enqueue a copy of a job that keeps the steps before ``from_step``, in the current transaction.
 
-    The original is not changed. The fork has no unique key, parent, workflow or schedule.
+    The original keeps its state. The fork has no unique key, parent, workflow or schedule. The compensations that
+    it keeps run only once both jobs have failed or been cancelled.
 
     Args:
         job_id: The ID of the original job.
         from_step: The name of the first step, wait, sleep, approval or spawn to run again. By default, the
             fork continues where the original stopped.
         budget: The fork's limits. An omitted limit is the original's. Kept steps cost nothing.
+        force: Keep steps although their compensations may have started. Those do not run again.
 
     Raises:
         JobNotFound: The job does not exist.
         InvalidInput: The name is unknown or ambiguous, or the job cannot be forked at that point.
         PayloadErased: The job, or a child job that the fork would keep, was erased.
     """
-    return JobHandle.of_insertion(insert_fork(control.resolve_id(job_id), from_step, budget))
+    return JobHandle.of_insertion(insert_fork(control.resolve_id(job_id), from_step, budget, force=force))
 
 
 def cancel(

@@ -114,11 +114,31 @@ class JoiningDeferred(Deferred[T]):
 
     def schedule(self, using: str) -> Self:
         super().schedule(using)
-        connection = transaction.get_connection(using)
-        # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
-        if connection.in_atomic_block and not is_test_block(connection, 0):
-            prioritize_last_callback(connection, _is_joining)
+        _prioritize(transaction.get_connection(using))
         return self
+
+
+class CommitProbe:
+    """A commit callback that shows how the open block ends. It runs before the project's, which may fail."""
+
+    def __init__(self, connection: Any, callback: Callable[[], None]) -> None:
+        self._connection, self._callback = connection, callback
+        self.is_committed = False
+        connection.on_commit(self)
+        _prioritize(connection)
+
+    def __call__(self) -> None:
+        self.is_committed = True
+        self._callback()
+
+    def is_rolled_back(self) -> bool:
+        return not self.is_committed and self not in list_commit_callbacks(self._connection)
+
+
+def _prioritize(connection: Any) -> None:
+    # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
+    if connection.in_atomic_block and not is_test_block(connection, 0):
+        prioritize_last_callback(connection, lambda item: _is_joining(item) or isinstance(item, CommitProbe))
 
 
 def list_pending_writes(connection: Any, *, outside: str | None = "") -> list[JoiningDeferred[Any]]:

@@ -194,10 +194,14 @@ class JobHandle(Generic[R_co]):
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""
         return self._control(Retry.with_budget(budget, force=force), join)
 
-    def fork(self, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle[R_co]:
+    def fork(
+        self, from_step: str | None = None, *, budget: Budget | None = None, force: bool = False
+    ) -> JobHandle[R_co]:
         """Enqueue a copy of the job that keeps the steps before ``from_step``. See ``client.fork()``."""
         self._require_insert()
-        return JobHandle.of_insertion(insert_fork(control.resolve_id(self.id), from_step, budget))
+        return JobHandle.of_insertion(
+            insert_fork(control.resolve_id(self.id), from_step, budget, force=force)
+        )
 
     def replay(self) -> Replay:
         """Run the current code against the job's step history as a dry run. See ``client.replay()``."""
@@ -280,9 +284,11 @@ class JobHandle(Generic[R_co]):
         job = await results.apoll_until_finished(self.id, timeout)
         return cast(R_co, await sync_to_async(results.decode_typed_result)(job))
 
-    async def afork(self, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle[R_co]:
+    async def afork(
+        self, from_step: str | None = None, *, budget: Budget | None = None, force: bool = False
+    ) -> JobHandle[R_co]:
         """Async variant of ``fork()``."""
-        return await sync_to_async(self.fork)(from_step, budget=budget)
+        return await sync_to_async(self.fork)(from_step, budget=budget, force=force)
 
     acancel = make_async_method(cancel)
     aretry = make_async_method(retry)

@@ -24,13 +24,15 @@ from django_belay.records.shared_budget import get_ancestors, shares_budget
 from django_belay.storage.base import NewStep
 
 
-def insert_fork(job_id: int, from_step: str | None, budget: Budget | None) -> Insertion:
+def insert_fork(job_id: int, from_step: str | None, budget: Budget | None, *, force: bool) -> Insertion:
     """Insert a fork in the caller's transaction. See ``client.fork()``."""
-    row, history = prepare_fork(job_id, from_step, budget)
+    row, history = prepare_fork(job_id, from_step, budget, force=force)
     return enqueue.insert_rows([row], conf.clock().now(), history=history)
 
 
-def prepare_fork(job_id: int, from_step: str | None, budget: Budget | None) -> tuple[NewJob, list[NewStep]]:
+def prepare_fork(
+    job_id: int, from_step: str | None, budget: Budget | None, *, force: bool
+) -> tuple[NewJob, list[NewStep]]:
     """Return the row and the steps of a fork without storing them, or raise the reason to reject it."""
     if from_step is not None:
         from_step = check_text("from_step", from_step)
@@ -45,7 +47,7 @@ def prepare_fork(job_id: int, from_step: str | None, budget: Budget | None) -> t
         raise InvalidInput(f"Cannot fork job {job_id} because its input is not a JSON object.")
     if foreign := find_foreign_step(steps):
         raise InvalidInput(f"Cannot fork job {job_id} because only the Elixir SDK can read {foreign.name!r}.")
-    point, kept = cut_history(job, steps, from_step)
+    point, kept = cut_history(job, steps, from_step, force=force)
     # The copies have no cost, because the original paid for them.
     copies = [NewStep(name=step.name, value=step.value or b"null") for step in kept]
     history = [*_copy_child_outcomes(job_id, steps, kept), *copies]

@@ -116,10 +116,6 @@ def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[
     return [callback for savepoints, callback, _ in connection.run_on_commit if outside not in savepoints]
 
 
-def count_commit_callbacks(connection: Any) -> int:
-    return len(connection.run_on_commit)
-
-
 def prioritize_last_callback(connection: Any, has_priority: Callable[[Callback], bool]) -> None:
     """Move the last ``on_commit()`` callback behind those with priority, which are at the front."""
     entries = connection.run_on_commit

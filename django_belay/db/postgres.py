@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, lru_cache, partial
@@ -34,6 +34,9 @@ from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError, SchemaMissing
+from django_belay.records.cleanup import COMPENSATING
+from django_belay.records.compensations import DECLARED
+from django_belay.records.shared_compensations import SHARED, find_shared_id, undone_error
 from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.base.writes import Enqueue
 from django_belay.storage.postgres import schema
@@ -317,10 +320,12 @@ class PostgresClient:
         """Insert the jobs within one transaction. If this method opened it, a retry repeats all of it."""
         jobs, workflow_id, history = write.jobs, write.workflow_id, write.history
         if history is not None:
-            inserted = atomically(self.session, lambda opened: self._insert_fork(opened, jobs, history, now))
+            with self._savepoint():
+                inserted = atomically(
+                    self.session, lambda opened: self._insert_fork(opened, jobs, history, now)
+                )
         elif workflow_id is not None and self.session.is_joined():
-            # The savepoint keeps the caller's transaction usable if the workflow is rejected.
-            with transaction.atomic(using=self.session.alias):
+            with self._savepoint():
                 inserted = self.storage.insert_workflow(jobs, workflow_id, now=now)
         elif workflow_id is not None:
             insert = partial(self.storage.insert_workflow, jobs, workflow_id, now=now)
@@ -334,6 +339,10 @@ class PostgresClient:
             return self._merge_calls(jobs, inserted, then)
         then(inserted)
         return Insertion(inserted)
+
+    def _savepoint(self) -> AbstractContextManager[object]:
+        """Keep the caller's transaction, if there is one, usable after an insert is rejected."""
+        return transaction.atomic(using=self.session.alias) if self.session.is_joined() else nullcontext()
 
     def _merge_calls(self, jobs: Sequence[NewJob], calls: list[Inserted], then: InsertCallback) -> Insertion:
         """Merge the calls of a debounced job after the commit, so that an open transaction locks no job."""
@@ -365,7 +374,15 @@ class PostgresClient:
     def _insert_fork(
         self, opened: Transaction, jobs: Sequence[NewJob], steps: Sequence[NewStep], now: datetime
     ) -> list[Inserted]:
+        shared = {pk: step for step in steps if (pk := find_shared_id(step.name))}
+        for original_id in shared:
+            # The lock keeps the original's compensations from starting until they can see the fork.
+            opened.run("lock_with_steps", {"ids": [original_id], "names": [DECLARED]})
+            if opened.run("find_with_steps", {"ids": [original_id], "names": [COMPENSATING]}):
+                raise undone_error(original_id)
         [result] = self.storage.insert_jobs(jobs, now=now)
+        for original_id, step in shared.items():
+            self.storage.put_step(original_id, replace(step, name=f"{SHARED}{result.job_id}"), now=now)
         params = {"names": [step.name for step in steps], "values": [step.value for step in steps]}
         opened.run("start_fork", {**params, "job_id": result.job_id})
         return [result]

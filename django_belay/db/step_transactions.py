@@ -8,9 +8,10 @@ from typing import Any
 from django.db import connections
 
 from django_belay import conf
-from django_belay._compat.django import count_commit_callbacks, list_commit_callbacks
+from django_belay._compat.django import is_test_block, list_commit_callbacks
 from django_belay.db import storage_for_client
 from django_belay.db.transactions import CallersTransaction
+from django_belay.deferred import CommitProbe
 from django_belay.storage.base import Storage
 from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.storage.postgres.statements import statement
@@ -27,6 +28,26 @@ def watch_transactions() -> list[WatchedTransaction]:
         if connection.connection is not None
         and CallersTransaction(connection.alias).is_in_callers_transaction()
     ]
+
+
+def watch_block(callback: Callable[[], None]) -> Callable[[], bool] | None:
+    """Implement ``WatchBlock``. With blocks on several databases, the callback waits for all of them."""
+
+    def commit() -> None:
+        if all(probe.is_committed for probe in probes):
+            callback()
+
+    probes = [
+        CommitProbe(connection, commit)
+        for connection in connections.all(initialized_only=True)
+        if connection.in_atomic_block and not is_test_block(connection, -1)
+    ]
+    return (lambda: any(probe.is_rolled_back() for probe in probes)) if probes else None
+
+
+def _count_callbacks(connection: Any) -> int:
+    """Count the commit callbacks that are part of the job's work."""
+    return sum(not isinstance(callback, CommitProbe) for callback in list_commit_callbacks(connection))
 
 
 def connections_need_reset() -> bool:
@@ -47,12 +68,12 @@ class _Transaction:
     def __init__(self, connection: Any) -> None:
         self.alias: str = connection.alias
         self._connection = connection
-        self._callbacks = count_commit_callbacks(connection)
+        self._callbacks = _count_callbacks(connection)
         _, self._changes = self._count_changes()
 
     def has_changed(self) -> bool | None:
         connection = self._connection
-        if count_commit_callbacks(connection) > self._callbacks:
+        if _count_callbacks(connection) > self._callbacks:
             return True
         if connection.vendor not in ("postgresql", "sqlite"):
             return None

@@ -126,7 +126,7 @@ class InputCodec:
         max_depth: int = MAX_INPUT_DEPTH,
     ) -> tuple[dict[str, Any], bytes]:
         """Return the result of ``encode()`` and its JSON bytes, which validation produces anyway."""
-        arguments = self._bind(args, kwargs, path) if args else kwargs
+        arguments = self.bind(args, kwargs, path) if args else kwargs
         members = self._encode(arguments, path)
         if is_encrypted(members):
             raise InvalidInput(
@@ -221,7 +221,8 @@ class InputCodec:
             self._reject_names(arguments, path)
         return converted
 
-    def _bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], path: str) -> dict[str, Any]:
+    def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], path: str) -> dict[str, Any]:
+        """Return the arguments by name, without validating their values."""
         if len(args) > len(self._positional):
             raise InvalidInput(
                 f"too many positional arguments (expected at most {len(self._positional)}, got {len(args)}); "

@@ -10,12 +10,11 @@ Keep this module in sync with ``_cancellation.sql``, ``_needs_cleanup.sql`` and 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from django_belay.contract.job import JSON, Job, NewJob, Step
+from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.records.lines import join_line
-from django_belay.records.reserved import ABORT, CLEANUP
+from django_belay.records.reserved import CLEANUP
 
 #: The step that marks a job as having cleanup code. A suffix names a step that the code is in.
 NEEDED: Final = CLEANUP + "needed"
@@ -29,11 +28,6 @@ REACHED: Final = CLEANUP + "reached:"
 INTERRUPTED: Final = CLEANUP + "interrupted"
 #: The step that shows that the job failed after its own handler had called steps. See ``handled_error``.
 UNDONE: Final = CLEANUP + "undone"
-#: The step that precedes a job's first ``ctx.on_abort()`` record.
-DECLARED: Final = ABORT + "declared"
-#: The prefixes of the calls that ``ctx.on_abort()`` has stored, and of their withdrawals.
-COMPENSATION: Final = ABORT + "call:"
-WITHDRAWN: Final = ABORT + "withdrawn:"
 #: The step that precedes the first compensation. Its value is the cancellation's number.
 COMPENSATING: Final = CLEANUP + "compensating"
 #: A job that has one of these steps cannot be retried, because its history no longer describes its work.
@@ -94,13 +88,6 @@ class Cancellation(NamedTuple):
     def abort_step(self) -> str:
         """The step that shows that the compensations have their own job, or were all withdrawn."""
         return self.handled_step + _ABORT
-
-
-def list_compensations(steps: Iterable[Step]) -> list[Step]:
-    """Return the stored calls that were not withdrawn, newest first."""
-    records = {step.name: step for step in steps}
-    calls = (step for step in reversed(records.values()) if step.name.startswith(COMPENSATION))
-    return [step for step in calls if WITHDRAWN + step.name.removeprefix(COMPENSATION) not in records]
 
 
 def is_compensating(job: Job) -> bool:

@@ -24,6 +24,7 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
+from django_belay.records.shared_compensations import copy_compensations
 from django_belay.records.step_history import described_steps, read_header, without_until
 
 _MAX_CHOICES: Final = 30
@@ -53,11 +54,14 @@ def _is_call(name: str) -> bool:
     return not is_reserved(name) or name.startswith(select(Place.STEP, Trait.FORK_POINT))
 
 
-def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str | None, list[Step]]:
+def cut_history(
+    job: Job, steps: Sequence[Step], name: str | None, *, force: bool = False
+) -> tuple[str | None, list[Step]]:
     """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
+    earlier = steps
     if name is None:
         recorded = {step.name for step in steps}
-        if cleanup.STARTED in recorded or cleanup.COMPENSATING in recorded:
+        if cleanup.STARTED in recorded:
             raise InvalidInput(
                 f"Job {job.id} ran its cleanup, so it may have undone earlier steps. "
                 "Fork from the first step that was undone."
@@ -76,14 +80,15 @@ def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str 
         points = list_points(job, steps)
         name = _resolve(job, points, name)
         # An enclosing step is recorded after its contents, so this drops it too.
-        steps = steps[: points[name]]
-    recorded = {step.name for step in steps}
+        earlier = steps[: points[name]]
+    recorded = {step.name for step in earlier}
     # An unfinished approval starts again, because its deadline and its wake-up signal were the original's.
-    unfinished = {call for call in _approvals(steps) if recorded.isdisjoint((call, FAILED + call))}
-    for step in steps if unfinished else ():
+    unfinished = {call for call in _approvals(earlier) if recorded.isdisjoint((call, FAILED + call))}
+    for step in earlier if unfinished else ():
         if (header := read_header(step)) and unfinished.intersection(header.parents):
             recorded.difference_update(described_steps(step))
-    return name, [step for step in steps if step.name in recorded and _is_kept(step, recorded)]
+    kept = [step for step in earlier if step.name in recorded and _is_kept(step, recorded)]
+    return name, copy_compensations(job.id, steps, kept, force=force)
 
 
 def _is_kept(step: Step, recorded: Collection[str]) -> bool:

@@ -328,6 +328,29 @@ def test_compensations(admin_client):
     assert "Compensations release ×2" in read(admin_client, job_id)
 
 
+def test_fork_of_a_compensated_job_starts_at_the_beginning(admin_client):
+    client.cancel(job_id := start(booking))
+    drain()
+    form = act(admin_client, "fork", ids=[job_id]).context["form"]
+    assert form.initial["step"] == form.fields["step"].choices[0][0]
+    assert "undo its work with <code>release</code>" in form.fields["step"].help_text
+    rejected = act(admin_client, "fork", ids=[job_id], confirm=True, step="")
+    assert "could reuse work that was undone" in rejected.text
+    act(admin_client, "fork", ids=[job_id], confirm=True, step="", force="on")
+    assert len(client.list_jobs(kind=booking.kind)) == 2
+
+
+def test_compensations_that_a_fork_needs_are_not_shown_as_completed(admin_client):
+    job_id = start(booking)
+    assert "force" not in act(admin_client, "fork", ids=[job_id]).context["form"].fields
+    fork = client.fork(job_id)
+    client.cancel(job_id)
+    drain()
+    page = read(admin_client, job_id)
+    assert f"Shares compensations with {fork.id}" in page
+    assert "release" not in page
+
+
 def test_fork_form_counts_the_steps_that_run_again(admin_client):
     job_id = start(timeline_jobs.import_rows, "bad row")
     labels = dict(act(admin_client, "fork", ids=[job_id]).context["form"].fields["step"].choices)

@@ -15,7 +15,8 @@ from django_belay.contract.job import Job, NewJob
 from django_belay.contract.names import job_scope, workflow_scope
 from django_belay.contract.outcome import Continued, Failed, Outcome, Succeeded
 from django_belay.exceptions import JobNotFound
-from django_belay.records.cleanup import COMPENSATING, DECLARED
+from django_belay.records.cleanup import COMPENSATING
+from django_belay.records.compensations import DECLARED
 from django_belay.records.messages import CONTINUED, Inbox
 from django_belay.records.reserved import FIRST_KEY
 from django_belay.storage.base import ClaimRound, Demand, NewStep, Storage, writes

@@ -24,7 +24,7 @@ from django_belay.admin.error_display import MISMATCHES, has_error
 from django_belay.admin.formatting import format_dollars, format_tokens
 from django_belay.admin.handled_errors import explain, read_handled_error
 from django_belay.admin.job_query import IdRange, JobListQuerySet
-from django_belay.admin.payload import sanitize
+from django_belay.admin.payload import format_name, sanitize
 from django_belay.admin.timers import is_due_at
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
@@ -37,10 +37,12 @@ from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
 from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
 from django_belay.models import Job, Step
 from django_belay.parsing import parse_integer, parse_money
+from django_belay.records.compensations import get_step_name
 from django_belay.records.fork import cut_history, list_points
 from django_belay.records.handled_error import HandledError, find_handled_error
 from django_belay.records.reserved import RETRY, SLEEP, SPAWN
 from django_belay.records.shared_budget import get_ancestors
+from django_belay.records.shared_compensations import list_undone
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
 
@@ -168,8 +170,15 @@ class ForkForm(_BudgetForm):
     """
 
     step = forms.ChoiceField(label=_("Run again from"), required=False)
+    force = forms.BooleanField(
+        label=_("Keep results that may have been undone"),
+        help_text=_(
+            "Select this only if the results of the earlier steps still hold. They are not undone again."
+        ),
+        required=False,
+    )
 
-    field_order = ("step", "usd", "tokens")
+    field_order = ("step", "force", "usd", "tokens")
     refusal = ""
 
     def __init__(self, data: Any = None, **options: Any) -> None:
@@ -181,17 +190,22 @@ class ForkForm(_BudgetForm):
             points = self._omit_decided(points, count_undecided(steps))
         choices = _label_points(points, steps)
         handled = find_handled_error(self.job, steps)
-        if self.initial["step"] in ("", _UNCHOSEN) and (advice := self._advise(steps, handled)):
+        undone = list_undone(steps, steps)
+        if undone:
+            self._start_afresh(points, undone)
+        elif self.initial["step"] in ("", _UNCHOSEN) and (advice := self._advise(steps, handled)):
             choices = {_UNCHOSEN: "---------", **choices}
             self.initial["step"] = (
                 handled.fork_point if handled and handled.fork_point in points else _UNCHOSEN
             )
             self.fields["step"].help_text = advice
+        if not undone:
+            del self.fields["force"]
         self.fields["step"].choices = list(choices.items())  # type: ignore[attr-defined]
         if self.job.budget_usd_micros is not None:
             self.initial["usd"] = format_amount(to_dollars(self.job.budget_usd_micros))
         self.initial["tokens"] = self.job.budget_tokens
-        for name in self.fields.keys() - {"step"}:
+        for name in self.fields.keys() - {"step", "force"}:
             self.fields[name].required = False
             self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
 
@@ -199,6 +213,17 @@ class ForkForm(_BudgetForm):
         if self.cleaned_data["step"] == _UNCHOSEN:
             raise forms.ValidationError(self.fields["step"].error_messages["required"])
         return str(self.cleaned_data["step"])
+
+    def _start_afresh(self, points: dict[str, int], undone: Sequence[StepRow]) -> None:
+        """Name the job's compensations, and preselect the point from which a fork reuses nothing."""
+        names = ", ".join(dict.fromkeys(get_step_name(step.name) for step in undone))
+        text = gettext(
+            "This job has started to undo its work with {names}. Fork it from the beginning, or from the first "
+            "step that was undone."
+        )
+        self.fields["step"].help_text = format_html(text, names=format_name(names))
+        if not self.initial["step"]:
+            self.initial["step"] = min(points, key=points.__getitem__, default="")
 
     def _advise(self, steps: Sequence[StepRow], handled: HandledError | None) -> str:
         """Explain which step to choose, if a fork after the last recorded one would fail."""
@@ -242,7 +267,9 @@ class ForkForm(_BudgetForm):
             raise forms.ValidationError(self.refusal)
         if not self.errors:
             try:
-                prepare_fork(self.job.id, data["step"] or None, _to_budget(data))
+                prepare_fork(
+                    self.job.id, data["step"] or None, _to_budget(data), force=data.get("force", False)
+                )
             except BelayError as error:
                 raise forms.ValidationError(sanitize(str(error))) from error
         return data
@@ -306,7 +333,9 @@ def fork(ids: Sequence[int], params: ActionParams) -> list[Controlled]:
     [job_id] = ids
     try:
         # Unlike client.fork(), this forks the row that the form has checked, even if it has continued.
-        insertion = insert_fork(job_id, params["step"] or None, _to_budget(params))
+        insertion = insert_fork(
+            job_id, params["step"] or None, _to_budget(params), force=params.get("force", False)
+        )
         params["created"] = client.JobHandle.of_insertion(insertion).id
     except JobNotFound:
         return [Controlled.missing(job_id)]

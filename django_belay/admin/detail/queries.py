@@ -26,6 +26,7 @@ from django_belay.admin.payload import MAX_BYTES, format_full_value
 from django_belay.admin.urls import parse_digits
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
+from django_belay.contract.job import Step as StepRow
 from django_belay.contract.names import job_scope, read_scopes
 from django_belay.contract.outcome import ANY_SIGNAL
 from django_belay.contract.state import INCOMPLETE
@@ -35,8 +36,10 @@ from django_belay.exceptions import BelayError
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
 from django_belay.records import cleanup
+from django_belay.records.compensations import DECLARED, get_step_name
 from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import (
+    ABORT,
     ANSWER,
     AWAIT,
     FAILED,
@@ -48,6 +51,7 @@ from django_belay.records.reserved import (
     STATE_SIGNAL,
     WAIT_LIST,
 )
+from django_belay.records.shared_compensations import OWNED, SHARED, find_shared_id, list_owned
 from django_belay.records.step_history import DURATION_BYTES, plain_value, without_until
 from django_belay.storage.base import Storage
 
@@ -133,6 +137,7 @@ class HistoryPage:
         awaited: The names of the signals that the job's await columns stand for.
         approvals: The IDs of the job's approval requests.
         compensations: The calls that ``ctx.on_abort()`` has stored, in the order in which they run.
+        shares_with: The IDs of the original and the forks that share some of them.
         markers: The names of the steps that prevent an ordinary retry.
         handled: What the job's exception handler did, if only that prevents it.
         running_step: The step that the job's worker last reported, unless it has finished since.
@@ -147,6 +152,7 @@ class HistoryPage:
     awaited: Sequence[str] = ()
     approvals: frozenset[str] = frozenset()
     compensations: Sequence[str] = ()
+    shares_with: Sequence[int] = ()
     markers: frozenset[str] = frozenset()
     handled: HandledError | None = None
     running_step: str | None = None
@@ -182,11 +188,10 @@ def read_history_page(job: Any, *, back: int, events_before: int | None, with_pa
         back=back,
     )
     events = _events(job.pk, page, events_before)
-    prefixes = (REQUEST, cleanup.COMPENSATION, cleanup.WITHDRAWN, *cleanup.NOT_RESUMABLE)
-    found = Step.objects.filter(_starts_with(prefixes), job_id=job.pk).order_by("seq")
-    records: list[Any] = list(found.values_list("name", named=True))
-    names = frozenset(record.name for record in records)
-    calls = cleanup.list_compensations(records)
+    prefixes = (REQUEST, DECLARED, SHARED, *cleanup.NOT_RESUMABLE)
+    names = frozenset(
+        Step.objects.filter(_starts_with(prefixes), job_id=job.pk).values_list("name", flat=True)
+    )
     enqueued = Job.objects.filter(pk__in=_list_ids(job.enqueued_ids))
     return replace(
         page,
@@ -195,7 +200,8 @@ def read_history_page(job: Any, *, back: int, events_before: int | None, with_pa
         signals=_signals(job, with_payloads),
         awaited=_awaited(job),
         approvals=frozenset(name.removeprefix(REQUEST) for name in names if name.startswith(REQUEST)),
-        compensations=[call.name.rpartition("(")[0].rpartition("/")[2].rpartition(":")[2] for call in calls],
+        compensations=_compensations(job.pk) if DECLARED in names else (),
+        shares_with=sorted(set(filter(None, map(find_shared_id, names))) - {job.pk}),
         markers=names.intersection(cleanup.NOT_RESUMABLE),
         handled=read_handled_error(job) if cleanup.UNDONE in names else None,
         running_step=_running_step(job),
@@ -203,6 +209,23 @@ def read_history_page(job: Any, *, back: int, events_before: int | None, with_pa
         children=_children(job.pk),
         enqueued=read_most_urgent(enqueued, _JOB_COLUMNS, MAX_JOBS),
     )
+
+
+def _compensations(job_id: int) -> list[str]:
+    steps = _with_value(Step.objects.filter(job_id=job_id), _starts_with((ABORT, OWNED))).order_by("seq")
+    records = [
+        StepRow(
+            job_id=job_id,
+            seq=0,
+            name=name,
+            value=bytes(value or b"null"),
+            usd_micros=0,
+            tokens=0,
+            inserted_at=None,
+        )
+        for name, value in steps.values_list("name", "content")
+    ]
+    return [get_step_name(call.name) for call in list_owned(records)]
 
 
 def _list_ids(payload: Any) -> list[int]:

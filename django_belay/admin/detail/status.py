@@ -397,6 +397,8 @@ def _describe_cleanup(job: Job, history: HistoryPage, urls: JobUrls) -> Iterator
     for text, names in (label, calls[done:]), (_("Completed compensations"), calls[:done]):
         counts = (f"{name} ×{count}" if count > 1 else name for name, count in Counter(names).items())
         yield from [(text, sanitize(", ".join(counts)))] if names else ()
+    for job_id in history.shares_with[:MAX_LISTED]:
+        yield _("Shares compensations with"), urls.link(str(job_id), "job_change", job_id)
 
 
 def _find_turn_holder(job: Job) -> int | None:

@@ -233,13 +233,17 @@ class Attempt:
         coordinator = self._find_thread_coordinator()
         return body() if coordinator is None else coordinator.run_step_in_thread(name, body)
 
+    @property
+    def may_be_in_transaction(self) -> bool:
+        """Whether the thread of the async code's ORM calls may have a transaction open."""
+        resources = list(self.run.resources.values())
+        return self.caller is call_sync or any(resource.is_in_transaction() for resource in resources)
+
     async def perform_async(self, spec: StepSpec, body: Callable[[], Awaitable[Any]]) -> Any:
         """Like ``Steps.perform()``. Any transaction, such as a middleware's, is in the thread of the ORM calls."""
-        call, steps, resources = self.coordinator.call, self.steps, list(self.run.resources.values())
+        call, steps = self.coordinator.call, self.steps
         transactions: Sequence[WatchedTransaction] = ()
-        if (watch := self.services.hooks.watch_transactions) and (
-            self.caller is call_sync or any(resource.is_in_transaction() for resource in resources)
-        ):
+        if (watch := self.services.hooks.watch_transactions) and self.may_be_in_transaction:
             transactions = await call(watch, in_job_thread=True)
         record = partial(steps.record_result, spec, await body(), transactions)
         return await call(record, in_job_thread=bool(transactions))

@@ -8,9 +8,11 @@ from datetime import UTC, datetime, timedelta
 
 from django_belay.contract import envelope
 from django_belay.contract.job import Job, NewJob
+from django_belay.engine.durable.history.divergences import save_divergences
 from django_belay.engine.telemetry import job_log_fields, sweeper_log
 from django_belay.exceptions import JobNotFound, StorageError, Unavailable
-from django_belay.records.cleanup import DECLARED, NEEDED, Cancellation, build_cleanup_job, list_compensations
+from django_belay.records.cleanup import NEEDED, Cancellation, build_cleanup_job
+from django_belay.records.compensations import DECLARED, describe_rollbacks, list_compensations
 from django_belay.storage.base import NewStep, Storage
 
 BATCH = 200
@@ -52,6 +54,8 @@ class CleanupScanner:
         if job.state == "cancelled" and NEEDED in names and abort.handled_step not in names:
             self._insert(job, row, abort.handled_step, now)
         if DECLARED in names and abort.abort_step not in names:
+            if problems := list(dict.fromkeys(describe_rollbacks(steps))):
+                save_divergences(self._storage, job, job.kind, problems, now)
             row = replace(
                 row, unique_key=abort.abort_key, max_attempts=max(job.max_attempts, self._min_attempts)
             )

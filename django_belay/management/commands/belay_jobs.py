@@ -76,6 +76,11 @@ class Command(PrintingCommand):
             metavar="NAME",
             help="The first step or wait to run again. By default, the fork keeps the finished steps.",
         )
+        fork_parser.add_argument(
+            "--force",
+            action="store_true",
+            help="Keep steps although their compensations may have started. Those do not run again.",
+        )
         _add_budget(fork_parser, "The {unit} limit for new steps.")
         output.add_format(fork_parser, jsonl=False)
         for name, action in SUBCOMMANDS.items():
@@ -139,7 +144,9 @@ class Command(PrintingCommand):
             output.write_table(self.stdout, ("seq", "at", "payload"), stream)
 
     def _fork(self, options: dict[str, Any]) -> None:
-        fork = client.fork(options["id"], options["from_step"], budget=_parse_budget(options))
+        fork = client.fork(
+            options["id"], options["from_step"], budget=_parse_budget(options), force=options["force"]
+        )
         text = f"Forked job {options['id']} as job {fork.id}."
         self.write(text, {"id": fork.id, "forked_from": options["id"]})
 

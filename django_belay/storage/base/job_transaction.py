@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 from django_belay.storage.base import Storage
+
+#: Takes a callback for the commit of the calling thread's ``atomic()`` blocks, and returns a function that tells
+#: whether one of them has rolled back. Returns ``None`` outside a block.
+WatchBlock: TypeAlias = Callable[[Callable[[], None]], Callable[[], bool] | None]
 
 
 class JobTransaction(Protocol):

@@ -11,7 +11,8 @@ from django_belay.contract.actions import Action, Cancel, Dismiss, Erase, Retry,
 from django_belay.contract.outcome import Changes, iso
 from django_belay.exceptions import Conflict, Contended
 from django_belay.records import cancel_requests
-from django_belay.records.cleanup import CLEANED_UP, DECLARED, NEEDED, NOT_RESUMABLE, UNDONE
+from django_belay.records.cleanup import CLEANED_UP, NEEDED, NOT_RESUMABLE, UNDONE
+from django_belay.records.compensations import DECLARED
 from django_belay.records.lines import must_rejoin
 from django_belay.records.reserved import FORCED, Place, Trait, select
 from django_belay.storage.base.control import Controlled, ControlStorage

@@ -20,7 +20,8 @@ import pytest
 
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
-from django_belay.records.cleanup import DECLARED, Cancellation
+from django_belay.records.cleanup import Cancellation
+from django_belay.records.compensations import DECLARED
 from django_belay.storage.base import CronRow, NewStep
 from django_belay.storage.base.writes import Enqueue, Entry
 from django_belay.storage.journal.files.compaction import compact

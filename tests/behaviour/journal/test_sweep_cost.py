@@ -9,7 +9,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import Awaiting, Failed
 from django_belay.engine.supervisor.cleanups import CleanupScanner
-from django_belay.records.cleanup import DECLARED
+from django_belay.records.compensations import DECLARED
 from django_belay.records.messages import Inbox
 from django_belay.storage.base import NewStep
 from django_belay.storage.journal.state.projection import Table

@@ -7,7 +7,8 @@ import pytest
 from django_belay.contract.actions import Cancel, Retry
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Succeeded
-from django_belay.records.cleanup import CLEANED_UP, DECLARED, NEEDED, NOT_RESUMABLE, UNDONE, Cancellation
+from django_belay.records.cleanup import CLEANED_UP, NEEDED, NOT_RESUMABLE, UNDONE, Cancellation
+from django_belay.records.compensations import DECLARED
 from django_belay.storage.base import NewStep
 from django_belay.storage.journal.rpc import dispatcher
 from tests.behaviour.operations import ack_job, add_running

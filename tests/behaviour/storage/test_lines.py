@@ -8,7 +8,8 @@ from django_belay.contract.actions import Cancel, Freeze, Retry
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Continued, Failed, Retried, Snoozed
 from django_belay.engine.supervisor.cleanups import CleanupScanner
-from django_belay.records.cleanup import COMPENSATION, DECLARED, NEEDED
+from django_belay.records.cleanup import NEEDED
+from django_belay.records.compensations import COMPENSATION, DECLARED
 from django_belay.records.reserved import SERIAL_KEY
 from django_belay.storage.base import NewStep
 from tests.behaviour.operations import (

@@ -138,9 +138,42 @@ def test_retry_before_the_compensations_start_resumes_the_job():
     assert (finish(handle), done) == ("cancelled", UNDONE)
 
 
-def test_fork_keeps_the_compensations_of_the_steps_that_it_keeps():
-    handle = start(lambda ctx: [step(trip)(ctx), ctx.wait_signal("go"), ctx.fail("no")])
-    assert (finish(handle.fork()), done) == ("failed", UNDONE)
+@step
+def remove(
+    group: Group, others: list[Group] = (), note: Group | None = None, amount: Decimal = Decimal(0)
+) -> None:
+    done.append((group.name, [other.name for other in others], note, amount))
+    group.delete()
+
+
+@step
+def remove_untyped(group):
+    done.append(group.name)
+
+
+@override_belay(ENCRYPTION_KEYS=[b"k" * 32])
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_saved_instances_are_loaded_when_the_compensation_runs(encrypted):
+    first, second = (Group.objects.create(name=name) for name in "ab")
+
+    def main(ctx):
+        ctx.on_abort(remove_untyped, second)
+        ctx.on_abort(do, "flaky", flaky=True)  # Its retry replays the call that has deleted its row.
+        ctx.on_abort(remove, first, [second], note=None, amount=Decimal("1.5"))
+        ctx.wait_signal("go")
+        ctx.fail("no")
+
+    handle = start(main, encrypted=encrypted)
+    Group.objects.filter(pk=second.pk).update(name="renamed")
+    finish(handle)
+    assert (done, reported()) == ([("a", ["renamed"], None, Decimal("1.5")), "flaky", "renamed"], "")
+    assert [one.state for one in cleanup_jobs()] == ["succeeded"]
+
+
+def test_unsaved_instance_is_rejected():
+    assert "remove.group: an unsaved auth.Group" in last_error(
+        start(lambda ctx: ctx.on_abort(remove, Group()))
+    )
 
 
 @override_belay(ENCRYPTION_KEYS=[b"k" * 32])

@@ -62,12 +62,14 @@ class ChildJobs:
             handlers.note_call(self._calls, step_name, is_named=True)
             identities = self._identify(job, input_list)
             self._check_history(name, identities, len(input_list))
+            self._steps.blocks.settle(self._steps)
             if self._steps.find(step_name) is None:
                 self._calls.check_cancel()
                 rows = self._build_rows(name, job, input_list)
                 self._begin(name, identities[0])
                 # An outage may end in a failover that loses the children, so a retry starts with the insert.
                 self._steps.retry(lambda: self._steps.record_once(step_name, self._insert(name, rows)))
+            self._steps.blocks.add(step_name, self._steps)
             self._steps.track_name(step_name)
             ids = read_ids(self._steps.history.steps[step_name])
             # A failover can lose the children of an earlier spawn and give their IDs to this one's.

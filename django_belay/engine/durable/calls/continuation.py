@@ -15,7 +15,7 @@ from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.keys import CallKeys, list_versions
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
-from django_belay.records.cleanup import list_compensations
+from django_belay.records.compensations import list_compensations
 from django_belay.records.lines import digest_key
 from django_belay.records.messages import Continuation, Continue, Inbox
 from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, SERIAL_KEY, SPAWN, STATE_SIGNAL
@@ -55,6 +55,7 @@ def _find_obstacle(attempt: Attempt) -> str | None:
         and not job.unique_key.startswith((ENQUEUED, SPAWN))
     ):
         return "because it keeps its unique key after it has finished"
+    attempt.steps.blocks.settle(attempt.steps)
     if list_compensations(attempt.steps.history.steps.values()):
         return "until it withdraws the calls that it has stored with ctx.on_abort()"
     if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):

@@ -176,6 +176,7 @@ class Calls:
 
     def end(self, error: BaseException | None = None, *, is_parking: bool = False) -> None:
         """Check the path of a job that has returned or has raised ``error``, and write its pending records."""
+        self.steps.blocks.settle(self.steps, all_threads=True)
         if error is None or isinstance(error, SimulatedCrash):
             self.record_caught()
         if not (self._run.is_interrupted or isinstance(error, SimulatedCrash)):

@@ -6,8 +6,9 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache, partial
+from functools import partial
 from inspect import isfunction
+from itertools import count, takewhile
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -19,16 +20,20 @@ from django_belay.contract.job import JSON, Step
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls import path_checks
+from django_belay.engine.durable.cleanup import stored_arguments
+from django_belay.engine.durable.cleanup.ownership import claim_compensations
 from django_belay.engine.run import current_run
 from django_belay.exceptions import Cancel, ConfigurationError, Snooze
 from django_belay.inputs import InputCodec
-from django_belay.records.cleanup import (
-    COMPENSATING,
+from django_belay.records.cleanup import COMPENSATING, Cancellation
+from django_belay.records.compensations import (
+    BLOCK_KEY,
     COMPENSATION,
     DECLARED,
-    WITHDRAWN,
-    Cancellation,
-    list_compensations,
+    Outcome,
+    get_ended_step,
+    get_withdrawal,
+    iter_versions,
 )
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.reserved import CLEANUP
@@ -52,27 +57,23 @@ def _find_step(module: str, name: str) -> Callable[..., Any] | None:
     return max(steps, key=lambda step: step.__module__ == module, default=None)
 
 
-@cache
-def _get_codec(step: Callable[..., Any]) -> InputCodec:
-    return InputCodec.for_function(step, skip_first=None)
-
-
 class Compensation:
     """A call that ``ctx.on_abort()`` has stored."""
 
-    def __init__(self, attempt: Attempt, name: str) -> None:
-        self._attempt, self._name = attempt, name
+    def __init__(self, attempt: Attempt, declaration: str) -> None:
+        self._attempt, self._declaration = attempt, declaration
 
     def withdraw(self) -> None:
         """Keep the call from running, because the work is final or has been undone in another way."""
-        attempt = self._attempt
+        attempt, steps, call = self._attempt, self._attempt.steps, get_withdrawal(self._declaration)
         with attempt.calls.durable(), attempt.run.engine():
-            if not attempt.steps.find(WITHDRAWN + self._name):
-                _record(attempt, WITHDRAWN + self._name, None)
+            steps.blocks.settle(steps)
+            if _find_version(attempt, call) is None:
+                _record(attempt, call, {})
 
     async def awithdraw(self) -> None:
         """Async variant of ``withdraw()``."""
-        await self._attempt.call_durable(self.withdraw)
+        await self._attempt.call_durable(self.withdraw, in_job_thread=self._attempt.may_be_in_transaction)
 
 
 def declare(
@@ -89,26 +90,74 @@ def declare(
             "@step function, followed by its arguments. Another worker must be able to find the function, so "
             "define it at the top level of a module that is imported at startup."
         )
-    calls, options, name = attempt.calls, attempt.services.options, _step_names[step]
-    input, data = _get_codec(step).encode_json(args, kwargs, path=name, max_depth=options.max_depth)
-    with calls.durable(), attempt.run.engine():
-        while record := attempt.steps.find(COMPENSATION + (call := calls.local_name(f"{name}()"))):
-            if decrypt_if_needed(read_value(record)["input"], options.encryption_keys) == input:
-                break
-            if not calls.frame.parents:  # In a step, each attempt may have done different work to undo.
-                calls.diverge(f"It passed other arguments to ctx.on_abort() for {name!r}.", path_checks.CURE)
-                break
-        else:
-            stored = encrypt(data, options.encryption_keys) if is_encrypted(attempt.job.input) else input
-            _record(attempt, COMPENSATION + call, {"module": step.__module__, "step": name, "input": stored})
-    return Compensation(attempt, call)
+    name, keys = _step_names[step], attempt.services.options.encryption_keys
+    input, data = stored_arguments.encode(attempt.services, step, args, kwargs, path=name)
+    with attempt.calls.durable(), attempt.run.engine():
+        attempt.steps.blocks.settle(attempt.steps)
+        call, declaration = _match(attempt, name, input)
+        if declaration is None:
+            stored = encrypt(data, keys) if is_encrypted(attempt.job.input) else input
+            value = {"module": step.__module__, "step": name, "input": stored}
+            declaration = _record(attempt, call, value)
+    return Compensation(attempt, declaration)
 
 
-def _record(attempt: Attempt, name: str, value: JSON) -> None:
+def _match(attempt: Attempt, step: str, input: JSON) -> tuple[str, str | None]:
+    """Number a call of ``ctx.on_abort()``. Return its name, and the record that it can use instead of a new one."""
+    calls = attempt.calls
+    while True:
+        call = COMPENSATION + calls.local_name(f"{step}()")
+        if (record := _find_version(attempt, call)) is None:
+            return call, _find_repeat(attempt, call, input)
+        outcome, is_equal = _get_outcome(attempt, record), _has_input(attempt, record, input)
+        if is_equal:
+            return call, None if outcome == Outcome.MIXED else record
+        if not calls.frame.parents:  # In a step, each attempt may have done different work to undo.
+            break
+    if outcome != Outcome.COMMITTED:  # After a rollback, a row can get another ID.
+        return call, None
+    calls.diverge(f"It passed other arguments to ctx.on_abort() for {step!r}.", path_checks.CURE)
+    return call, record
+
+
+def _find_version(attempt: Attempt, call: str) -> str | None:
+    """Return a call's latest record that was not discarded."""
+    versions = takewhile(attempt.steps.find, iter_versions(call))
+    valid = [name for name in versions if _get_outcome(attempt, name) != Outcome.DISCARDED]
+    return valid[-1] if valid else None
+
+
+def _find_repeat(attempt: Attempt, call: str, input: JSON) -> str | None:
+    """If a call was discarded and the job then retried its transaction, return the equal record of that try."""
+    prefix, _, number = call.rpartition("#")
+    later = (f"{prefix}#{other}" for other in count(int(number)))
+    for other in takewhile(attempt.steps.find, later):
+        if (record := _find_version(attempt, other)) and _has_input(attempt, record, input):
+            return record
+    return None
+
+
+def _get_outcome(attempt: Attempt, record: str) -> Outcome:
+    """Return a record's outcome. It has none while its block is open, and a replay cannot write records again."""
+    ended = attempt.steps.find(get_ended_step(record))
+    is_replay = attempt.calls.cleanup.is_cleanup_job or attempt.steps.is_read_only
+    return Outcome(read_value(ended)) if ended and not is_replay else Outcome.COMMITTED
+
+
+def _has_input(attempt: Attempt, record: str, input: JSON) -> bool:
+    stored = read_value(attempt.steps.history.steps[record])["input"]
+    return bool(decrypt_if_needed(stored, attempt.services.options.encryption_keys) == input)
+
+
+def _record(attempt: Attempt, call: str, value: dict[str, JSON]) -> str:
+    """Write the next version of a declaration or withdrawal, and return its name."""
     calls, steps = attempt.calls, attempt.steps
     if attempt.run.job.kind.startswith(CLEANUP):
         calls.check_cancel()
         raise ConfigurationError("A cleanup job cannot declare or withdraw a compensation.")
+    name = next(version for version in iter_versions(call) if not steps.find(version))
+    if steps.blocks.add(name, steps):
+        value = {**value, BLOCK_KEY: steps.blocks.list_latest(steps)}
     steps.defers_cancel = True
     calls.record_started(calls.frame)
     try:
@@ -116,6 +165,7 @@ def _record(attempt: Attempt, name: str, value: JSON) -> None:
             steps.record(DECLARED, None)
     finally:  # An exceeded budget stops the job at its next record, but the work is already done.
         steps.record(name, Header(parents=calls.frame.parents).wrap(value))
+    return name
 
 
 def get_definition(original: JobDefinition) -> JobDefinition:
@@ -124,7 +174,7 @@ def get_definition(original: JobDefinition) -> JobDefinition:
     return JobDefinition(
         kind=original.kind,
         function=_compensate,
-        codec=_get_codec(_compensate),
+        codec=InputCodec.for_function(_compensate),
         options=options,
         takes_context=False,
     )
@@ -140,7 +190,7 @@ def _compensate(**_input: Any) -> None:
         if (step := _find_step(call["module"], call["step"])) is None:
             raise LookupError(f"The compensation {call['step']!r} is no longer a step of {call['module']}.")
         input = decrypt_if_needed(call["input"], attempt.services.options.encryption_keys)
-        function = partial(step, **_get_codec(step).decode(input))
+        function = partial(step, **stored_arguments.decode(attempt.services, step, input))
         if iscoroutinefunction(step):
             async_to_sync(_await)(function)
         else:
@@ -167,4 +217,4 @@ def _take_over(attempt: Attempt) -> list[Step]:
         raise Cancel("the job was retried")
     if not is_terminal(written.status.state):  # It was retried at the same moment, and stops at the marker.
         raise Snooze(now + timedelta(seconds=attempt.services.options.sweep_interval_s))
-    return list_compensations(storage.get_steps(job.id))
+    return claim_compensations(storage, job.id, now)

@@ -121,7 +121,9 @@ class AsyncJobContext(DeprecatedAsyncMethods):
     @must_await
     async def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
         """Store a call that runs if the job is cancelled or fails for good. See ``JobContext.on_abort()``."""
-        return await self._attempt.call_durable(partial(declare, self._attempt, step, args, kwargs))
+        attempt = self._attempt
+        call = partial(declare, attempt, step, args, kwargs)
+        return await attempt.call_durable(call, in_job_thread=attempt.may_be_in_transaction)
 
     async def now(self) -> datetime:
         """Return the time at which the job first reached this call. See ``JobContext.now()``."""

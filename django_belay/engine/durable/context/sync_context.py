@@ -121,14 +121,15 @@ class JobContext(DeprecatedMethods):
 
         Args:
             step: A ``@step`` function that is defined at the top level of a module.
-            *args: Positional arguments for the function, of the types that jobs accept.
+            *args: Positional arguments for the function, of the types that jobs accept. A saved model instance,
+                or a list of them, is loaded again when the call runs.
             **kwargs: Keyword arguments for the function.
 
         Returns:
             An object whose ``withdraw()`` method removes the call.
 
         Raises:
-            ConfigurationError: Another worker could not find ``step``, or it has an unsupported annotation.
+            ConfigurationError: Another worker could not find ``step``.
             InvalidInput: An argument is invalid.
         """
         return declare(joined(self._attempt), step, args, kwargs)

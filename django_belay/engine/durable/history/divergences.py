@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from datetime import datetime
+
+from django_belay.contract.job import Job
 from django_belay.contract.names import job_scope
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -9,6 +13,7 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ReplayDiverged
 from django_belay.records.divergences import MAX_DIVERGENCES, read_divergences
 from django_belay.records.reserved import DIVERGED, DIVERGED_SCOPE
+from django_belay.storage.base import Storage
 
 
 class Divergences:
@@ -39,19 +44,29 @@ class Divergences:
         return self._saved < len(self.found) and not (self.is_strict or self._is_read_only)
 
     def read_stored(self) -> list[str]:
-        signal = self._services.storage.find_signal([job_scope(self._run.job.id)], DIVERGED)
-        return read_divergences(signal and signal.payload)
+        return _read_stored(self._services.storage, self._run.job.id)
 
     def save(self) -> None:
         """Store and log those that no earlier run of the job has reported. This blocks."""
-        job, storage, now = self._run.job, self._services.storage, self._services.clock.now()
-        found, stored = list(self.found), self.read_stored()
-        if new := [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]:
-            with self._services.gate:
-                latest = {"job": job.id, "text": (stored + new)[0]}
-                storage.write_signal(DIVERGED_SCOPE, self._run.definition.kind, latest, now=now)
-                storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
-        for text in new:
-            message = "Job %s (%s) diverged from its step history. %s"
-            worker_log.warning(message, job.id, job.kind, text, extra=job_log_fields(job))
+        found, run = list(self.found), self._run
+        with self._services.gate:
+            save_divergences(
+                self._services.storage, run.job, run.definition.kind, found, self._services.clock.now()
+            )
         self._saved = len(found)
+
+
+def save_divergences(storage: Storage, job: Job, kind: str, found: Sequence[str], now: datetime) -> None:
+    """Store and log the divergences of a job that it does not have yet."""
+    stored = _read_stored(storage, job.id)
+    if new := [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]:
+        storage.write_signal(DIVERGED_SCOPE, kind, {"job": job.id, "text": (stored + new)[0]}, now=now)
+        storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
+    for text in new:
+        message = "Job %s (%s) diverged from its step history. %s"
+        worker_log.warning(message, job.id, job.kind, text, extra=job_log_fields(job))
+
+
+def _read_stored(storage: Storage, job_id: int) -> list[str]:
+    signal = storage.find_signal([job_scope(job_id)], DIVERGED)
+    return read_divergences(signal and signal.payload)

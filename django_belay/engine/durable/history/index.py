@@ -9,6 +9,7 @@ from functools import cached_property
 from django_belay.contract.job import Step
 from django_belay.contract.names import is_reserved
 from django_belay.engine.telemetry import worker_log
+from django_belay.records.compensations import ENDED
 from django_belay.records.handled_error import HandledError
 from django_belay.records.reserved import (
     ATTEMPT_STEP,
@@ -21,6 +22,7 @@ from django_belay.records.reserved import (
     MESSAGE_SIGNAL,
     NESTED,
     PATCH,
+    SHARING,
     SPAWN,
     SPAWN_INPUT,
     STARTED,
@@ -34,7 +36,7 @@ from django_belay.records.step_history import Header, described_steps, read_head
 #: A job is warned once, when its history reaches this many records.
 LONG_HISTORY = 10_000
 #: The prefixes of records that one run may have and another may lack at the same point of the job's code.
-RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS)
+RUN_DEPENDENT = (ATTEMPT_STEP, CHILDREN_WAIT, EFFECTS, ENDED, SHARING)
 _CALLS = select(Place.STEP, Trait.CALL)
 
 

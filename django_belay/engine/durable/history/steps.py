@@ -16,6 +16,7 @@ from django_belay.contract.job import Step
 from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history import budgets
+from django_belay.engine.durable.history.open_blocks import OpenBlocks
 from django_belay.engine.durable.history.step_costs import (
     CHARGED,
     FREE,
@@ -28,6 +29,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ForeignReservedStep, Snooze
+from django_belay.records.compensations import Outcome, get_ended_step
 from django_belay.records.reserved import COST
 from django_belay.records.step_history import Header, unwrap
 from django_belay.storage.base import NewStep, StepWritten
@@ -69,6 +71,7 @@ class Steps(StepCosts):
         # return whether each has rolled back.
         self._uncommitted: dict[str, set[WatchedTransaction]] = {}
         self._rollbacks: dict[str, list[Callable[[], bool]]] = {}
+        self.blocks = OpenBlocks(services.hooks.watch_block)
 
     def perform(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
         """Call ``body``, record its result and return the value as later runs will read it."""
@@ -87,6 +90,7 @@ class Steps(StepCosts):
             self.check_boundary()
             return None
         self.skip(name)
+        self.blocks.add(name, self)
         return RecordedValue(envelope.decode(recorded.value))
 
     def check_boundary(self) -> None:
@@ -145,6 +149,7 @@ class Steps(StepCosts):
             except Exception:
                 self._record_cost(spec.name, price)
                 raise
+            self.blocks.add(spec.name, self)
             if changed := [one for one in transactions if self._has_changed(one, spec.name)]:
                 self._record_with(changed, step, spec.header)
                 return decoded
@@ -189,6 +194,18 @@ class Steps(StepCosts):
         if name in self._rollbacks and self._is_rolled_back(name):
             del self._rollbacks[name], self._uncommitted[name], self.history.steps[name]
             self.untrack_name(name)
+
+    def survives_rollback(self, name: str) -> bool:
+        """Return whether a step is recorded, whatever becomes of the open transactions."""
+        is_at_risk = name in self._rollbacks and (self._uncommitted[name] or self._is_rolled_back(name))
+        return name in self.history.steps and not is_at_risk
+
+    def record_outcome(self, record: str, outcome: Outcome) -> None:
+        """Record how the block of a tentative record has ended, even if the run must stop."""
+        step = NewStep(name=get_ended_step(record), value=envelope.encode(outcome.value))
+        if record in self.history.steps and not self.find(step.name):
+            with self._run.uninterrupted(), self.write_lock:
+                self._remember(step, self._write(step).value)
 
     def _is_rolled_back(self, name: str) -> bool:
         return any(is_rolled_back() for is_rolled_back in self._rollbacks[name])
@@ -264,6 +281,7 @@ class Steps(StepCosts):
                     value = body()
                     unrecorded_cost = resolve_cost(spec.cost, value)
                 run.check()
+                self.blocks.settle(self)
                 # Hold the gate through the commit, so that nothing is committed after the gate closes.
                 after_commit.enter_context(services.gate)
                 step, decoded = self._encode(spec, value, unrecorded_cost)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
@@ -10,9 +11,11 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.state import State
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, StorageError
+from django_belay.records.cleanup import COMPENSATING
 from django_belay.records.debounce import is_next
 from django_belay.records.lines import get_serial_key
 from django_belay.records.messages import get_first_id
+from django_belay.records.shared_compensations import SHARED, find_shared_id, undone_error
 from django_belay.storage.base import Inserted, NewStep
 from django_belay.storage.base.marks import read, write
 from django_belay.storage.journal.format.messages import REJECTED
@@ -120,6 +123,11 @@ class InsertOperations(ReadOperations):
             txn.force_extended = True
             txn.rows[job_id]["started_at"] = txn.now_ms
             add_steps(txn, job_id, steps)
+            for step in steps:
+                if original_id := find_shared_id(step.name):
+                    if COMPENSATING in txn.memory.get_step_keys(txn.get(original_id)["id"]):
+                        raise undone_error(original_id)
+                    add_steps(txn, original_id, [replace(step, name=f"{SHARED}{job_id}")])
         return inserted
 
 

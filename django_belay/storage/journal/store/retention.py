@@ -12,7 +12,8 @@ from datetime import datetime, timedelta
 from django_belay.contract.job import Job
 from django_belay.contract.state import TERMINAL, State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
-from django_belay.records.cleanup import DECLARED, NEEDED, Cancellation
+from django_belay.records.cleanup import NEEDED, Cancellation
+from django_belay.records.compensations import DECLARED
 from django_belay.records.messages import Inbox, get_first_id, has_continued
 from django_belay.records.shared_budget import get_child_meta
 from django_belay.storage.journal.files.journal import Journal

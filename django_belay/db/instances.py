@@ -1,0 +1,35 @@
+"""Store a saved model instance as a reference to its row."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.apps import apps
+from django.db.models import Model
+
+from django_belay._compat.django_values import is_unsaved
+
+
+def describe_instance(instance: Any) -> dict[str, Any]:
+    """Return a reference in JSON, or raise ``ValueError`` if the instance has no row."""
+    options = instance._meta
+    if is_unsaved(instance):
+        raise ValueError(f"an unsaved {options.label} cannot be stored. Save it, or pass its values.")
+    keys = getattr(options, "pk_fields", [options.pk])
+    return {
+        "model": options.label,
+        "database": instance._state.db,
+        "pk": {field.attname: field.value_to_string(instance) for field in keys},
+    }
+
+
+def load_instance(reference: dict[str, Any]) -> Model:
+    """Return the row as it is now. If it was deleted, return an instance that has only its primary key.
+
+    A compensation may itself have deleted the row, and a replay must still get past that call.
+    """
+    model, database = apps.get_model(reference["model"]), reference["database"]
+    fields = [field for field in model._meta.concrete_fields if field.attname in reference["pk"]]
+    key = {field.attname: field.to_python(reference["pk"][field.attname]) for field in fields}
+    instance: Model | None = model._base_manager.using(database).filter(**key).first()
+    return instance or model.from_db(database, list(key), list(key.values()))

@@ -1,0 +1,64 @@
+"""Decide which compensations an aborted job runs. See ``records.shared_compensations`` for the rule."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from itertools import chain
+
+from django_belay.contract import envelope
+from django_belay.contract.job import JSON, Step
+from django_belay.exceptions import JobNotFound
+from django_belay.records.compensations import list_compensations
+from django_belay.records.shared_compensations import (
+    LEFT,
+    OWNED,
+    OWNER,
+    SHARED,
+    find_shared_id,
+    identify,
+    list_held,
+    list_owned,
+    merge_lists,
+)
+from django_belay.storage.base import NewStep, Storage
+
+
+def claim_compensations(storage: Storage, job_id: int, now: datetime) -> list[Step]:
+    """Return the compensations that no other job needs or runs, newest first. Every call returns the same ones."""
+
+    def put(pk: int, name: str, value: JSON) -> JSON:
+        step = NewStep(name=name, value=envelope.encode(value))
+        return envelope.decode(storage.put_step(pk, step, now=now).value)
+
+    steps = storage.get_steps(job_id)
+    names = [step.name for step in steps]
+    if OWNED in names or not any(name.startswith(SHARED) for name in names):
+        return list_owned(steps)
+    calls = {identify(step): step.name for step in list_compensations(steps)}
+
+    histories = _read_histories(storage, job_id)
+    lists = merge_lists(chain(*histories.values())) | {f"{LEFT}{job_id}": set(calls)}
+    for pk, history in histories.items():
+        for name in lists.keys() - {step.name for step in history}:
+            with suppress(JobNotFound):
+                put(pk, name, sorted(lists[name]))
+
+    # Read again after writing. Of two jobs that leave at the same time, at least one then sees the other.
+    histories = _read_histories(storage, job_id)
+    held = list_held(merge_lists(chain(*histories.values())))
+    free = [identity for identity in calls if identity not in held]
+    owned = [calls[identity] for identity in free if put(min(histories), OWNER + identity, job_id) == job_id]
+    put(job_id, OWNED, owned)
+    return list_owned(storage.get_steps(job_id))
+
+
+def _read_histories(storage: Storage, job_id: int) -> dict[int, list[Step]]:
+    """Return the histories of a job and of those that it shares with, directly or not, except for pruned jobs."""
+    histories: dict[int, list[Step]] = {}
+    pending = [job_id]
+    while pending:
+        if (pk := pending.pop()) not in histories:
+            histories[pk] = storage.get_steps(pk)
+            pending += filter(None, (find_shared_id(step.name) for step in histories[pk]))
+    return {pk: steps for pk, steps in histories.items() if steps}

@@ -1,0 +1,73 @@
+"""Follow the ``atomic()`` blocks of a run, to record whether the compensations declared in them still apply."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from django_belay.exceptions import Interrupt, StorageError
+from django_belay.records.compensations import Outcome, is_work
+from django_belay.storage.base.job_transaction import WatchBlock
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.history.steps import Steps
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    """A step, spawn or tentative record in a block."""
+
+    name: str
+    is_rolled_back: Callable[[], bool] = bool
+    is_committed: bool = False
+
+
+class OpenBlocks:
+    """The calls that a run has made in blocks whose end it has not recorded.
+
+    The methods take the run's ``Steps``, because keeping it would create a reference cycle.
+    """
+
+    def __init__(self, watch: WatchBlock | None) -> None:
+        self._watch = watch
+        self._by_thread: dict[int, list[_Entry]] = {}
+
+    def add(self, name: str, steps: Steps) -> bool:
+        """Note a call of the calling thread, before it is recorded. Return whether it is in a block."""
+        self.settle(steps)
+        entry = _Entry(name)
+
+        def commit() -> None:
+            entry.is_committed = True
+            if not is_work(name):
+                with suppress(StorageError, Interrupt):  # settle() tries again.
+                    steps.record_outcome(name, Outcome.COMMITTED)
+
+        is_rolled_back = self._watch(commit) if self._watch else None
+        if is_rolled_back is None:
+            return False
+        entry.is_rolled_back = is_rolled_back
+        self._by_thread.setdefault(threading.get_ident(), []).append(entry)
+        return True
+
+    def list_latest(self, steps: Steps) -> list[str]:
+        """Return the calling thread's latest step that would survive a rollback, and its latest that would not."""
+        names = [entry.name for entry in self._by_thread[threading.get_ident()] if is_work(entry.name)]
+        latest = {steps.survives_rollback(name): name for name in names}
+        return list(latest.values())
+
+    def settle(self, steps: Steps, *, all_threads: bool = False) -> None:
+        """Record the outcomes for the blocks that have ended. Only a thread itself can safely ask about its own."""
+        for thread in list(self._by_thread) if all_threads else [threading.get_ident()]:
+            entries, ended = self._by_thread.get(thread, []), []
+            # A block that has ended contains the latest calls, because every call settles first.
+            while entries and (entries[-1].is_committed or entries[-1].is_rolled_back()):
+                ended.append(entries.pop())
+            in_block = [entry.name for entry in ended if is_work(entry.name) and not entry.is_committed]
+            rollback = Outcome.of_rollback(in_block, list(filter(steps.survives_rollback, in_block)))
+            for entry in reversed(ended):
+                if not is_work(entry.name):
+                    steps.record_outcome(entry.name, Outcome.COMMITTED if entry.is_committed else rollback)

@@ -1,0 +1,143 @@
+"""The records of ``ctx.on_abort()``: declarations, withdrawals, and how their transactions ended.
+
+Both kinds of record are written at once, even inside an ``atomic()`` block, because a rollback does not undo a call
+to an API. A record in a block is *tentative*, and an ``ENDED`` record later gives its ``Outcome``. If the block runs
+again, the same call can write another *version* of the record, such as ``$abort:call:release()#1~2``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import StrEnum
+from itertools import count
+from typing import Final
+
+from django_belay.contract.job import Step
+from django_belay.contract.names import is_reserved
+from django_belay.records.reserved import ABORT, COST, SPAWN, TRANSACTION
+from django_belay.records.step_history import read_value
+
+#: The step that precedes a job's first declaration.
+DECLARED: Final = ABORT + "declared"
+#: The prefixes of the calls that ``ctx.on_abort()`` has stored, and of their withdrawals.
+COMPENSATION: Final = ABORT + "call:"
+WITHDRAWN: Final = ABORT + "withdrawn:"
+#: The prefix of the outcome of a tentative record.
+ENDED: Final = ABORT + "ended:"
+#: The key in the value of a tentative record. It lists steps that its block had already called.
+BLOCK_KEY: Final = "block"
+
+
+class Outcome(StrEnum):
+    """What became of the block that a record was written in."""
+
+    COMMITTED = "committed"
+    KEPT = "kept"  # The block rolled back or its worker died, but all of its steps are recorded.
+    MIXED = "mixed"  # It rolled back some of its steps, and others survive.
+    DISCARDED = "discarded"  # None of its steps survives.
+
+    @classmethod
+    def of_rollback(cls, steps: Collection[str], survivors: Collection[str]) -> Outcome:
+        if not survivors:
+            return cls.DISCARDED
+        return cls.KEPT if set(survivors) == set(steps) else cls.MIXED
+
+
+def is_work(name: str) -> bool:
+    """Return whether a record stands for something that a compensation may undo: a step's result or a spawn."""
+    return not is_reserved(name) or name.startswith(SPAWN)
+
+
+def get_ended_step(record: str) -> str:
+    return ENDED + record.removeprefix(ABORT)
+
+
+def get_call(record: str) -> str:
+    """Return a record's name without its version."""
+    return re.sub(r"~[0-9]+$", "", record)
+
+
+def iter_versions(call: str) -> Iterator[str]:
+    yield call
+    yield from (f"{call}~{number}" for number in count(2))
+
+
+def get_withdrawal(declaration: str) -> str:
+    """Return the name of a declaration's withdrawal, which has versions of its own."""
+    return WITHDRAWN + declaration.removeprefix(COMPENSATION).replace("~", "@")
+
+
+def get_step_name(declaration: str) -> str:
+    """Return the name of the step that a declaration calls."""
+    return declaration.rpartition("(")[0].rpartition("/")[2].rpartition(":")[2]
+
+
+def read_outcomes(steps: Iterable[Step]) -> dict[str, Outcome]:
+    """Return the outcome of each declaration and withdrawal. A block that has not ended counts as rolled back."""
+    history = list(steps)
+    records = {step.name: step for step in history}
+    outcomes = {}
+    for index, step in enumerate(history):
+        if not step.name.startswith((COMPENSATION, WITHDRAWN)):
+            continue
+        value = read_value(step)
+        if not (isinstance(value, dict) and BLOCK_KEY in value):
+            outcomes[step.name] = Outcome.COMMITTED
+        elif ended := records.get(get_ended_step(step.name)):
+            outcomes[step.name] = Outcome(read_value(ended))
+        else:
+            # A run ends its blocks before it records a step outside them, so every later step was in this one.
+            in_block = {*value[BLOCK_KEY], *_list_performed(history[index:])}
+            outcomes[step.name] = Outcome.of_rollback(in_block, in_block & records.keys())
+    return outcomes
+
+
+def _list_performed(steps: Sequence[Step]) -> Iterator[str]:
+    """Yield the names of the steps that have returned, even if a rollback has removed their records."""
+    for step in steps:
+        if is_work(step.name):
+            yield step.name
+        elif step.name.startswith((TRANSACTION, COST)):
+            yield step.name.partition(":")[2].rpartition(":")[0]
+
+
+def list_declarations(steps: Iterable[Step]) -> dict[str, tuple[Step, bool]]:
+    """Map each call, oldest first, to its latest version that was not discarded and whether that was withdrawn."""
+    records = {step.name: step for step in steps}
+    outcomes = read_outcomes(records.values())
+    valid = [name for name, outcome in outcomes.items() if outcome != Outcome.DISCARDED]
+    latest = {get_call(name): name for name in valid}
+    calls = dict.fromkeys(get_call(name) for name in outcomes if name.startswith(COMPENSATION))
+    return {
+        call: (records[latest[call]], get_withdrawal(latest[call]) in latest)
+        for call in calls
+        if call in latest
+    }
+
+
+def list_compensations(steps: Iterable[Step]) -> list[Step]:
+    """Return the declarations that were neither withdrawn nor discarded, newest first."""
+    declarations = reversed(list_declarations(steps).values())
+    return [step for step, is_withdrawn in declarations if not is_withdrawn]
+
+
+def describe_rollbacks(steps: Sequence[Step]) -> Iterator[str]:
+    """Describe the compensations of an aborted job that may be missing or wrong because of a rollback."""
+    outcomes, declarations = read_outcomes(steps), list_declarations(steps)
+    for step in steps:
+        if not step.name.startswith(COMPENSATION) or get_call(step.name) in declarations:
+            continue
+        call, others = read_value(step), (read_value(other) for other, _ in declarations.values())
+        if not any((other["step"], other["input"]) == (call["step"], call["input"]) for other in others):
+            yield (
+                f"Its compensation {call['step']!r} was discarded, because its transaction rolled back. If it "
+                "undoes work that a rollback does not, call ctx.on_abort() outside the transaction."
+            )
+    for step in list_compensations(steps):
+        if outcomes[step.name] == Outcome.MIXED:
+            yield (
+                f"Its compensation {get_step_name(step.name)!r} was kept, although its transaction rolled back "
+                "some steps. Check that it did not get the ID of a row that was never committed, and move the "
+                "steps that don't write to the database out of the transaction."
+            )

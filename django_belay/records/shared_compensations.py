@@ -1,0 +1,132 @@
+"""The records that let a job and its forks share compensations.
+
+A fork relies on the work that it keeps, and so does its original. The compensations of that work therefore belong to
+whichever of them is aborted last. If one of them succeeds, they never run.
+
+- A fork and its original each get a ``SHARED`` record, which names the other job and the compensations.
+- The cleanup of an aborted job writes a ``LEFT`` record in the history of every job that it shares with. It also copies
+  the other such records there, because the aborted job may be pruned first.
+- A compensation may run once all of its jobs have left it. If two leave at the same time, the first to write its
+  ``OWNER`` record, in the oldest job's history, runs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from django_belay.contract import envelope
+from django_belay.contract.job import Step
+from django_belay.exceptions import InvalidInput
+from django_belay.records.cleanup import COMPENSATING
+from django_belay.records.compensations import (
+    BLOCK_KEY,
+    COMPENSATION,
+    DECLARED,
+    get_call,
+    get_step_name,
+    get_withdrawal,
+    is_work,
+    list_compensations,
+    list_declarations,
+)
+from django_belay.records.reserved import ABORT, SHARING
+from django_belay.records.step_history import Header, read_header, read_value
+
+#: The prefixes of the records that list compensations. Each ends with the ID of the job that has or had them.
+SHARED: Final = SHARING + "job:"
+LEFT: Final = SHARING + "left:"
+#: The prefix of the ID of the job that runs a compensation.
+OWNER: Final = SHARING + "owner:"
+#: The step that lists the declarations that an aborted job's own cleanup runs, if it has shared any.
+OWNED: Final = SHARING + "owned"
+
+
+def identify(declaration: Step) -> str:
+    """Return a name that is the same for a declaration and its copies in forks."""
+    declared_by = read_value(declaration).get("job", declaration.job_id)
+    return f"{declared_by}:{get_call(declaration.name).removeprefix(COMPENSATION)}"
+
+
+def find_shared_id(name: str) -> int | None:
+    """Return the job that a ``SHARED`` record names, or ``None`` for any other record."""
+    return int(name.removeprefix(SHARED)) if name.startswith(SHARED) else None
+
+
+def merge_lists(steps: Iterable[Step]) -> dict[str, set[str]]:
+    """Return the compensations in the ``SHARED`` and ``LEFT`` records of several histories, by record name."""
+    lists: dict[str, set[str]] = {}
+    for step in steps:
+        if step.name.startswith((SHARED, LEFT)) and isinstance(value := read_value(step), list):  # or erased
+            lists.setdefault(step.name, set()).update(value)
+    return lists
+
+
+def list_held(lists: dict[str, set[str]]) -> set[str]:
+    """Return the compensations that at least one job has not left."""
+    held: set[str] = set()
+    for name, compensations in lists.items():
+        if job_id := find_shared_id(name):
+            held |= compensations - lists.get(f"{LEFT}{job_id}", set())
+    return held
+
+
+def list_owned(steps: Sequence[Step]) -> list[Step]:
+    """Like ``list_compensations()``, but omit those that the job's cleanup has left to another job."""
+    owned = next((read_value(step) for step in steps if step.name == OWNED), None)
+    return [step for step in list_compensations(steps) if owned is None or step.name in owned]
+
+
+def list_undone(steps: Sequence[Step], kept: Sequence[Step]) -> list[Step]:
+    """Return the started compensations whose declarations are in ``kept``, newest first."""
+    if not any(step.name == COMPENSATING for step in steps):
+        return []
+    calls = {get_call(step.name) for step in kept}
+    return [step for step in list_compensations(steps) if get_call(step.name) in calls]
+
+
+def undone_error(job_id: int, names: Iterable[str] = ()) -> InvalidInput:
+    listed = ", ".join(repr(name) for name in dict.fromkeys(map(get_step_name, names)))
+    return InvalidInput(
+        f"This fork could reuse work that was undone, because job {job_id} has started its compensations"
+        f"{f' ({listed})' if listed else ''}. Fork from an earlier step, such as the first one. If the results "
+        "that the fork keeps still hold, pass force=True or --force."
+    )
+
+
+def copy_compensations(
+    job_id: int, steps: Sequence[Step], kept: Sequence[Step], *, force: bool
+) -> list[Step]:
+    """Return the records that a fork keeps, with one plain declaration for each compensation.
+
+    Raises:
+        InvalidInput: The fork would keep a compensation that has started, and ``force`` is false.
+    """
+    undone = {step.name for step in list_undone(steps, kept)}
+    if undone and not any(is_work(step.name) for step in kept):  # It starts afresh and declares its own.
+        return [step for step in kept if not step.name.startswith(ABORT)]
+    if undone and not force:
+        raise undone_error(job_id, sorted(undone))
+    declarations, shared = list_declarations(steps), []
+    copies: list[Step] = []
+    for step in kept:
+        if step.name == DECLARED or not step.name.startswith(ABORT):
+            copies.append(step)
+        elif found := declarations.pop(get_call(step.name), None):
+            declaration, is_withdrawn = found
+            is_spent = is_withdrawn or declaration.name in undone
+            copies += _copy_declaration(declaration, is_spent=is_spent)
+            shared += [] if is_spent else [identify(declaration)]
+    if shared:
+        copies.append(replace(kept[0], name=f"{SHARED}{job_id}", value=envelope.encode(shared)))
+    return copies
+
+
+def _copy_declaration(declaration: Step, *, is_spent: bool) -> Iterator[Step]:
+    name, header = get_call(declaration.name), read_header(declaration) or Header()
+    value = {"job": declaration.job_id, **read_value(declaration)}
+    value.pop(BLOCK_KEY, None)
+    yield replace(declaration, name=name, value=envelope.encode(header.wrap(value)))
+    if is_spent:
+        yield replace(declaration, name=get_withdrawal(name), value=envelope.encode(header.wrap(None)))
