@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django.apps import apps
+from django.db import router
 from django.db.models import Model
 
 from django_belay._compat.django_values import is_unsaved
@@ -18,7 +19,9 @@ def describe_instance(instance: Any) -> dict[str, Any]:
     keys = getattr(options, "pk_fields", [options.pk])
     return {
         "model": options.label,
-        "database": instance._state.db,
+        "database": router.db_for_write(
+            type(instance), instance=instance
+        ),  # A replica could differ between runs.
         "pk": {field.attname: field.value_to_string(instance) for field in keys},
     }
 

@@ -23,7 +23,7 @@ from django_belay.engine.run import current_run
 from django_belay.models import Job
 from django_belay.storage.base import NewStep, NodeRow
 from django_belay.testing import drain
-from tests.admin.helpers import act, run_action, signed_state
+from tests.admin.helpers import act, page_text, run_action, signed_state
 from tests.admin.test_detail import in_order, read
 from tests.admin.test_repair import buttons, calls, fork_points, job_page, research, start
 from tests.admin.test_timeline import read_timeline
@@ -331,12 +331,12 @@ def test_compensations(admin_client):
 def test_fork_of_a_compensated_job_starts_at_the_beginning(admin_client):
     client.cancel(job_id := start(booking))
     drain()
-    form = act(admin_client, "fork", ids=[job_id]).context["form"]
-    assert form.initial["step"] == form.fields["step"].choices[0][0]
-    assert "undo its work with <code>release</code>" in form.fields["step"].help_text
-    rejected = act(admin_client, "fork", ids=[job_id], confirm=True, step="")
+    page = act(admin_client, "fork", ids=[job_id])
+    assert page.context["form"].initial["step"] == "reserve"
+    assert "undo its work with release" in page_text(page)
+    rejected = act(admin_client, "fork", run=signed_state(page), step="")
     assert "could reuse work that was undone" in rejected.text
-    act(admin_client, "fork", ids=[job_id], confirm=True, step="", force="on")
+    act(admin_client, "fork", run=signed_state(rejected), step="", force="on")
     assert len(client.list_jobs(kind=booking.kind)) == 2
 
 
