@@ -89,7 +89,7 @@ CALLED = _step("$nested:$call:<name>", "The spawn of a `ctx.call()`, and a diges
 SPAWN_INPUT = _step("$nested:$spawn:input:<name>", "A digest of a spawn's kind and inputs.", _HIDDEN)
 #: The suffix is a number, or ``pending`` if the cost function failed and ``late`` once it is charged.
 COST = _step("$cost:<step>:<suffix>", "A cost that is not stored with its step's value.", _NOT_FORKED)
-TRANSACTION = _step("$transaction:<step>:<n>", "A step with no cost ran inside a transaction.", _HIDDEN)
+TRANSACTION = _step("$transaction:<step>:<n>", "A step ran inside a transaction.", _HIDDEN)
 PATCH = _step("$patch:<name>", "The result of `patched()`.")
 CHILD = _step("$child:<job>", "A fork's copy of the outcome of the original's child.", _HIDDEN, _NOT_FORKED)
 CHILD_FAILURES = _step("$children:<call>", "The failed child jobs that the job continued after.", _HIDDEN)

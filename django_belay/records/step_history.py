@@ -41,6 +41,8 @@ class Header:
         effects: What the step did to each argument that it changed or read from.
         observed: For a record that was written after the job observed its outcome: the name of the record that
             preceded the outcome, and a number that orders the outcomes after that record.
+        holds_place: Whether this is a marker for the step in ``parents``, whose own record was written in a
+            transaction and so may be out of order. The job observes that step after its last such marker.
         duration_ms: How long the step's function ran. It is stored first, to be read without the value.
         version: The version of the matching rules that wrote the record.
     """
@@ -53,6 +55,7 @@ class Header:
     unversioned_hashes: Mapping[str, list[str]] | None = None
     effects: Mapping[str, Mapping[str, Any]] | None = None
     observed: tuple[str, int] | None = None
+    holds_place: bool = False
     duration_ms: int | None = None
     version: int = VERSION
 
@@ -74,6 +77,8 @@ class Header:
             fields["did"] = self.effects
         if self.observed:
             fields["after"] = list(self.observed)
+        if self.holds_place:
+            fields["place"] = True
         return {HEADER_MARKER: fields, "value": value}
 
 
@@ -107,6 +112,7 @@ def read_header(step: Step) -> Header | None:
         unversioned_hashes=fields.get("data"),
         effects=fields.get("did"),
         observed=tuple(fields["after"]) if "after" in fields else None,
+        holds_place="place" in fields,
         version=fields.get("v", 1),
     )
 

@@ -148,6 +148,7 @@ class Coordinator:
         self.activity.steps[name] = task
         self._claims[record] += 1
         if task is None:
+            self._calls.steps.has_tasks = True  # The step may finish before the event loop runs.
             self._call_soon(self._start, tasks.find_owners(self._calls.frame)[1:])
         elif not self.is_alone():
             self._start(tasks.find_owners(self._calls.frame)[1:])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import cached_property
 
 from django_belay.contract.job import Step
@@ -50,6 +50,7 @@ class History:
         calls: The header of the ``@step`` call at each position.
         unreached: The recorded calls and tasks at each position that this run has not started yet.
         placed: The names of the records that say when the job observed them.
+        places: The last marker that holds the place of each step that has one.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
         bypassed: The calls and records of the exception handlers that a forced retry passes over.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
@@ -65,6 +66,8 @@ class History:
         self._order: dict[str, int] = {}
         self._sequence: list[str] = []
         self.placed: dict[str, tuple[str, int]] = {}
+        self.places: dict[str, str] = {}
+        self._markers: set[str] = set()
         self.position = self._observed = 0
         # The records that every later run must reach, each with the name of its call. The next one is last.
         self._expected: list[tuple[str, str]] = []
@@ -87,9 +90,10 @@ class History:
             if name.startswith(FORCED):
                 self._read_forced_retry(name)
         self._loaded = dict.fromkeys(self.steps)
-        if self.placed:
-            self._sequence.sort(key=self._get_sort_key)
-            self._order = {name: index for index, name in enumerate(self._sequence)}
+        if self.places:
+            self._sort({step: (marker, 1) for step, marker in self.places.items()})
+        if self.placed:  # These may follow a step that has just been moved.
+            self._sort(self.placed)
 
     def _read_forced_retry(self, marker: str) -> None:
         """Stop expecting the calls that the job made from the start of its exception handler to ``marker``."""
@@ -113,9 +117,15 @@ class History:
                 names.update(prefix + call.removeprefix(SPAWN) for prefix in (CALLED, SPAWN_INPUT))
         return names
 
-    def _get_sort_key(self, name: str) -> tuple[int, int]:
-        after, number = self.placed.get(name, (name, 0))
-        return (self._order.get(after, self._order[name]) if after else -1), number
+    def _sort(self, moves: Mapping[str, tuple[str, int]]) -> None:
+        """Move records behind other records. A move has the format of ``Header.observed``."""
+
+        def get_key(name: str) -> tuple[int, int]:
+            after, number = moves.get(name, (name, 0))
+            return (self._order.get(after, self._order[name]) if after else -1), number
+
+        self._sequence.sort(key=get_key)
+        self._order = {name: index for index, name in enumerate(self._sequence)}
 
     def add(self, step: Step, header: Header | None) -> None:
         """Add a record that this run has made."""
@@ -135,6 +145,9 @@ class History:
             self._order[step.name] = len(self._sequence)
             self._sequence.append(step.name)
         self.steps[step.name] = step
+        if header and header.holds_place:
+            self.places[header.parents[-1]] = step.name
+            self._markers.add(step.name)
         if header and (header.parents or step.name.startswith(NESTED)):
             names = dict.fromkeys(described_steps(step))
             if step.name.startswith(NESTED):
@@ -192,7 +205,8 @@ class History:
         """Return the value of ``Header.observed`` for an outcome that a concurrent task observes now."""
         earlier = (self._sequence[index] for index in range(self.position - 1, -1, -1))
         self._observed = max(self._observed, len(self._sequence)) + 1
-        return next((name for name in earlier if name not in self.placed), ""), self._observed
+        fixed = (name for name in earlier if name not in self.placed and name not in self._markers)
+        return next(fixed, ""), self._observed
 
     def nested_in(self, parent: str) -> list[str]:
         """Return the names of the records that a step's function made, at any depth."""

@@ -83,13 +83,16 @@ class StepCosts(StepRecords):
         prefix = COST if price.usd_micros or price.tokens else TRANSACTION
         return next(marker for n in count(1) if self.find(marker := f"{prefix}{name}:{n}") is None)
 
-    def _write_marker(self, marker: str, name: str, price: Cost | NewStep, value: Any = None) -> RunStatus:
+    def _write_marker(
+        self, marker: str, name: str, price: Cost | NewStep, value: Any = None, *, holds_place: bool = False
+    ) -> RunStatus:
         """Record and charge a reserved step that belongs to the step ``name``."""
-        data = envelope.encode(Header(parents=(name,)).wrap(value))
+        header = Header(parents=(name,), holds_place=holds_place)
+        data = envelope.encode(header.wrap(value))
         step = NewStep(name=marker, value=data, usd_micros=price.usd_micros, tokens=price.tokens)
         with self.write_lock:
             written = self._write(step)
-            self._remember(step, written.value)
+            self._remember(step, written.value, header)
         if written.inserted:
             self._services.rollups.count_cost(self._run.job, step)
         return written.status

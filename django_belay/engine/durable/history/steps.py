@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any
 
 from django_belay.contract import envelope
-from django_belay.contract.job import Step
+from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history import budgets
@@ -62,6 +62,9 @@ class Steps(StepCosts):
 
     Methods other than ``perform()``, ``record_result()``, ``charge_late()`` and ``restore()`` must be called
     inside ``run.engine()``.
+
+    A record that is written in a transaction does not reach the storage when the job observes it. If the run has
+    several tasks, a marker therefore holds the step's place in the order of outcomes.
     """
 
     def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
@@ -72,11 +75,16 @@ class Steps(StepCosts):
         self._uncommitted: dict[str, set[WatchedTransaction]] = {}
         self._rollbacks: dict[str, list[Callable[[], bool]]] = {}
         self.blocks = OpenBlocks(services.hooks.watch_block)
+        # The atomic steps whose records may be stored, but which are still committing or running commit callbacks.
+        self._committing: set[str] = set()
 
     def perform(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
         """Call ``body``, record its result and return the value as later runs will read it."""
         if spec.atomic:
-            return self._perform_atomically(spec, body)
+            try:
+                return self._perform_atomically(spec, body)
+            finally:
+                self._committing.discard(spec.name)
         watch = self._services.hooks.watch_transactions
         transactions = watch() if watch else ()
         return self.record_result(spec, body(), transactions)
@@ -155,6 +163,7 @@ class Steps(StepCosts):
                 return decoded
             requested_at = self._services.clock.now()
             with self.write_lock:
+                self._renew_place(step.name)
                 stored = self._after_write(step, self._write(step), decoded, spec.header)
             self._checked = (requested_at, monotonic())
             return stored
@@ -177,7 +186,7 @@ class Steps(StepCosts):
                     self._write(step)
 
         with self.write_lock:
-            status = self._write_marker(self._name_marker(step.name, charged), step.name, charged, CHARGED)
+            status = self._mark_transaction(step.name, charged)
             if storage := transactions[0].storage if len(transactions) == 1 else None:
                 with self._services.gate:
                     if not self._put(storage.pinned_to([self._run.job]), step).inserted:
@@ -188,6 +197,26 @@ class Steps(StepCosts):
         self._uncommitted[step.name] = uncommitted
         self._rollbacks[step.name] = [one.on_commit(partial(commit, one)) for one in transactions]
         self._raise_if_stopped(status)
+
+    def _mark_transaction(self, name: str, price: Cost | NewStep = FREE) -> RunStatus:
+        """Charge for a step outside its transaction, and place it after all records so far."""
+        with self.write_lock:
+            marker = self._name_marker(name, price)
+            return self._write_marker(marker, name, price, CHARGED, holds_place=self.has_tasks)
+
+    def _renew_place(self, name: str) -> None:
+        """Keep a step from getting the place of an earlier call that did not commit."""
+        if name in self.history.places:
+            self._mark_transaction(name)
+
+    def _remember(self, step: NewStep, value: bytes | None, header: Header | None = None) -> None:
+        """Cache a record. Before the job can observe it, place the atomic steps that it overtook after it."""
+        with self.write_lock:
+            self._committing.discard(step.name)
+            super()._remember(step, value, header)
+            if self.has_tasks and not (header and header.holds_place):
+                for name in list(self._committing):
+                    self._mark_transaction(name)
 
     def forget_if_rolled_back(self, name: str) -> None:
         """Let a step run again in this run if a rollback has undone it."""
@@ -286,6 +315,8 @@ class Steps(StepCosts):
                 after_commit.enter_context(services.gate)
                 step, decoded = self._encode(spec, value, unrecorded_cost)
                 unrecorded_cost = FREE
+                self._committing.add(step.name)
+                self._renew_place(step.name)
                 written: StepWritten | PendingStep = self._put(storage.pinned_to([run.job]), step)
                 if not written.inserted:
                     raise _AlreadyRecorded
