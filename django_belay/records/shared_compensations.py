@@ -31,8 +31,8 @@ from django_belay.records.compensations import (
     list_compensations,
     list_declarations,
 )
-from django_belay.records.reserved import ABORT, SHARING
-from django_belay.records.step_history import Header, read_header, read_value
+from django_belay.records.reserved import ABORT, FAILED, SHARING
+from django_belay.records.step_history import Header, described_steps, read_header, read_value
 
 #: The prefixes of the records that list compensations. Each ends with the ID of the job that has or had them.
 SHARED: Final = SHARING + "job:"
@@ -78,12 +78,9 @@ def list_owned(steps: Sequence[Step]) -> list[Step]:
     return [step for step in list_compensations(steps) if owned is None or step.name in owned]
 
 
-def list_undone(steps: Sequence[Step], kept: Sequence[Step]) -> list[Step]:
-    """Return the started compensations whose declarations are in ``kept``, newest first."""
-    if not any(step.name == COMPENSATING for step in steps):
-        return []
-    calls = {get_call(step.name) for step in kept}
-    return [step for step in list_compensations(steps) if get_call(step.name) in calls]
+def list_undone(steps: Sequence[Step]) -> list[Step]:
+    """Return the job's compensations if its cleanup has started, because each has run or is going to."""
+    return list_compensations(steps) if any(step.name == COMPENSATING for step in steps) else []
 
 
 def undone_error(job_id: int, names: Iterable[str] = ()) -> InvalidInput:
@@ -103,24 +100,50 @@ def copy_compensations(
     Raises:
         InvalidInput: The fork would keep a compensation that has started, and ``force`` is false.
     """
-    undone = {step.name for step in list_undone(steps, kept)}
+    declarations = _match_declarations(steps, kept)
+    undone = {step.name for step in list_undone(steps)} & {step.name for step, _ in declarations.values()}
     if undone and not any(is_work(step.name) for step in kept):  # It starts afresh and declares its own.
         return [step for step in kept if not step.name.startswith(ABORT)]
     if undone and not force:
         raise undone_error(job_id, sorted(undone))
-    declarations, shared = list_declarations(steps), []
+    shared: list[str] = []
     copies: list[Step] = []
     for step in kept:
         if step.name == DECLARED or not step.name.startswith(ABORT):
             copies.append(step)
-        elif found := declarations.pop(get_call(step.name), None):
-            declaration, is_withdrawn = found
+        elif step.name in declarations:
+            declaration, is_withdrawn = declarations[step.name]
             is_spent = is_withdrawn or declaration.name in undone
             copies += _copy_declaration(declaration, is_spent=is_spent)
-            shared += [] if is_spent else [identify(declaration)]
+            if not is_spent:
+                shared.append(identify(declaration))
     if shared:
         copies.append(replace(kept[0], name=f"{SHARED}{job_id}", value=envelope.encode(shared)))
     return copies
+
+
+def _match_declarations(steps: Sequence[Step], kept: Sequence[Step]) -> dict[str, tuple[Step, bool]]:
+    """Map the records in ``kept`` that the fork inherits to their entries in ``list_declarations()``."""
+    # The steps that the fork does not run again from their start.
+    reused = {step.name.removeprefix(FAILED) for step in kept}
+    for step in kept:
+        if any(is_work(name) and name in reused for name in described_steps(step)):
+            reused.update(_get_parents(step))
+    declarations, matches = list_declarations(steps), {}
+    for step in kept:
+        call = get_call(step.name)
+        if call not in declarations or not reused.issuperset(_get_parents(step)[-1:]):
+            continue  # A step that starts again does new work, and declares its own compensation.
+        latest, _ = declarations[call]
+        if (
+            read_value(step)["input"] == read_value(latest)["input"]
+        ):  # Otherwise it is from a rolled-back try.
+            matches[step.name] = declarations.pop(call)
+    return matches
+
+
+def _get_parents(step: Step) -> tuple[str, ...]:
+    return (read_header(step) or Header()).parents
 
 
 def _copy_declaration(declaration: Step, *, is_spent: bool) -> Iterator[Step]:

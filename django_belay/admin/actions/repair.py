@@ -190,7 +190,7 @@ class ForkForm(_BudgetForm):
             points = self._omit_decided(points, count_undecided(steps))
         choices = _label_points(points, steps)
         handled = find_handled_error(self.job, steps)
-        undone = list_undone(steps, steps)
+        undone = list_undone(steps)
         if undone:
             self._start_afresh(points, undone)
         elif self.initial["step"] in ("", _UNCHOSEN) and (advice := self._advise(steps, handled)):

@@ -6,6 +6,8 @@ from contextlib import suppress
 import pytest
 from django.contrib.auth.models import Group
 from django.db import transaction
+from django.db.models import Value
+from django.db.models.functions import Concat
 
 from django_belay import current_context, step
 from django_belay.engine.durable.history.steps import Steps
@@ -247,3 +249,18 @@ def test_fork_keeps_only_the_committed_compensation():
     fork = original.fork("do")
     original.cancel()
     assert (finish(fork), done, reported()) == ("failed", ["next", "next", "release mine"], "")
+
+
+def test_fork_from_a_rolled_back_try_declares_its_own_compensation():
+    def main(ctx):
+        with transaction.atomic():
+            ctx.on_abort(release, reserve())
+            reserve("second")
+            fail_once()
+        ctx.wait_signal("go")
+        ctx.fail("no")
+
+    original = start(main)
+    drain(with_scheduled=True)
+    Group.objects.update(name=Concat("name", Value(" of the original")))
+    assert (finish(original.fork("reserve#2")), done, reported()) == ("failed", ["release mine"], "")

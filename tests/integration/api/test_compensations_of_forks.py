@@ -1,20 +1,26 @@
 """A compensation that a job shares with its forks runs at most once, and never while one of them needs its work."""
 
 import itertools
+import threading
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection, transaction
 
 from django_belay import client, step
 from django_belay._api.enqueue import insert_rows
 from django_belay._api.fork import prepare_fork
-from django_belay.db import storage_for_client
+from django_belay.db import storage_for_client, storage_for_worker
 from django_belay.engine.durable.cleanup.ownership import claim_compensations
 from django_belay.exceptions import InvalidInput
+from django_belay.records.cleanup import COMPENSATING
+from django_belay.storage.base import NewStep
 from django_belay.testing import drain
+from tests.behaviour.concurrency import wait_until_blocked
 from tests.integration.api import programs
-from tests.integration.api.programs import do, done, finish, reported, start
+from tests.integration.api.programs import do, done, fail_once, finish, reported, start
 
 clock = programs.clock
 pytestmark = pytest.mark.needs_owner
@@ -129,6 +135,19 @@ def test_compensations_with_the_same_name_in_two_jobs_both_run():
     assert done == [f"undo {first.id}", f"undo {original.id}", "refund"]
 
 
+def test_step_that_runs_again_declares_its_own_compensation():
+    @step
+    def charge(ctx):
+        done.append(f"charge {ctx.id}")
+        ctx.on_abort(do, f"refund {ctx.id}")
+        fail_once()
+
+    original = start(lambda ctx: charge(ctx))
+    fork = original.fork()
+    cancel(original)
+    assert sorted(done) == [f"charge {original.id}", f"charge {fork.id}", f"refund {original.id}"]
+
+
 def test_compensation_that_the_original_has_withdrawn_does_not_run():
     def main(ctx):
         hold = ctx.on_abort(do, f"undo {do('hold')}")
@@ -167,3 +186,18 @@ def test_only_one_of_two_jobs_that_leave_together_compensates(clock):
 
     assert (claim_compensations(Interleaved(), original.id, clock.now()), len(claimed)) == ([], 1)
     assert claim_compensations(storage, fork.id, clock.now()) == claimed
+
+
+@pytest.mark.postgres
+def test_compensations_do_not_start_before_a_fork_has_committed(transactional_db, clock):
+    original, storage = start(order), storage_for_worker(pool_size=1)
+    original.cancel()
+    marker = NewStep(name=COMPENSATING, value=b"1")
+    cleanup = threading.Thread(target=lambda: storage.put_step(original.id, marker, now=clock.now()))
+    with closing(storage):
+        with transaction.atomic():
+            original.fork("label")
+            cleanup.start()
+            wait_until_blocked(connection.connection, cleanup)
+        cleanup.join()
+        assert claim_compensations(storage, original.id, clock.now()) == []
