@@ -39,8 +39,12 @@ async def wait_for(task, seconds):
 
 
 async def move_on(task, seconds):
-    with anyio.move_on_after(seconds):
-        await asyncio.shield(task)
+    with anyio.move_on_after(seconds) as scope:
+        # If the process stalls until the deadline before the block starts, AnyIO sets no timer to record.
+        if not (is_late := scope.cancel_called):
+            await asyncio.shield(task)
+    if is_late:
+        await move_on(task, seconds)
 
 
 @pytest.mark.parametrize("style", ["job", "step", "sync"])
