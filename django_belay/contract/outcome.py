@@ -50,9 +50,14 @@ class Cancelled:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Snoozed:
-    """The job was snoozed or released by its worker. This does not consume an attempt."""
+    """The job was snoozed or released by its worker. This does not consume an attempt.
+
+    Attributes:
+        is_declined: Whether the worker cannot run the job, and leaves it to another. This is not stored.
+    """
 
     until: datetime
+    is_declined: bool = False
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

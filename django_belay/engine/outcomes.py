@@ -16,6 +16,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.lazy import resolve_lazy
 from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed
 from django_belay.engine.options import Backoff
+from django_belay.engine.run import Decline
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     BudgetStop,
@@ -95,7 +96,7 @@ def classify_exception(
         case Park():
             return _park_to_outcome(error)
         case Snooze(until=until):
-            return Snoozed(until=until)
+            return Snoozed(until=until, is_declined=isinstance(error, Decline))
         case Cancel(reason=reason):
             return Cancelled(reason=resolve_lazy(reason))
         case Fail(reason=reason):

@@ -24,7 +24,7 @@ from django_belay.contract.job import Job, Lease, Step
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.engine.telemetry import call_hook
-from django_belay.exceptions import Cancel, LeaseLost, Shutdown, Timeout
+from django_belay.exceptions import Cancel, LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.records.cancel_requests import get_reason
 from django_belay.records.reserved import CANCEL_SIGNAL, CLEANUP
 from django_belay.registry import JobDefinition
@@ -39,6 +39,10 @@ class Interrupted(Cancel):
         super().__init__(reason or (run.cancel_reason if run else CANCEL_REQUESTED))
         if run:
             run.advance_cancel(CancelStage.RAISED)
+
+
+class Decline(Snooze):
+    """Snoozes a job that this worker cannot run, for another SDK or newer code to claim."""
 
 
 class CancelStage(IntEnum):

@@ -31,7 +31,7 @@ from django_belay.engine.execution.finishing import AttemptResult, Finisher, Sub
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.outcomes import build_error_entry
-from django_belay.engine.run import AsyncRun, Run, current_run
+from django_belay.engine.run import AsyncRun, Decline, Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.shared_keys import warn_about_shared_partition
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
@@ -169,7 +169,7 @@ class Runner:
             _load(attempt)
             return park_again(attempt)
         except Snooze as snooze:  # The step history has a foreign reserved step.
-            return Snoozed(until=snooze.until)
+            return Snoozed(until=snooze.until, is_declined=isinstance(snooze, Decline))
         except (BelayError, Interrupt):
             return None
 
@@ -299,7 +299,7 @@ class Runner:
             delay.total_seconds(),
             extra=job_log_fields(job),
         )
-        return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=now + delay))
+        return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=now + delay, is_declined=True))
 
 
 def get_definition(registered: JobDefinition, job: Job) -> JobDefinition:
@@ -340,7 +340,7 @@ def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> Non
         "details omitted because the input is encrypted" if is_encrypted(job.input) else error,
         extra=job_log_fields(job),
     )
-    raise Snooze(now + delay)
+    raise Decline(now + delay)
 
 
 def build_start_failure(job: Job, error: BaseException, *, now: datetime) -> Ack:

@@ -366,7 +366,8 @@ class AckWriter:
 
 
 def _get_due_time(outcome: Outcome) -> datetime | None:
+    """Return when to claim again. A timer for a declined job would beat the polls of workers that can run it."""
     match outcome:
-        case Snoozed(until=due) | Retried(ready_at=due) | Awaiting(deadline=due):
+        case Snoozed(until=due, is_declined=False) | Retried(ready_at=due) | Awaiting(deadline=due):
             return due
     return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Awaiting, Outcome, Snoozed
 from django_belay.storage.base import Ack, NewStep, Storage
 from django_belay.testing.clock import SimClock
+from tests.behaviour.supervised import MakeChild, eventually
 from tests.behaviour.workbench import Workbench
 
 # The Erlang term [1000], which would be a valid list of child IDs if it were decoded.
@@ -80,3 +82,20 @@ def test_snooze_preserves_a_timed_out_wait(bench: Workbench) -> None:
     )
     row = bench.run()
     assert (row.state, row.await_name) == ("ready", "go")
+
+
+@pytest.mark.parametrize("reason", ["foreign step", "unknown kind", "unknown argument"])
+def test_worker_sets_no_timer_for_a_job_that_it_cannot_run(
+    store: Storage, make_child: MakeChild, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    """With a timer, it would claim the job again before the next poll of a worker that can run it."""
+    worker, timers = make_child(lambda ctx: ctx.snooze(3600), concurrency=1), []
+    monkeypatch.setattr(worker.process.slots, "poke_in", timers.append)
+    if reason == "foreign step":
+        add_foreign_job(Workbench(store, SimClock(worker.bench.clock.now() - timedelta(seconds=1))))
+    else:
+        worker.add(**{"kind": "other"} if reason == "unknown kind" else {"input": {"new": 1}})
+    worker.add(priority=1)
+    worker.start()
+    eventually(lambda: timers)
+    assert timers == [pytest.approx(3600, abs=600)]

@@ -15,7 +15,7 @@ from django_belay.engine.durable.history import budgets
 from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.outage import retry_during_outage
-from django_belay.engine.run import CancelStage, Run
+from django_belay.engine.run import CancelStage, Decline, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, JobNotFound, LeaseLost, Snooze, StepReused
@@ -139,7 +139,7 @@ class StepRecords:
         return steps
 
     def _snooze_if_foreign(self, steps: Iterable[Step]) -> None:
-        """Raise ``Snooze`` to leave the job to the Elixir SDK, if that SDK recorded a reserved step."""
+        """Raise ``Decline`` to leave the job to the Elixir SDK, if that SDK recorded a reserved step."""
         if (step := find_foreign_step(steps)) is None:
             return
         job, now = self._run.job, self._services.clock.now()
@@ -154,7 +154,7 @@ class StepRecords:
             job.queue,
             extra=job_log_fields(job),
         )
-        raise Snooze(now + delay)
+        raise Decline(now + delay)
 
     def _restart_if_overtaken(self, name: str, written: StepWritten) -> None:
         """Start a concurrent run again if an attempt that lost its lease made this record, at an unknown position."""

@@ -10,10 +10,12 @@ from typing import Any, Final
 
 from django_belay.contract.admission import Rate
 from django_belay.contract.names import job_scope
-from django_belay.contract.outcome import ANY_SIGNAL, Awaiting
+from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Snoozed
 
-#: Fields that released versions do not know. See ``encode_wait()`` and ``claim_sliced()``.
-SENT_SEPARATELY: Final = frozenset({(Awaiting, "others"), (Rate, "strict"), (Rate, "per_key")})
+#: Fields that released versions do not know. See ``encode_wait()`` and ``claim_sliced()``. No owner needs the last.
+SENT_SEPARATELY: Final = frozenset(
+    {(Awaiting, "others"), (Rate, "strict"), (Rate, "per_key"), (Snoozed, "is_declined")}
+)
 #: An older journal owner resumes a job that waits for several signals after this long.
 _POLL_INTERVAL: Final = timedelta(seconds=5)
 
