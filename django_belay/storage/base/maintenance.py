@@ -39,8 +39,8 @@ class MaintenanceStorage(Protocol):
     def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
         """Wake jobs that are still waiting although their signal exists. Return the count.
 
-        This happens when a wake-up is lost, or when another SDK parks a job on a different scope. A backend
-        that never loses one may check only some of the jobs in each call.
+        This happens when a wake-up is lost, or when another SDK parks a job on a different scope or signals a job
+        that has continued. A backend that never loses one may check only some of the jobs in each call.
         """
 
     @write(repeatable=True)

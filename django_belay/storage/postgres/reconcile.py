@@ -6,7 +6,7 @@ The work is done in bounded batches. A job or workflow that fails is logged and 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TypeVar
 
 from django_belay.contract import names, transition
@@ -31,10 +31,17 @@ T = TypeVar("T")
 WAKE_BATCH_SIZE = 100
 # Workflows read per statement. A workflow may have tens of thousands of members.
 WORKFLOW_BATCH_SIZE = 20
+# Signals read per statement among those sent since the last sweep, and per sweep among all the others.
+NEW_SIGNALS_BATCH_SIZE = 5_000
+OLD_SIGNALS_BATCH_SIZE = 100
+# How far a signal's timestamp, which comes from its sender's clock, is expected to be from its commit.
+SIGNAL_MARGIN = timedelta(seconds=10)
 
 
 class ReconcileMixin(StoreMixin):
     _workflow_cursor: str | None
+    _signal_cursor: datetime | None
+    _signals_read_at: datetime | None
 
     def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
         def wake(transaction: Transaction, ids: Sequence[int], wait_ms: int | None) -> int:
@@ -62,6 +69,7 @@ class ReconcileMixin(StoreMixin):
             lock(transaction, scopes=[scope := names.job_scope(ids[0])], wait_ms=wait_ms)
             return len(deliver(transaction, scope, "", poke=self.poke, now=now))
 
+        self._mark_late_signals(now)
         next_wait_ms = create_wait_budget(self.session)
         targets = sorted({row[2] for row in self.session.run("list_signals", {"scope": IN_TRANSIT})})[:limit]
         woken = self._repair(targets, forward, next_wait_ms, action="pass on the signals of job", size=1)
@@ -96,6 +104,24 @@ class ReconcileMixin(StoreMixin):
         return self._repair(
             workflows, settle, next_wait_ms, action="update the held jobs of workflow", size=1
         )
+
+    def _mark_late_signals(self, now: datetime) -> None:
+        """Mark as in transit the signals that another SDK sent to a job's earlier link.
+
+        Read the signals sent since the last call, or all of them in the first. Then read the next few of a
+        rotation through all signals, which finds those that were committed long after their timestamp.
+        """
+
+        def mark(after: datetime | None, limit: int) -> datetime | None:
+            params = {"after": after, "until": now + SIGNAL_MARGIN, "limit": limit, "now": now}
+            last: datetime | None = self.session.run("mark_late_signals", params)[0][0]
+            return last
+
+        after = self._signals_read_at and self._signals_read_at - SIGNAL_MARGIN
+        while after := mark(after, NEW_SIGNALS_BATCH_SIZE):
+            pass
+        self._signals_read_at = now
+        self._signal_cursor = mark(self._signal_cursor, OLD_SIGNALS_BATCH_SIZE)
 
     def _repair(
         self,

@@ -92,7 +92,7 @@ class SignalMixin(PinMixin):
         return bool(self.session.run("put_state", {**params, "now": now}))
 
     def clear_signal(self, scope: str, name: str) -> bool:
-        return bool(self.session.run("clear_signal", {"scope": scope, "name": name}))
+        return (scope,) in self.session.run("clear_signal", {"scope": scope, "name": name})
 
     def clear_signal_in_run(
         self,

@@ -76,6 +76,7 @@ class PostgresStore(
         self._signal_reader = create_signal_reader(session) if coalesce else None
         self._prune_cursors = {}
         self._workflow_cursor = None
+        self._signal_cursor = self._signals_read_at = None
 
     @cached_property
     def capabilities(self) -> Capabilities:

@@ -1,4 +1,4 @@
--- clear_signal · contract §8.1 · belay_signals primary key
+-- clear_signal · contract §8.1 · belay_signals and belay_jobs primary keys
 DELETE FROM belay_signals AS s
- WHERE s.scope = %(scope)s::text AND s.name = %(name)s::text
-RETURNING s.name
+ WHERE s.scope = ANY({cleared_scopes}) AND s.name = %(name)s::text
+RETURNING s.scope

@@ -8,17 +8,17 @@ WITH job AS MATERIALIZED (
      FOR KEY SHARE
 ), cleared AS (
   DELETE FROM belay_signals AS s USING job
-   WHERE s.scope = %(scope)s::text AND s.name = %(name)s::text
+   WHERE s.scope = ANY({cleared_scopes}) AND s.name = %(name)s::text
      AND s.inserted_at <= COALESCE(%(sent_at)s::timestamptz, 'infinity')
-  RETURNING s.name
+  RETURNING s.scope
 ), noted AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
   SELECT job.id,
          {next_seq},
          %(step)s::text,
-         convert_to(CASE WHEN EXISTS (SELECT 1 FROM cleared) THEN 'true' ELSE 'false' END, 'UTF8'),
+         convert_to(CASE WHEN %(scope)s::text IN (TABLE cleared) THEN 'true' ELSE 'false' END, 'UTF8'),
          0, 0, %(now)s::timestamptz
     FROM job
    WHERE %(step)s::text IS NOT NULL
 )
-SELECT EXISTS (SELECT 1 FROM job), EXISTS (SELECT 1 FROM cleared)
+SELECT EXISTS (SELECT 1 FROM job), %(scope)s::text IN (TABLE cleared)
