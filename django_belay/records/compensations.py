@@ -27,6 +27,7 @@ WITHDRAWN: Final = ABORT + "withdrawn:"
 ENDED: Final = ABORT + "ended:"
 #: The key in the value of a tentative record. It lists steps that its block had already called.
 BLOCK_KEY: Final = "block"
+_VERSION: Final = re.compile(r"~([0-9]+)$")
 
 
 class Outcome(StrEnum):
@@ -55,7 +56,7 @@ def get_ended_step(record: str) -> str:
 
 def get_call(record: str) -> str:
     """Return a record's name without its version."""
-    return re.sub(r"~[0-9]+$", "", record)
+    return _VERSION.sub("", record)
 
 
 def iter_versions(call: str) -> Iterator[str]:
@@ -65,7 +66,7 @@ def iter_versions(call: str) -> Iterator[str]:
 
 def get_withdrawal(declaration: str) -> str:
     """Return the name of a declaration's withdrawal, which has versions of its own."""
-    return WITHDRAWN + declaration.removeprefix(COMPENSATION).replace("~", "@")
+    return WITHDRAWN + _VERSION.sub(r"@\1", declaration.removeprefix(COMPENSATION))
 
 
 def get_step_name(declaration: str) -> str:

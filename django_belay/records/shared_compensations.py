@@ -134,10 +134,9 @@ def _match_declarations(steps: Sequence[Step], kept: Sequence[Step]) -> dict[str
         call = get_call(step.name)
         if call not in declarations or not reused.issuperset(_get_parents(step)[-1:]):
             continue  # A step that starts again does new work, and declares its own compensation.
+        # A version from a rolled-back try stands for the latest, unless the fork runs that try's steps again.
         latest, _ = declarations[call]
-        if (
-            read_value(step)["input"] == read_value(latest)["input"]
-        ):  # Otherwise it is from a rolled-back try.
+        if step.name == latest.name or reused.issuperset(read_value(step).get(BLOCK_KEY, ())):
             matches[step.name] = declarations.pop(call)
     return matches
 

@@ -16,7 +16,16 @@ import django_belay
 PACKAGE = Path(django_belay.__file__).parent
 
 #: Documented despite the underscore: on models, on named tuples, and in ``os`` and ``sys``.
-DOCUMENTED = {"_meta", "_state", "_default_manager", "_replace", "_asdict", "_exit", "_current_frames"}
+DOCUMENTED = {
+    "_meta",
+    "_state",
+    "_base_manager",
+    "_default_manager",
+    "_replace",
+    "_asdict",
+    "_exit",
+    "_current_frames",
+}
 #: Internal although they have no underscore.
 UNDOCUMENTED = {
     "atomic_blocks", "closed_in_transaction", "execute_wrappers", "needs_rollback", "queries_log", "receivers",

@@ -251,9 +251,11 @@ def test_fork_keeps_only_the_committed_compensation():
     assert (finish(fork), done, reported()) == ("failed", ["next", "next", "release mine"], "")
 
 
-def test_fork_from_a_rolled_back_try_declares_its_own_compensation():
+def test_fork_from_a_rolled_back_try_inherits_only_the_compensations_of_kept_steps():
     def main(ctx):
+        do("charge")
         with transaction.atomic():
+            ctx.on_abort(do, "refund")
             ctx.on_abort(release, reserve())
             reserve("second")
             fail_once()
@@ -263,4 +265,8 @@ def test_fork_from_a_rolled_back_try_declares_its_own_compensation():
     original = start(main)
     drain(with_scheduled=True)
     Group.objects.update(name=Concat("name", Value(" of the original")))
-    assert (finish(original.fork("reserve#2")), done, reported()) == ("failed", ["release mine"], "")
+    assert (finish(original.fork("reserve#3")), done, reported()) == (
+        "failed",
+        ["charge", "release mine"],
+        "",
+    )
