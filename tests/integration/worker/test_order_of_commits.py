@@ -11,8 +11,9 @@ from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connection, transaction
 
-from django_belay import Cost, current_context, db, step
+from django_belay import Cost, current_context, db, job, step
 from django_belay._api.run_signals import signal_hooks
+from django_belay.storage.base import JobFilter
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench
 
@@ -60,14 +61,19 @@ class Race:
         await asyncio.gather(sync_to_async(call, thread_sensitive=False)(), get_quote())
 
     def run_twice(self, bench: Workbench, function) -> list[list[str]]:
-        async def job(ctx) -> None:
+        async def run(ctx) -> None:
             await self.run(function)
             1 / (ctx.attempt - 1)
 
-        bench.run_once(job)
+        bench.run_once(run)
         row = bench.run()
         assert row.state == "succeeded", row.errors
         return self.orders
+
+
+@job(kind="commits.notify", queue="mail")
+def notify() -> None:
+    pass
 
 
 def create() -> None:
@@ -90,7 +96,7 @@ def test_atomic_step_is_overtaken_during_its_commit_callback(bench: Workbench, i
     assert Group.objects.count() == 1
 
 
-def test_commit_callback_calls_a_step(bench: Workbench) -> None:
+def test_commit_callback_calls_a_step_and_enqueues(bench: Workbench) -> None:
     race, mails = Race(), []
 
     @step(atomic=True)
@@ -102,12 +108,30 @@ def test_commit_callback_calls_a_step(bench: Workbench) -> None:
         create()
         transaction.on_commit(race.pause)
         transaction.on_commit(send_mail)
+        transaction.on_commit(notify.enqueue)
 
     def book() -> None:
         reserve()
         race.note("reserve")
 
     assert (race.run_twice(bench, book), mails) == ([["quote", "reserve"]] * 2, [1])
+    assert len(bench.storage.list_jobs(JobFilter(), limit=3)) == 2
+
+
+@pytest.mark.postgres
+def test_atomic_step_stays_overtaken_if_the_run_ends_in_its_callback(bench: Workbench) -> None:
+    race = Race()
+
+    @step(atomic=True)
+    def reserve() -> None:
+        transaction.on_commit(race.pause)
+        transaction.on_commit(lambda: 1 / 0)
+
+    def book() -> None:
+        reserve()
+        race.note("reserve")
+
+    assert race.run_twice(bench, book) == [["quote"], ["quote", "reserve"]]
 
 
 @pytest.mark.parametrize("cost", [None, Cost(tokens=1)])
@@ -140,13 +164,13 @@ def test_step_does_not_keep_the_place_of_a_call_that_rolled_back(bench: Workbenc
         ctx.step("reserve", reserve, atomic=atomic)
         race.note("reserve")
 
-    async def job(ctx) -> None:
+    async def run(ctx) -> None:
         if ctx.attempt == 1:
             await asyncio.gather(sync_to_async(book)())
         await race.run(book)
         1 / (ctx.attempt - 2)
 
-    bench.run_once(job)
+    bench.run_once(run)
     bench.run()
     assert (bench.run().state, race.orders) == ("succeeded", [["quote", "reserve"]] * 2)
 
@@ -170,7 +194,7 @@ def test_timeouts_keep_their_places_around_an_overtaken_step(bench: Workbench) -
         reserve()
         connection.close()
 
-    async def job(ctx) -> None:
+    async def run(ctx) -> None:
         booking = asyncio.create_task(sync_to_async(book, thread_sensitive=False)())
         shipping = asyncio.create_task(ship(gate := asyncio.Event()))
         await quote()
@@ -183,12 +207,12 @@ def test_timeouts_keep_their_places_around_an_overtaken_step(bench: Workbench) -
         await ctx.step("confirm", int)
         1 / (ctx.attempt - 1)
 
-    bench.run_once(job)
+    bench.run_once(run)
     assert (bench.run().state, seen) == ("succeeded", [0] * 4)
 
 
 def test_atomic_step_that_is_not_overtaken_writes_one_record(bench: Workbench) -> None:
-    async def job(ctx) -> None:
+    async def run(ctx) -> None:
         await asyncio.gather(ctx.step("reserve", create, atomic=True))
 
-    assert [record.name for record in bench.storage.get_steps(bench.run_once(job).id)] == ["reserve"]
+    assert [record.name for record in bench.storage.get_steps(bench.run_once(run).id)] == ["reserve"]
