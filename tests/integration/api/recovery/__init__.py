@@ -1,0 +1,1 @@
+"""The parts of the model in ``test_recovery_model.py``."""

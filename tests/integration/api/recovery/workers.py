@@ -1,0 +1,129 @@
+"""Workers that take turns with the test, so that a seed decides where each run pauses, fails or dies."""
+
+import threading
+from contextlib import contextmanager
+
+from django.db import connection, connections
+
+from django_belay.db import storage_for_drain
+from django_belay.exceptions import JobError, LeaseLost
+from django_belay.testing import drain
+
+#: The probabilities at each point of a run.
+PAUSE, CRASH, ERROR, DECLINE = 0.12, 0.015, 0.04, 0.02
+TIMEOUT_S = 60
+
+
+class Declined(Exception):
+    """An error that fails a job without a retry."""
+
+
+class Worker(threading.Thread):
+    """Runs one attempt at a time. It moves only while the test waits in ``advance()``.
+
+    Attributes:
+        is_busy: Whether it has paused in the middle of an attempt.
+        is_calm: Whether to inject nothing, so that the remaining jobs can finish.
+        unprotected_job: The job whose latest work has no compensation yet. The manual says that a crash can leave
+            such work behind, so the run doesn't die until its next ``hazard()``.
+    """
+
+    def __init__(self, ledger, random):
+        super().__init__(daemon=True)
+        self.ledger, self._random = ledger, random
+        self.is_busy = self.is_calm = self.is_dead = self._is_stopped = False
+        self.job_id = self.unprotected_job = self._error = None
+        self._may_move, self._has_moved = threading.Semaphore(0), threading.Semaphore(0)
+        self.start()
+
+    def advance(self):
+        """Start or continue an attempt, and return when it pauses or ends."""
+        self._may_move.release()
+        assert self._has_moved.acquire(timeout=TIMEOUT_S), "A worker is blocked."
+        if self._error:
+            raise self._error
+
+    def stop(self):
+        self.is_calm = self._is_stopped = True
+        self._may_move.release()
+        self.join(TIMEOUT_S)
+
+    def run(self):
+        self._may_move.acquire()
+        while not self._is_stopped:
+            self.is_busy = True
+            try:
+                self._run_attempt()
+            except LeaseLost:  # It died outside the job's code.
+                pass
+            except BaseException as error:
+                self._error = error
+            self.is_busy = self.is_dead = False
+            self.job_id = self.unprotected_job = None
+            self._wait_for_turn()
+        connections.close_all()
+
+    def _run_attempt(self):
+        for run in drain(limit=1).runs:
+            if not self.is_dead:
+                self.ledger.tell(
+                    run.job_id, f"is {run.state}" + (f": {run.error!r:.160}" if run.error else "")
+                )
+            is_expected = isinstance(run.error, ConnectionError | Declined | JobError | None)
+            self.ledger.require(is_expected, run.job_id, f"raised {run.error!r}")
+
+    def _wait_for_turn(self):
+        self._has_moved.release()
+        if not self._is_stopped:
+            self._may_move.acquire()
+
+    def _happens(self, probability):
+        return not self.is_calm and self._random.random() < probability
+
+    def pause_or_die(self, where):
+        # A paused transaction would block everyone else on SQLite.
+        if not connection.in_atomic_block and self._happens(PAUSE):
+            self.ledger.tell(self.job_id, f"pauses {where}")
+            self._wait_for_turn()
+        if not self.unprotected_job and self._happens(CRASH):
+            self.ledger.tell(self.job_id, f"DIES {where}")
+            self.is_dead = True
+            raise LeaseLost
+
+    def hazard(self, where):
+        """Mark a point in a job's code at which anything can happen."""
+        self.unprotected_job = None
+        self.pause_or_die(where)
+        for probability, error in ((ERROR, ConnectionError), (DECLINE, Declined)):
+            if self._happens(probability):
+                raise error(where)
+
+
+class MortalStorage:
+    """Lets a worker pause or die before each write. A dead worker stores nothing while its stack unwinds."""
+
+    def __init__(self, storage, worker):
+        self._storage, self._worker = storage, worker
+
+    def __getattr__(self, name):
+        attribute = getattr(self._storage, name)
+
+        def call(*args, **kwargs):
+            if self._worker.is_dead:
+                raise LeaseLost
+            if name == "put_step":
+                self._worker.pause_or_die(f"before it records {args[1].name}")
+            elif name in ("ack", "insert_jobs"):
+                self._worker.pause_or_die(f"before {name}()")
+            result = attribute(*args, **kwargs)
+            if name == "claim" and result.jobs:
+                self._worker.job_id = result.jobs[0].id
+            return result
+
+        return call if callable(attribute) else attribute
+
+
+@contextmanager
+def mortal_storage():
+    with storage_for_drain() as storage:
+        yield MortalStorage(storage, threading.current_thread())
