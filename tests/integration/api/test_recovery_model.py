@@ -17,7 +17,7 @@ from django_belay.records.fork import list_points
 from django_belay.testing import _drain, simulated_time
 from tests.integration.api.recovery import jobs
 from tests.integration.api.recovery.ledger import Ledger
-from tests.integration.api.recovery.workers import Worker, mortal_storage
+from tests.integration.api.recovery.workers import Worker, get_mortal_storage
 
 QUICK_SEEDS, FULL_SEEDS = 12, 60
 ORDERS, MOVES = 3, 70
@@ -133,7 +133,7 @@ class Simulation:
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", list_seeds())
 def test_recovery_never_makes_things_worse(seed, monkeypatch):
-    monkeypatch.setattr(_drain, "storage_for_drain", mortal_storage)
+    monkeypatch.setattr(_drain, "storage_for_drain", get_mortal_storage)
     monkeypatch.setattr(outcomes, "random", random.Random(seed))  # The jitter of backoffs.
     with simulated_time() as clock:
         simulation = Simulation(seed, clock)

@@ -1,7 +1,7 @@
 """Workers that take turns with the test, so that a seed decides where each run pauses, fails or dies."""
 
 import threading
-from contextlib import contextmanager
+from contextlib import nullcontext
 
 from django.db import connection, connections
 
@@ -50,27 +50,30 @@ class Worker(threading.Thread):
 
     def run(self):
         self._may_move.acquire()
-        while not self._is_stopped:
-            self.is_busy = True
-            try:
+        with storage_for_drain() as storage:
+            self.storage = MortalStorage(storage, self)
+            while not self._is_stopped:
                 self._run_attempt()
-            except LeaseLost:  # It died outside the job's code.
-                pass
-            except BaseException as error:
-                self._error = error
-            self.is_busy = self.is_dead = False
-            self.job_id = self.unprotected_job = None
-            self._wait_for_turn()
+                self._wait_for_turn()
         connections.close_all()
 
     def _run_attempt(self):
-        for run in drain(limit=1).runs:
-            if not self.is_dead:
-                self.ledger.tell(
-                    run.job_id, f"is {run.state}" + (f": {run.error!r:.160}" if run.error else "")
-                )
-            is_expected = isinstance(run.error, ConnectionError | Declined | JobError | None)
-            self.ledger.require(is_expected, run.job_id, f"raised {run.error!r}")
+        self.is_busy = True
+        try:
+            for run in drain(limit=1).runs:
+                self._report(run)
+        except LeaseLost:  # It died outside the job's code.
+            pass
+        except BaseException as error:
+            self._error = error
+        self.is_busy = self.is_dead = False
+        self.job_id = self.unprotected_job = None
+
+    def _report(self, run):
+        if not self.is_dead:
+            self.ledger.tell(run.job_id, f"is {run.state}" + (f": {run.error!r:.160}" if run.error else ""))
+        is_expected = isinstance(run.error, ConnectionError | Declined | JobError | None)
+        self.ledger.require(is_expected, run.job_id, f"raised {run.error!r}")
 
     def _wait_for_turn(self):
         self._has_moved.release()
@@ -123,7 +126,6 @@ class MortalStorage:
         return call if callable(attribute) else attribute
 
 
-@contextmanager
-def mortal_storage():
-    with storage_for_drain() as storage:
-        yield MortalStorage(storage, threading.current_thread())
+def get_mortal_storage():
+    """Stand in for ``storage_for_drain()``."""
+    return nullcontext(threading.current_thread().storage)
