@@ -6,10 +6,14 @@ at random, but never forces. ``BELAY_RECOVERY_SEEDS=500`` searches more seeds, a
 
 import os
 import random
+from unittest.mock import patch
 
 import pytest
 
 from django_belay import client
+from django_belay._api import fork
+from django_belay._api.fork import prepare_fork
+from django_belay.contract.state import INCOMPLETE
 from django_belay.db import storage_for_client
 from django_belay.engine import outcomes
 from django_belay.exceptions import BelayError
@@ -20,7 +24,7 @@ from tests.integration.api.recovery.ledger import Ledger
 from tests.integration.api.recovery.workers import Worker, get_mortal_storage
 
 QUICK_SEEDS, FULL_SEEDS = 12, 60
-ORDERS, MOVES = 3, 70
+ORDERS, MOVES = 2, 50
 
 
 def list_seeds():
@@ -90,12 +94,21 @@ class Simulation:
             return
         original = self.random.choice(orders)
         steps = storage_for_client().storage.get_steps(original.id)
-        point = self.random.choice([None, *list_points(original.job, steps)])
+        points = [*list_points(original.job, steps), None]
+        [point] = self.random.choices(points, range(1, len(points) + 1))  # Later points keep more.
         try:
-            outcome = self.ledger.name(original.fork(point).id)
+            with patch.object(fork, "prepare_fork", self.prepare_fork_slowly):
+                outcome = self.ledger.name(original.fork(point).id)
         except BelayError:
             outcome = "refused"
         self.ledger.tell(original.id, f"({original.state}) is FORKED from {point}: {outcome}")
+
+    def prepare_fork_slowly(self, *args, **kwargs):
+        """Let the workers move after a fork has read its original, and before it is stored."""
+        prepared = prepare_fork(*args, **kwargs)
+        for _ in range(self.random.choice([0, 0, 2])):
+            self.work()
+        return prepared
 
     def retry(self):
         if orders := self.list_orders("failed", "cancelled"):
@@ -104,17 +117,21 @@ class Simulation:
             self.ledger.tell(order.id, f"is RETRIED{'' if order.retry().done else ': refused'}")
 
     def cancel(self):
-        if orders := self.list_orders("ready", "running", "awaiting", "held"):
-            order, tree = self.random.choice(orders), self.random.choice([False, True])
-            self.ledger.tell(order.id, f"({order.state}) is CANCELLED{' with its children' if tree else ''}")
-            order.cancel(tree=tree)
+        if orders := self.list_orders(*INCOMPLETE):
+            self.cancel_order(self.random.choice(orders), tree=self.random.choice([False, True]))
+
+    def cancel_order(self, order, *, tree=False):
+        self.ledger.tell(order.id, f"({order.state}) is CANCELLED{' with its children' if tree else ''}")
+        order.cancel(tree=tree)
 
     def signal(self):
         for order in self.list_orders("awaiting"):
             order.signal("packed")
 
     def finish(self):
-        """Stop injecting faults, and run every job to its end."""
+        """Stop injecting faults, and run every job to its end. Half of the seeds first cancel all orders."""
+        for order in self.random.choice([[], self.list_orders(*INCOMPLETE)]):
+            self.cancel_order(order)
         for worker in self.workers:
             worker.is_calm = True
         idle = 0

@@ -9,13 +9,14 @@ from django_belay.db import storage_for_drain
 from django_belay.exceptions import JobError, LeaseLost
 from django_belay.testing import drain
 
-#: The probabilities at each point of a run.
-PAUSE, CRASH, ERROR, DECLINE = 0.12, 0.015, 0.04, 0.02
-TIMEOUT_S = 60
-
 
 class Declined(Exception):
     """An error that fails a job without a retry."""
+
+
+#: The probability of each event at each point of a run. A worker picks one of the values.
+RATES = {"pause": (0.05, 0.25), "crash": (0.01, 0.06), ConnectionError: (0.02, 0.12), Declined: (0.01, 0.05)}
+TIMEOUT_S = 60
 
 
 class Worker(threading.Thread):
@@ -31,6 +32,7 @@ class Worker(threading.Thread):
     def __init__(self, ledger, random):
         super().__init__(daemon=True)
         self.ledger, self._random = ledger, random
+        self._rates = {event: random.choice(rates) for event, rates in RATES.items()}
         self.is_busy = self.is_calm = self.is_dead = self._is_stopped = False
         self.job_id = self.unprotected_job = self._error = None
         self._may_move, self._has_moved = threading.Semaphore(0), threading.Semaphore(0)
@@ -80,15 +82,15 @@ class Worker(threading.Thread):
         if not self._is_stopped:
             self._may_move.acquire()
 
-    def _happens(self, probability):
-        return not self.is_calm and self._random.random() < probability
+    def _happens(self, event):
+        return not self.is_calm and self._random.random() < self._rates[event]
 
     def pause_or_die(self, where):
         # A paused transaction would block everyone else on SQLite.
-        if not connection.in_atomic_block and self._happens(PAUSE):
+        if not connection.in_atomic_block and self._happens("pause"):
             self.ledger.tell(self.job_id, f"pauses {where}")
             self._wait_for_turn()
-        if not self.unprotected_job and self._happens(CRASH):
+        if not self.unprotected_job and self._happens("crash"):
             self.ledger.tell(self.job_id, f"DIES {where}")
             self.is_dead = True
             raise LeaseLost
@@ -97,8 +99,8 @@ class Worker(threading.Thread):
         """Mark a point in a job's code at which anything can happen."""
         self.unprotected_job = None
         self.pause_or_die(where)
-        for probability, error in ((ERROR, ConnectionError), (DECLINE, Declined)):
-            if self._happens(probability):
+        for error in (ConnectionError, Declined):
+            if self._happens(error):
                 raise error(where)
 
 
