@@ -24,7 +24,7 @@ from tests.integration.api.recovery.ledger import Ledger
 from tests.integration.api.recovery.workers import Worker, get_mortal_storage
 
 QUICK_SEEDS, FULL_SEEDS = 12, 60
-ORDERS, MOVES = 2, 50
+ORDERS, MAX_FORKS, MOVES = 2, 5, 50
 
 
 def list_seeds():
@@ -41,6 +41,7 @@ def list_jobs(**filters):
 class Simulation:
     def __init__(self, seed, clock):
         self.random, self.clock, self.ledger = random.Random(seed), clock, Ledger()
+        self.forks = 0
         self.workers = [Worker(self.ledger, self.random) for _ in range(2)]
 
     def play(self):
@@ -90,7 +91,7 @@ class Simulation:
         # A job that is between its work and the declaration has no compensation that a fork could take over.
         unprotected = {worker.unprotected_job for worker in self.workers}
         orders = [one for one in self.list_orders() if one.id not in unprotected and one.steps()]
-        if not orders:
+        if not orders or self.forks == MAX_FORKS:
             return
         original = self.random.choice(orders)
         steps = storage_for_client().storage.get_steps(original.id)
@@ -99,6 +100,7 @@ class Simulation:
         try:
             with patch.object(fork, "prepare_fork", self.prepare_fork_slowly):
                 outcome = self.ledger.name(original.fork(point).id)
+            self.forks += 1
         except BelayError:
             outcome = "refused"
         self.ledger.tell(original.id, f"({original.state}) is FORKED from {point}: {outcome}")

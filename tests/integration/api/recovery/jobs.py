@@ -143,6 +143,22 @@ def seat_in_step_in_block(order, part):
     return seat
 
 
+def two_seats_in_block(order, part):
+    with transaction.atomic():
+        current_context().on_abort(undo, order, seat := reserve(order, part))
+        return [seat, seat_in_step_in_block(order, part)]
+
+
+def seat_and_withdraw_in_block(order, part):
+    with transaction.atomic():
+        compensation = current_context().on_abort(undo, order, seat := reserve(order, part))
+        confirm(seat)
+        compensation.withdraw()
+        hazard("in a block")
+    worker().ledger.withdraw(current_context().id, seat)
+    return seat
+
+
 # The ways to charge.
 
 
@@ -226,6 +242,8 @@ SEATS = [
     seat_in_atomic_step,
     seat_in_block_in_step,
     seat_in_step_in_block,
+    two_seats_in_block,
+    seat_and_withdraw_in_block,
 ]
 CHARGES = [
     charge_then_declare,
@@ -247,7 +265,7 @@ def fulfil(ctx, order: str, plan: list[str], key: str | None) -> list[str]:
     works = []
     for part, name in enumerate(plan):
         if work := PARTS[name](order, part):
-            works.append(work)
+            works += work if isinstance(work, list) else [work]
         hazard(f"after {name}")
     ship(works)
     hazard("after shipping")
