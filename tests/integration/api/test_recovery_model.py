@@ -24,7 +24,7 @@ from tests.integration.api.recovery.ledger import Ledger
 from tests.integration.api.recovery.workers import Worker, get_mortal_storage
 
 QUICK_SEEDS, FULL_SEEDS = 12, 60
-ORDERS, MAX_FORKS, MOVES = 2, 5, 50
+ORDERS, MOVES, MAX_FORKS, MAX_EVENTS = 2, 50, 5, 2000
 
 
 def list_seeds():
@@ -47,7 +47,7 @@ class Simulation:
     def play(self):
         for order in range(ORDERS):
             self.enqueue(f"order {order}")
-        weights = {self.work: 12, self.wait: 2, self.fork: 4, self.retry: 2, self.cancel: 1, self.signal: 1}
+        weights = {self.work: 12, self.wait: 2, self.fork: 5, self.retry: 2, self.cancel: 1, self.signal: 1}
         for move in self.random.choices(list(weights), list(weights.values()), k=MOVES):
             if not self.ledger.faults:
                 move()
@@ -59,20 +59,16 @@ class Simulation:
         """Fail with the story of the first fault's order. The captured output has that of all orders."""
         if self.ledger.faults:
             job_id, fault = self.ledger.faults[0]
-            pytest.fail(
-                "\n  ".join([f"Seed {seed}: {fault}.", *self.ledger.summarize(job_id)]), pytrace=False
-            )
+            lines = [f"Seed {seed}: {fault}.", *self.ledger.summarize(job_id)]
+            pytest.fail("\n  ".join(lines), pytrace=False)
 
     def list_orders(self, *states):
         return [one for one in list_jobs(kind=jobs.fulfil.kind) if not states or one.state in states]
 
     def enqueue(self, order):
         choice = self.random.choice
-        parts = [
-            choice(jobs.SEATS),
-            choice(jobs.CHARGES),
-            *self.random.sample(jobs.OTHERS, choice([0, 1, 2])),
-        ]
+        others = self.random.sample(jobs.OTHERS, choice([0, 1, 2]))
+        parts = [choice(jobs.SEATS), choice(jobs.CHARGES), *others]
         self.random.shuffle(parts)
         plan, key = [part.__name__ for part in parts], choice([None, "account"])
         self.ledger.tell(jobs.fulfil.enqueue(order, plan, key).id, f"is enqueued: {plan}, serial key {key}")
@@ -90,11 +86,10 @@ class Simulation:
     def fork(self):
         # A job that is between its work and the declaration has no compensation that a fork could take over.
         unprotected = {worker.unprotected_job for worker in self.workers}
-        orders = [one for one in self.list_orders() if one.id not in unprotected and one.steps()]
-        if not orders or self.forks == MAX_FORKS:
-            return
-        original = self.random.choice(orders)
+        original = self.random.choice(self.list_orders())
         steps = storage_for_client().storage.get_steps(original.id)
+        if original.id in unprotected or not steps or self.forks == MAX_FORKS:
+            return
         points = [*list_points(original.job, steps), None]
         [point] = self.random.choices(points, range(1, len(points) + 1))  # Later points keep more.
         try:
@@ -142,6 +137,7 @@ class Simulation:
             self.wait()
             self.signal()
             self.work()
+            assert length < MAX_EVENTS, "The jobs never finish."
             idle = idle + 1 if len(self.ledger.events) == length else 0
         for one in list_jobs():
             is_done = one.is_finished and (one.job.kind == jobs.fulfil.kind or one.state != "failed")

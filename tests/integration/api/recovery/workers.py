@@ -34,7 +34,7 @@ class Worker(threading.Thread):
         self.ledger, self._random = ledger, random
         self._rates = {event: random.choice(rates) for event, rates in RATES.items()}
         self.is_busy = self.is_calm = self.is_dead = self._is_stopped = False
-        self.job_id = self.unprotected_job = self._error = None
+        self.storage = self.job_id = self.unprotected_job = self._error = None
         self._may_move, self._has_moved = threading.Semaphore(0), threading.Semaphore(0)
         self.start()
 
@@ -43,7 +43,7 @@ class Worker(threading.Thread):
         self._may_move.release()
         assert self._has_moved.acquire(timeout=TIMEOUT_S), "A worker is blocked."
         if self._error:
-            raise self._error
+            raise AssertionError("A worker raised an exception.") from self._error
 
     def stop(self):
         self.is_calm = self._is_stopped = True
@@ -62,7 +62,7 @@ class Worker(threading.Thread):
     def _run_attempt(self):
         self.is_busy = True
         try:
-            for run in drain(limit=1).runs:
+            for run in drain("default", limit=1).runs:
                 self._report(run)
         except LeaseLost:  # It died outside the job's code.
             pass
