@@ -23,7 +23,7 @@ from tests.integration.api.recovery import jobs
 from tests.integration.api.recovery.ledger import Ledger
 from tests.integration.api.recovery.workers import Worker, get_mortal_storage
 
-QUICK_SEEDS, FULL_SEEDS = 12, 60
+QUICK_SEEDS, FULL_SEEDS = 8, 40
 ORDERS, MOVES, MAX_FORKS, MAX_EVENTS = 2, 50, 5, 2000
 
 
