@@ -16,6 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, gettext_noop
 
 from django_belay import approvals
+from django_belay._api import control
 from django_belay._api.timezones import to_project_time
 from django_belay.contract.validation import MAX_TEXT
 from django_belay.db import storage_for_client
@@ -25,6 +26,7 @@ from django_belay.exceptions import (
     ConfigurationError,
     InvalidAnswer,
     JobNotFound,
+    Unavailable,
 )
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
@@ -139,9 +141,15 @@ def _build_cards(
     request: HttpRequest, ids: Sequence[int], answer: AnswerForm | None
 ) -> Iterator[dict[str, Any]]:
     """Yield the template context of each pending request of the jobs."""
-    rows = storage_for_client().storage.list_jobs(JobFilter(ids=ids), limit=len(ids)) if ids else []
-    jobs, now = {row.id: row for row in reversed(rows)}, get_now()
-    for number, approval in enumerate(approvals.list_pending_of(list(jobs.values()))):
+    now = get_now()
+    try:
+        rows = storage_for_client().storage.list_jobs(JobFilter(ids=ids), limit=len(ids)) if ids else []
+        jobs = {row.id: row for row in reversed(rows)}
+        pending = approvals.list_pending_of(list(jobs.values()))
+    except Unavailable:  # Without a journal owner, jobs can still be read one at a time.
+        jobs = {row.id: row for row in map(control.get_latest, ids)}
+        pending = [approval for job_id in jobs for approval in approvals.pending(job_id)]
+    for number, approval in enumerate(pending):
         job = jobs[approval.job_id]
         times = ((_("Requested"), approval.requested_at), (_("Deadline"), approval.deadline))
         card = {

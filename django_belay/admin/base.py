@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import partial, wraps
 from typing import Any, ClassVar, Final
 
 from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
+from django.db import connections
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
+from django.utils.cache import add_never_cache_headers
 from django.utils.text import capfirst
+from django.utils.translation import gettext as _
 
+from django_belay import conf, db
+from django_belay.exceptions import Unavailable
 from django_belay.models import Approval, Cron, Failure, History, Job, Overview, Queue, ReadOnlyModel
 
 from .urls import bind_to_site, page_url
@@ -44,8 +49,30 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         patterns = self.get_urls()
         for pattern in patterns:
             if isinstance(pattern, URLPattern):
-                pattern.callback = bind_to_site(pattern.callback, self.admin_site.name)
+                pattern.callback = bind_to_site(self._without_waiting(pattern.callback), self.admin_site.name)
         return patterns
+
+    def _without_waiting(self, view: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a view so that it responds with status 503 if it needs the journal owner and there is none."""
+
+        @wraps(view)
+        def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+            try:
+                with db.without_waiting_for_owner():
+                    return view(request, *args, **kwargs)
+            except Unavailable as error:
+                if conf.get().journal is None:
+                    raise
+                title = _("The journal is unavailable")
+                response = self.render_page(request, "unavailable", title, error=str(error))
+            response.status_code = 503
+            add_never_cache_headers(response)
+            for connection in connections.all(initialized_only=True):
+                if connection.settings_dict["ATOMIC_REQUESTS"] and connection.in_atomic_block:
+                    connection.set_rollback(True)  # As the exception would have done.
+            return response
+
+        return wrapper
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False
@@ -87,7 +114,11 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        context = {"navigation": self.get_navigation(request), "is_object_page": False}
+        context = {
+            "navigation": self.get_navigation(request),
+            "absent_owner": db.describe_absent_owner,
+            "is_object_page": False,
+        }
         return super().changelist_view(request, context | (extra_context or {}))
 
     def get_page_context(self, request: HttpRequest, title: str, **context: Any) -> dict[str, Any]:
@@ -100,6 +131,7 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             "has_view_permission": True,
             "media": forms.Media(css=self.Media.css),
             "navigation": self.get_navigation(request),
+            "absent_owner": db.describe_absent_owner,
             # Selects the breadcrumbs and styles of a change form instead of those of a changelist.
             "is_object_page": not self.opts.proxy,
             # Required by admin/change_list.html.

@@ -19,7 +19,7 @@ from django.utils.safestring import SafeString
 from django.utils.text import capfirst
 
 from django_belay._compat.django import redirect_for_missing_object
-from django_belay.exceptions import BelayError
+from django_belay.exceptions import BelayError, Unavailable
 from django_belay.inspection.waiting import wait_for_index
 
 from .actions.definitions import Text
@@ -112,6 +112,8 @@ class NamedObjectAdmin(BelayModelAdmin):
             raise PermissionDenied
         try:
             obj = self.find(unquote(object_id))
+        except Unavailable:
+            raise
         except BelayError:
             return redirect_for_missing_object(self, request, object_id)
         return self.edit(request, obj, extra_context or {})

@@ -18,6 +18,7 @@ from django.utils.crypto import constant_time_compare
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
+from django_belay.db import without_waiting_for_owner
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.problems.rules import examine
 from django_belay.storage.base import NodeRow
@@ -26,6 +27,7 @@ from django_belay.storage.base import NodeRow
 @transaction.non_atomic_requests
 @require_safe
 @never_cache
+@without_waiting_for_owner()
 def health(request: HttpRequest, *, token: str | None = None) -> JsonResponse:
     """Report whether jobs are being processed.
 

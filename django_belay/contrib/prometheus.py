@@ -26,7 +26,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from django_belay import client, conf
 from django_belay.contrib._prometheus_files import remove_dead_gauges
 from django_belay.contrib.health import require_monitoring_access
-from django_belay.db import storage_for_client
+from django_belay.db import storage_for_client, without_waiting_for_owner
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.problems.metrics import Worker, count_free_slots, read_queues
@@ -79,24 +79,29 @@ class BelayCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, or only `belay_up` with the value 0 if the storage backend is unavailable."""
-        now = conf.clock().now()
-        try:
-            storage = storage_for_client().storage
-            stats, nodes, retrying, free = client.stats(), storage.list_nodes(), None, None
-            workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes]
-            with suppress(DatabaseError):  # The journal's index can be unreadable while the storage works.
-                queues = read_queues(workers, stats, now)
-                retrying = {queue.name: queue.retrying for queue in queues}
-                free = count_free_slots(workers, queues)
-            families = [
-                *_queue_metrics(stats, retrying, now),
-                *_worker_metrics(workers, free),
-                *_storage_metrics(storage.stats()),
-            ]
-        except BelayError:
-            families = []
+        families = _read_families()
         yield _up_metric(bool(families))
         yield from families
+
+
+@without_waiting_for_owner()
+def _read_families() -> list[Metric]:
+    now = conf.clock().now()
+    try:
+        storage = storage_for_client().storage
+        stats, nodes, retrying, free = client.stats(), storage.list_nodes(), None, None
+        workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in nodes]
+        with suppress(DatabaseError):  # The journal's index can be unreadable while the storage works.
+            queues = read_queues(workers, stats, now)
+            retrying = {queue.name: queue.retrying for queue in queues}
+            free = count_free_slots(workers, queues)
+        return [
+            *_queue_metrics(stats, retrying, now),
+            *_worker_metrics(workers, free),
+            *_storage_metrics(storage.stats()),
+        ]
+    except BelayError:
+        return []
 
 
 def _up_metric(is_up: bool) -> Metric:

@@ -24,7 +24,14 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import PermissionDenied
 from django.core.handlers.asgi import ASGIRequest
 from django.db import transaction
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBadRequest, StreamingHttpResponse
+from django.http import (
+    Http404,
+    HttpRequest,
+    HttpResponse,
+    HttpResponseBadRequest,
+    JsonResponse,
+    StreamingHttpResponse,
+)
 from django.http.response import HttpResponseBase
 from django.views.decorators.http import require_GET
 
@@ -33,10 +40,14 @@ from django_belay._api import control
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Event
 from django_belay.contract.state import is_terminal
+from django_belay.db import without_waiting_for_owner
 from django_belay.db.pooling import release_connections
 from django_belay.exceptions import InvalidInput, JobNotFound, Unavailable
 from django_belay.handles import JobHandle
 from django_belay.streams import LAST_POLL_S, Page, apages, read_available
+from django_belay.utils.log import get_logger
+
+logger = get_logger("django_belay.client")
 
 #: A permission name, or a callable that returns whether the request may read the job's events.
 Permission: TypeAlias = str | Callable[[HttpRequest, JobHandle], bool]
@@ -58,6 +69,7 @@ MAX_PAGES = 10
 
 @transaction.non_atomic_requests
 @require_GET
+@without_waiting_for_owner()
 def event_stream(
     request: HttpRequest,
     job_id: int,
@@ -109,15 +121,23 @@ def event_stream(
 
 @transaction.non_atomic_requests
 @require_GET
+@without_waiting_for_owner()
 def job_status(
     request: HttpRequest, job_id: int, *, permission: Permission = "belay.view_job_payload"
 ) -> HttpResponse:
     """Return a JSON object with the job's `state`, whether it has `finished`, and its `published` value.
 
     A job that has continued is represented by its latest continuation. `permission` is as in `event_stream`.
+    The status is 503 if the job cannot be read, for example because the journal is opening.
     """
-    job = _get_permitted_job(request, job_id, permission).job
-    value = control.get_published(job.id)
+    try:
+        job = _get_permitted_job(request, job_id, permission).job
+        value = control.get_published(job.id)
+    except Unavailable as error:
+        # The error names paths and processes, so the client does not get it.
+        logger.warning("Could not read the status of job %s: %s", job_id, error)
+        body = {"error": "The storage backend is unavailable. Try again later."}
+        return JsonResponse(body, status=503, headers={"Cache-Control": "no-store", "Retry-After": "10"})
     status = _json({"state": job.state, "finished": is_terminal(job.state), "published": value})
     return HttpResponse(status, content_type="application/json", headers={"Cache-Control": "no-store"})
 
@@ -215,8 +235,13 @@ class _Cursor:
 def _available_frames(handle: JobHandle, cursor: _Cursor, published: bool) -> Iterator[bytes]:
     yield RETRY
     try:
-        event_pages = read_available(handle, after=cursor.after, published=published)
-        yield from map(cursor.advance, islice(event_pages, MAX_PAGES))
+        event_pages = islice(read_available(handle, after=cursor.after, published=published), MAX_PAGES)
+        while True:
+            with without_waiting_for_owner():  # The view has already returned.
+                page = next(event_pages, None)
+            if page is None:
+                return
+            yield cursor.advance(page)
     except JobNotFound:  # pruned meanwhile
         yield encode_end_event(None) + ENDED
     except Unavailable:
@@ -235,7 +260,11 @@ async def _live_frames(
         await sync_to_async(release_connections)()  # The view and the middleware have finished with them.
         yield RETRY
         async with aclosing(event_pages):
-            async for page in event_pages:
+            while True:
+                with without_waiting_for_owner():  # The view has already returned.
+                    page = await anext(event_pages, None)
+                if page is None:
+                    return
                 if (data := cursor.advance(page)) or time.monotonic() - sent_at >= heartbeat:
                     sent_at = time.monotonic()
                     yield data or HEARTBEAT
@@ -243,6 +272,8 @@ async def _live_frames(
                     return
     except JobNotFound:
         yield encode_end_event(None) + ENDED
+    except Unavailable:
+        yield RETRY_LATER
     finally:
         slot.release()
 

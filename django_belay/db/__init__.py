@@ -5,8 +5,9 @@ Each backend's module is imported on first use, so the journal backend works wit
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
 
 #: Set at the first HTTP request. From then on, the writes of this process never wait for a journal owner.
 serves_requests = Event()
+
+#: False inside ``without_waiting_for_owner()``.
+waits_for_owner = ContextVar("belay_waits_for_owner", default=True)
 
 #: Called after each enqueue's insert. While there are any, the journal does not wait for the commit.
 after_insert_hooks: list[Callable[[], object]] = []
@@ -118,6 +122,30 @@ def storage_for_client() -> ClientStorage:
     return provider().storage_for_client()
 
 
+@contextmanager
+def without_waiting_for_owner() -> Iterator[None]:
+    """Make calls that need an absent journal owner raise ``Unavailable`` at once. All of our views use this.
+
+    They still start an owner on demand, and wait for it unless it is slow to open the store.
+    """
+    token = waits_for_owner.set(False)
+    try:
+        yield
+    finally:
+        waits_for_owner.reset(token)
+
+
+def require_owner() -> None:
+    """On the journal backend, raise ``Unavailable`` if a call to the owner fails."""
+    if conf.get().journal:
+        storage_for_client().storage.read_clock()
+
+
+def describe_absent_owner() -> str:
+    """Return why the journal's index is not being updated, or an empty string. This starts no owner."""
+    return journal_provider().describe_absent_owner() if conf.get().journal else ""
+
+
 def storage_for_drain() -> AbstractContextManager[Storage]:
     """Open a storage that sees the calling thread's uncommitted jobs from any thread."""
     if conf.get().backend != conf.POSTGRES:
@@ -151,7 +179,7 @@ def provider() -> Provider:
 def journal_provider() -> Any:
     """Return the provider of the project's journal, or of a temporary one in place of it during tests.
 
-    These providers also define ``index_path()`` and ``database_tie()``.
+    These providers also define ``index_path()``, ``database_tie()`` and ``describe_absent_owner()``.
     """
     return _load("temporary_journal" if is_test_run() else "journal")
 

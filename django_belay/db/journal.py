@@ -188,6 +188,18 @@ def check_database() -> None:
         tie.check(_shared_store())
 
 
+def describe_absent_owner() -> str:
+    """Return why no owner is serving the journal, unless a call would start one or open the store itself."""
+    options = _options()
+    journal = journal_connection.journal_directory(options)
+    try:
+        if options.dedicated_owner or (journal_connection.expects_owner(options) and journal.is_locked()):
+            journal_connection.check_owner(options)
+    except Unavailable as error:
+        return str(error)
+    return ""
+
+
 def adopt_database(*, discard_jobs: bool) -> dict[str, int]:
     """Cancel or unfreeze the jobs that are newer than the database, and return how many."""
     if conf.get().journal is None:

@@ -22,7 +22,7 @@ from typing import Any, Final
 from django.conf import ENVIRONMENT_VARIABLE
 from django.db import Error
 
-from django_belay import conf
+from django_belay import conf, db
 from django_belay.contract.job import Job
 from django_belay.db.outbox.relay import WAIT_S, Relay, deliver, own_connection
 from django_belay.db.outbox.steps import atomic_step
@@ -34,7 +34,7 @@ from django_belay.exceptions import BelayError, JobNotFound, JournalError, Journ
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Connector, StartOwner, wait_for_owner
+from django_belay.storage.journal.rpc.connector import QUICK_OPEN_S, Connector, StartOwner, wait_for_owner
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, ensure_store
@@ -169,7 +169,13 @@ def remote_store(
     directory = journal_directory(options)
     if start is None and auto_serve_blocker(options) is None:
         start = partial(start_detached, options)
-    connector = Connector(directory, start=start, after_s=after_s, is_dedicated=options.dedicated_owner)
+    connector = Connector(
+        directory,
+        start=start,
+        after_s=after_s,
+        is_dedicated=options.dedicated_owner,
+        may_wait=db.waits_for_owner.get,
+    )
     write_settings = WriteSettings(durability=options.durability, profile=options.profile)
     store = _DjangoStore(
         connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
@@ -183,6 +189,11 @@ def running_owner(options: conf.JournalOptions) -> RemoteStore:
     connector = Connector(journal_directory(options), start=None)
     write_settings = WriteSettings(durability=options.durability, profile=options.profile)
     return _WaitingStore(lambda _: connector(0.0), timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings)
+
+
+def check_owner(options: conf.JournalOptions) -> None:
+    """Raise ``Unavailable`` with the reason if no owner accepts connections."""
+    Connector(journal_directory(options), start=None, is_dedicated=options.dedicated_owner)(0.0).close()
 
 
 class _WaitingStore(RemoteStore):
@@ -255,12 +266,24 @@ class OnDemandStore:
                     return getattr(self._remote, name)(*args, **kwargs)
                 finally:
                     self._stop_temporary_owner()
+            if not (db.waits_for_owner.get() or self._is_unlocked_soon()):
+                check_owner(self._options)
+                continue
             try:
                 with self._ownership_lock, self._open_store() as store:
                     return getattr(store, name)(*args, **kwargs)
             except JournalLocked:
                 if time.monotonic() >= deadline:
                     raise
+
+    def _is_unlocked_soon(self) -> bool:
+        """Wait briefly for the store's lock, which another client may be holding for a single operation."""
+        deadline = time.monotonic() + QUICK_OPEN_S
+        while self._journal.is_locked():
+            if time.monotonic() >= deadline or store_bytes(self._journal) > MAX_ON_DEMAND_BYTES:
+                return False
+            time.sleep(0.005)
+        return True
 
     def _start_temporary_owner(self) -> None:
         """Replace an owner that exited mid-request, to serve the resent request without applying it twice."""

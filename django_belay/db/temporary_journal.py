@@ -230,6 +230,10 @@ def database_tie() -> None:
     """Return no tie, because the journal does not outlive the test database."""
 
 
+def describe_absent_owner() -> str:
+    return ""
+
+
 def _reset_on_flush(**arguments: Any) -> None:
     if "plan" not in arguments:  # migrate sends the same signal, with a plan
         _journal.reset()

@@ -32,6 +32,7 @@ from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import page_url
 from django_belay.contract.state import State
+from django_belay.db import require_owner
 from django_belay.exceptions import BelayError
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, JobState
@@ -232,6 +233,7 @@ class JobActionsAdmin(JobListAdmin):
             return self._render_result(request, action, run)
         problem = ""
         try:
+            require_owner()  # Otherwise the outbox would apply the action without a result to report or log.
             has_remaining = advance(run, action, jobs, partial(_log, request, action, run, get_now()))
         except BelayError as error:
             has_remaining, problem = True, str(error)
@@ -243,6 +245,7 @@ class JobActionsAdmin(JobListAdmin):
         """Run the action on a single job and display its result page."""
         assert action.page is not None
         assert run.ids is not None
+        require_owner()  # A subprocess would wait for one.
         result = action.page(run.ids[0], has_perm(request, "view_job_payload"))
         _log(request, action, run, get_now(), [Job(pk=run.ids[0])])
         return self.render_page(request, action.name, str(action.label), back=_return_url(run), **result)

@@ -30,7 +30,8 @@ from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, get_arguments, sanitize
 from django_belay.admin.urls import JobUrls, parse_digits
 from django_belay.contract.names import job_scope
-from django_belay.exceptions import BelayError
+from django_belay.db import describe_absent_owner
+from django_belay.exceptions import BelayError, Unavailable
 from django_belay.models import Job, Signal, retrying_condition
 from django_belay.records.divergences import read_divergences
 from django_belay.records.erasure import ERASED
@@ -89,6 +90,8 @@ class JobDetailAdmin(JobListAdmin):
         job_id = parse_digits(unquote(object_id), max_digits=19)
         job = None if job_id is None else _load_job(job_id, has_perm(request, "view_job_payload"))
         if job is None:
+            if reason := describe_absent_owner():  # The job may be missing only from the index.
+                raise Unavailable(reason)
             return redirect_for_missing_object(self, request, object_id)
         return self.render_page(
             request,

@@ -279,3 +279,34 @@ def test_child_forked_during_start_can_start_owner(journal_dir: JournalDirectory
         capture_output=True, text=True, timeout=60,
     )  # fmt: skip
     assert process.returncode == 0, process.stderr
+
+
+def test_caller_that_may_not_wait_gives_up_on_an_opening_store(
+    journal_dir: JournalDirectory, clock: FakeTime
+) -> None:
+    """It allows an owner that it has started a short time to open the store, once."""
+    status = StartupStatus(journal_dir)
+
+    def start():
+        status.publish("reading the store", percent=40)
+        return SimpleNamespace(poll=lambda: None)
+
+    connect = Connector(journal_dir, start=start, may_wait=lambda: False)
+    for _ in range(3):
+        with pytest.raises(Unavailable, match="40% done"):
+            connect(60.0)
+        assert clock.now == pytest.approx(connector.QUICK_OPEN_S, abs=0.2)
+    status.clear()
+
+
+def test_caller_that_may_not_wait_gets_the_owner_that_another_caller_starts(
+    journal_dir: JournalDirectory, serve: Callable[[], None], clock: FakeTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def sleep(seconds: float) -> None:
+        clock.now += seconds
+        if clock.now > 2 * connector.QUICK_OPEN_S:  # Importing the project has taken this long.
+            serve()
+
+    monkeypatch.setattr(clock, "sleep", sleep)
+    with journal_dir.try_start_lock():
+        Connector(journal_dir, start=pytest.fail, may_wait=lambda: False)(60.0).close()

@@ -22,6 +22,8 @@ _MAX_RESTART_S: Final = 60.0
 #: A process that takes longer than this to start an owner is assumed to be stalled. If two owners are
 #: started as a result, only one gets the store's lock.
 START_TIMEOUT_S: Final = 15.0
+#: How long an owner that is started on demand has to open the store, before callers that may not wait give up.
+QUICK_OPEN_S: Final = 2.0
 # Polling starts with a short interval, because a handover between owners may be in progress.
 _FIRST_WAIT_S: Final = 0.002
 _MAX_WAIT_S: Final = 0.05
@@ -41,6 +43,7 @@ class Connector:
         start: Called when no owner is running. With ``None``, no owner is started.
         after_s: How long to wait before starting an owner, so that a faster process can take over first.
         is_dedicated: A service manager runs the owner, so wait for it and never call ``start``.
+        may_wait: Returns false if the caller waits only for an owner that is being started on demand.
     """
 
     def __init__(
@@ -50,11 +53,14 @@ class Connector:
         start: StartOwner | None,
         after_s: float = 0.0,
         is_dedicated: bool = False,
+        may_wait: Callable[[], bool] = lambda: True,
     ) -> None:
         self.journal_dir = journal_dir
         self._start = None if is_dedicated else start
         self._is_dedicated = is_dedicated
         self._after_s = after_s
+        self._may_wait = may_wait
+        self._expected_until = 0.0
         self._has_connected = False
         self._unreachable_since: float | None = None
         self._process: Popen[bytes] | None = None
@@ -65,15 +71,16 @@ class Connector:
     def __call__(self, timeout_s: float) -> socket.socket:
         """Return a connected socket, or raise ``Unavailable`` if no owner accepts within the timeout."""
         deadline = time.monotonic() + timeout_s
-        wait_s = _FIRST_WAIT_S
+        wait_s, is_last_try = _FIRST_WAIT_S, False
         while True:
             result = self._try_connect(max(deadline - time.monotonic(), 0.05))
             if isinstance(result, socket.socket):
                 return result
             is_expected = self._is_dedicated or self._start is not None or self._is_owner_pending(result)
-            if not is_expected or time.monotonic() >= deadline:
+            if is_last_try or not is_expected or time.monotonic() >= deadline:
                 raise self._unavailable_error(result)
             self._ensure_owner(result, deadline)
+            is_last_try = not self._may_wait() and time.monotonic() >= self._expected_until
             time.sleep(min(wait_s, max(deadline - time.monotonic(), 0.0)))
             wait_s = min(wait_s * 1.5, _MAX_WAIT_S)
 
@@ -114,9 +121,13 @@ class Connector:
                     or self.journal_dir.read_startup_status()
                     or self.journal_dir.is_locked()
                 )
+                if is_free:  # Either this caller or the holder of the lock starts an owner.
+                    self._expected_until = now + QUICK_OPEN_S
                 if may_start and is_free:
                     self._other_starter_since = None
                     self._start_and_wait(deadline)
+                    if self._is_process_starting():
+                        self._expected_until = time.monotonic() + QUICK_OPEN_S
         except OSError as error:
             raise Unavailable(
                 f"Could not start an owner process for the journal at {self.journal_dir.directory}: {error}. "
