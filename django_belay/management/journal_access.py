@@ -98,5 +98,5 @@ def recover_journal(
 
 def _skip_ids(journal: JournalDirectory, written_at_ms: int) -> None:
     """Keep the IDs of dropped jobs from being reissued, even if the machine restarted with an earlier time."""
-    journal.prepare()  # Also rejects a user, such as root, whose copy the journal's owner could not read.
+    journal.prepare()  # Also rejects a user whose copy the journal's owner could not read.
     journal.take_ids(first_id_at(written_at_ms + _ID_MARGIN_MS), 1)

@@ -188,6 +188,15 @@ def test_another_user_cannot_replace_the_store(
         run(*REPLACE)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
+def test_root_replaces_the_store_for_its_user(journal: JournalDirectory) -> None:
+    damage(journal)
+    for path in (journal.directory, *journal.directory.rglob("*")):
+        os.chown(path, 12345, 12345)
+    assert "bytes dropped" in run(*REPLACE)
+    assert {path.stat().st_uid for path in journal.directory.rglob("*")} == {12345}
+
+
 def test_concurrent_calls_replace_the_store_once(
     journal: JournalDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ from django_belay.deferred import JoiningDeferred, list_pending_writes
 from django_belay.engine.run import active_run
 from django_belay.exceptions import BelayError, JournalError, JournalLocked, NoRecipient, Unavailable
 from django_belay.storage.base.writes import REVIVING_NAMES, BaseWrite, Enqueue, Entry, Send, Write
+from django_belay.storage.journal.files.disk import write_file
 from django_belay.storage.journal.files.filesystem import RESERVE_BYTES
 from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.rpc.errors import decode_error, encode_error
@@ -323,7 +324,7 @@ class Outbox:
         except Unavailable:
             if time.monotonic() >= deadline:
                 with suppress(OSError):
-                    last_timeout.touch(0o600)
+                    write_file(last_timeout)
             raise
 
     def deliver(self, storage: JournalOperations) -> None:

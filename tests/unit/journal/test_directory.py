@@ -100,11 +100,12 @@ def test_file_instead_of_directory_is_reported(tmp_path: Path) -> None:
         JournalDirectory(tmp_path / "other").prepare()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a directory's owner")
-def test_directory_of_another_user_is_rejected(journal_dir: JournalDirectory) -> None:
+def test_directory_of_another_user_is_rejected(
+    journal_dir: JournalDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     create_store(journal_dir)
-    os.chown(journal_dir.store, 12345, 12345)
-    with pytest.raises(ConfigurationError, match="belongs to user 12345"):
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with pytest.raises(ConfigurationError, match=f"belongs to user {os.getuid()}"):
         journal_dir.prepare()
 
 

@@ -91,7 +91,18 @@ def backup(
             _check_catalog(files, verify)
         synced = options.durability == "sync"
         pinned = {os.path.relpath(file.path, root.path): file for file in live}
-        _copy_tree(root, parent, destination, files, pinned, synced=synced, progress=progress)
+        # A backup that root makes must not disclose the jobs to the user of some other directory.
+        inherit_user = verify is not None or os.fstat(root.fd).st_uid == os.fstat(parent.fd).st_uid
+        _copy_tree(
+            root,
+            parent,
+            destination,
+            files,
+            pinned,
+            synced=synced,
+            inherit_user=inherit_user,
+            progress=progress,
+        )
         if _list_files(root, live, options) != files:
             raise journal_error("changed_view", "source_changed", path=source)
         content = _build_catalog(files, synced=synced, filesystem=get_filesystem_type(parent))
@@ -254,6 +265,7 @@ def _copy_tree(
     pinned: dict[str, File],
     *,
     synced: bool,
+    inherit_user: bool,
     progress: Callable[[int, int], None] | None,
 ) -> None:
     name = os.path.basename(destination)
@@ -262,7 +274,10 @@ def _copy_tree(
     copied = 0
     # Copy CURRENT last so that a partial copy cannot be opened as a store.
     order = [path for path in files if path != layout.CURRENT] + [layout.CURRENT]
-    with closing(disk.mkdir(parent, stage_name, "copy.mkdir")) as stage, ExitStack() as locks:
+    with (
+        closing(disk.mkdir(parent, stage_name, "copy.mkdir", inherit_user=inherit_user)) as stage,
+        ExitStack() as locks,
+    ):
         for path in order:
             with nullcontext(pinned[path]) if pinned else closing(_open_below(source, path)) as file:
                 _copy_file(file, stage, path, files[path], synced=synced)

@@ -12,9 +12,10 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 from crc32c import crc32c
 
@@ -168,11 +169,53 @@ def fsync_ancestors(path: str, point: str) -> None:
             fsync_dir(directory, point)
 
 
-def mkdir(directory: Directory, name: str, point: str) -> Directory:
+def mkdir(directory: Directory, name: str, point: str, *, inherit_user: bool = True) -> Directory:
     """Create a directory with mode 0700 and open it."""
     with failpoints.step("mkdir", point, directory.child(name)):
         os.mkdir(name, 0o700, dir_fd=directory.fd)
+    if inherit_user:
+        writer_process.inherit_user(directory.fd, name)
     return open_directory(name, within=directory)
+
+
+def inherit_user(path: Path) -> None:
+    """Call ``writer_process.inherit_user()`` for a path that has just been created."""
+    if os.geteuid() == 0:
+        with suppress(OSError), closing(open_directory(os.path.realpath(path.parent))) as directory:
+            writer_process.inherit_user(directory.fd, path.name)
+
+
+def open_or_create(path: Path, flags: int) -> int:
+    """Open a file outside the store, creating it with mode 0600 if it is missing."""
+    flags |= os.O_CLOEXEC
+    if os.geteuid() != 0:
+        return os.open(path, flags | os.O_CREAT, 0o600)
+    while True:  # The directory may belong to another user, so root follows no link.
+        with suppress(FileNotFoundError):
+            return os.open(path, flags | os.O_NOFOLLOW)
+        with suppress(FileExistsError):
+            fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600)
+            inherit_user(path)
+            return fd
+
+
+def write_file(path: Path, text: str = "") -> None:
+    """Replace the contents of a file outside the store, creating it if it is missing."""
+    with open(open_or_create(path, os.O_WRONLY | os.O_TRUNC), "w", encoding="utf-8") as file:
+        file.write(text)
+
+
+def make_directories(path: Path, mode: int = 0o700) -> None:
+    """Create a directory if it is missing. Missing parents get the default mode."""
+    if not path.is_dir():
+        make_directories(path.parent, 0o777)
+        try:
+            path.mkdir(mode)
+        except FileExistsError:
+            if not path.is_dir():
+                raise
+        else:
+            inherit_user(path)
 
 
 def rename_new(directory: Directory, old: str, new: str, point: str) -> None:

@@ -22,6 +22,7 @@ C         u32 slot                                    0
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import fcntl
@@ -121,7 +122,44 @@ def create(directory_fd: int, name: str) -> int:
     flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     fd = os.open(name, flags, 0o600, dir_fd=directory_fd)
     os.fchmod(fd, 0o600)
+    inherit_user(directory_fd, name)
     return fd
+
+
+def inherit_user(directory_fd: int, name: str) -> None:
+    """If this process is root, give an entry that it has just created to the user whose data is around it.
+
+    Root can still use the entry, and so can a site that runs as that user. Root keeps the entry if it cannot
+    give it away, or could not use it afterward, as in a container with few capabilities.
+    """
+    if os.geteuid() != 0:
+        return
+    with contextlib.suppress(OSError):
+        user = _find_user(directory_fd, name)
+        if user.st_uid == 0:
+            return
+        created = os.lstat(name, dir_fd=directory_fd)
+        os.chown(name, user.st_uid, user.st_gid, dir_fd=directory_fd, follow_symlinks=False)
+        with contextlib.suppress(PermissionError):
+            # Like chmod() and link(), this needs the capability to act as the entry's user.
+            times = created.st_atime_ns, created.st_mtime_ns
+            os.utime(name, ns=times, dir_fd=directory_fd, follow_symlinks=False)
+            if os.access(name, os.W_OK, dir_fd=directory_fd, effective_ids=True):
+                return
+        os.chown(name, created.st_uid, created.st_gid, dir_fd=directory_fd, follow_symlinks=False)
+
+
+def _find_user(directory_fd: int, name: str) -> os.stat_result:
+    """Stat the database of a default journal, or the store that the entry is next to, or else its directory."""
+    if name.endswith(".belay"):
+        with contextlib.suppress(FileNotFoundError):
+            if (database := os.lstat(name.removesuffix(".belay"), dir_fd=directory_fd)).st_uid != 0:
+                return database
+    for sibling in ("store", "run"):
+        with contextlib.suppress(FileNotFoundError):
+            if sibling != name:
+                return os.lstat(sibling, dir_fd=directory_fd)
+    return os.fstat(directory_fd)
 
 
 def serve(connection: socket.socket) -> None:

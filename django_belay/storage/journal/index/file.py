@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from django_belay.storage.journal.files import disk
 from django_belay.storage.journal.store.row import JobChanges, TableChanges
 
 from .rows import TABLES, TableRow, job_columns, key_columns
@@ -67,6 +68,7 @@ def _make_private(path: Path) -> None:
         remove(path)
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        disk.inherit_user(path)  # SQLite does the same for its other files.
     except FileExistsError:
         os.chmod(path, 0o600)  # Opening and closing the file would drop this process's SQLite locks.
 

@@ -18,6 +18,7 @@ import orjson
 
 from django_belay.exceptions import Contended, StorageError
 from django_belay.storage.base.rollups import WRITER_TTL_S, Rollup, dump_cutoffs, dump_rollups, load_rollups
+from django_belay.storage.journal.files import disk
 
 FILE_NAME: Final = "history.sqlite3"
 BUSY_S: Final = 2.0
@@ -65,12 +66,8 @@ class JournalRollups:
     def _create(self) -> None:
         """Create the file if needed, accessible only to the user that the journal belongs to."""
         with suppress(FileExistsError):
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-            try:
-                if os.geteuid() == 0:  # Root may run belay_sweeper on the journal of a service account.
-                    os.fchown(descriptor, self._path.with_name("store").stat().st_uid, -1)
-            finally:
-                os.close(descriptor)
+            os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+            disk.inherit_user(self._path)
 
 
 @cache

@@ -100,7 +100,7 @@ class JournalDirectory:
     @contextlib.contextmanager
     def importing(self) -> Iterator[None]:
         """Mark the journal as incomplete during an import, so that a partial import can't be opened."""
-        self._import_marker.touch()
+        disk.write_file(self._import_marker)
         self._sync_directory()
         yield
         self._import_marker.unlink()
@@ -131,8 +131,8 @@ class JournalDirectory:
             ConfigurationError: An existing path belongs to another user or isn't a directory.
         """
         try:
-            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.run.mkdir(mode=0o700, exist_ok=True)
+            disk.make_directories(self.directory)
+            disk.make_directories(self.run)
         except OSError as error:
             raise ConfigurationError(
                 f"Could not create the journal directory {self.directory}: {error.strerror}. Create it for "
@@ -170,9 +170,7 @@ class JournalDirectory:
     def _write_lines(self, name: str, lines: list[str]) -> None:
         temp_path = self.run / f"{name}.{os.urandom(8).hex()}"
         try:
-            temp_path.touch(mode=0o600)
-            os.chown(temp_path, self.run.stat().st_uid, -1)  # Root may use another user's journal.
-            temp_path.write_text("".join(f"{line}\n" for line in lines))
+            disk.write_file(temp_path, "".join(f"{line}\n" for line in lines))
             temp_path.replace(self.directory / name)
         finally:
             temp_path.unlink(missing_ok=True)
@@ -246,7 +244,7 @@ class JournalDirectory:
             raise ConfigurationError(
                 f"{path} is not a directory. Move it so that the journal can create a directory there."
             )
-        if info.st_uid != os.geteuid():
+        if os.geteuid() not in (info.st_uid, ROOT):  # What root creates belongs to the journal's user.
             raise ConfigurationError(
                 f"{path} belongs to user {info.st_uid}, but this process runs as user {os.geteuid()}. Run it "
                 f"as user {info.st_uid} to avoid creating files that the directory's owner cannot read."
@@ -267,6 +265,7 @@ class JournalDirectory:
             with _address(self.run, temp_path.name) as address:
                 listener.bind(address)
             temp_path.chmod(0o600)
+            disk.inherit_user(temp_path)
             listener.listen(_BACKLOG)
             self.restore_socket()
         except BaseException:
@@ -404,7 +403,7 @@ class JournalDirectory:
         with contextlib.suppress(FileNotFoundError):
             if self.log.stat().st_size > LOG_BYTES:
                 self.log.replace(self.log.with_name("owner.log.1"))
-        return os.open(self.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        return disk.open_or_create(self.log, os.O_WRONLY | os.O_APPEND)
 
     def read_log_tail(self) -> str:
         """Return the last lines of the owner's log, joined into one line for an error message."""
@@ -432,8 +431,7 @@ class StartupStatus:
         """Replace the published status. Raise ``OSError`` if the file can't be written."""
         status = {"pid": os.getpid(), "doing": activity, **details}
         temp_path = self._run / f"owner.{os.getpid()}.json"
-        temp_path.touch(mode=0o600)
-        temp_path.write_text(json.dumps(status))
+        disk.write_file(temp_path, json.dumps(status))
         temp_path.replace(self._run / _STATUS_FILE)
         if self._lock is None:
             self._lock = _Lock(self._run / _STATUS_LOCK)
@@ -451,7 +449,7 @@ class _Lock:
     """A file lock that is held until it's closed or the process exits. Forked processes don't keep it."""
 
     def __init__(self, path: Path) -> None:
-        self.fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self.fd = disk.open_or_create(path, os.O_RDWR)
         forked.register_fd(self.fd)
 
     def try_acquire(self) -> bool:

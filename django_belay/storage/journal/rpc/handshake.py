@@ -144,11 +144,11 @@ def check_file_limit(connection: socket.socket) -> None:
         )
 
 
-def check_user(connection: socket.socket) -> None:
-    """Raise ``ConnectionRejected`` unless the client runs as the current user or as root."""
+def check_user(connection: socket.socket, store_user: int) -> None:
+    """Raise ``ConnectionRejected`` unless the client runs as the current user, the store's user or root."""
     uid = get_peer_uid(connection)
-    if not is_trusted(uid):
+    if not is_trusted(uid) and uid != store_user:
         raise ConnectionRejected(
-            f"user {uid} is not allowed to use a journal that belongs to user {os.geteuid()}. "
+            f"user {uid} is not allowed to use a journal that belongs to user {store_user}. "
             "Run all processes that share the journal as that user."
         )

@@ -7,6 +7,7 @@ durable. The loop keeps serving during disk writes, and the journal's writer thr
 from __future__ import annotations
 
 import contextlib
+import os
 import selectors
 import socket
 import threading
@@ -178,7 +179,7 @@ class Server:
         self._peers.add(peer)
         self._selector.register(connection, selectors.EVENT_READ, peer)
         try:
-            check_user(connection)
+            check_user(connection, os.fstat(self._store.journal.ownership.root.fd).st_uid)
             check_file_limit(connection)
         except (ConnectionRejected, OSError) as error:
             self._reject(peer, str(error))
