@@ -74,6 +74,7 @@ class QueryPlan:
         group_filter: The same predicates as a ``Q`` object.
         has_retrying: Whether retrying jobs match although their groups do not. They have their own index.
         has_unresolved: The same for unresolved failures.
+        expired_waits: The condition for waits past their deadline, if they match too. They also have an index.
         is_selective: Whether an index narrows the result to a few jobs, regardless of other filters.
         is_by_identifier: Whether a search matched an identifier, so that no text was searched.
         has_unindexed: Whether any filter has no index.
@@ -84,6 +85,7 @@ class QueryPlan:
     group_filter: Q = _ALL
     has_retrying: bool = False
     has_unresolved: bool = False
+    expired_waits: Q | None = None
     is_selective: bool = False
     is_by_identifier: bool = False
     has_unindexed: bool = False
@@ -172,6 +174,15 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         queryset.plan = replace(queryset.plan, has_unresolved=True, has_retrying=or_retrying)
         return queryset
 
+    def filter_due(self, now: datetime) -> Self:
+        """Filter by jobs that a worker can claim: ready jobs that are due, and waits past their deadline."""
+        expired = Q(state="awaiting", ready_at__lte=now)
+        # The list of states lets SQLite use an index.
+        condition = Q(Q(state="ready") | expired, state__in=["ready", "awaiting"])
+        queryset = self.filter_groups(condition, lambda group: group.state == "ready")
+        queryset.plan = replace(queryset.plan, expired_waits=expired)
+        return queryset.filter(Q(ready_at__isnull=True) | Q(ready_at__lte=now))
+
     def filter_selective(self, condition: Q) -> Self:
         """Filter by an indexed condition that matches few jobs."""
         queryset = super().filter(condition)
@@ -245,6 +256,9 @@ class JobListQuerySet(CopyOnChainMixin, JobQuerySet):
         ids = {job_id for (job_id,) in rows} | set(running)
         if self.plan.has_unresolved:
             ids.update(_sorted_ids(jobs.filter(UNRESOLVED), id_range, limit))
+        if self.plan.expired_waits:  # Their index starts with the queue.
+            waits = jobs.filter(self.plan.expired_waits, queue__in=self.groups.distinct("queue"))
+            ids.update(_sorted_ids(waits, id_range, limit))
         if self.plan.has_retrying:
             if len(ids) >= limit:  # Later jobs would be cut off anyway.
                 id_range = _up_to(id_range, sorted(ids, reverse=not id_range.ascending)[limit - 1])

@@ -260,7 +260,7 @@ def _is_unserved(queue: QueueMetrics, metrics: Metrics) -> bool:
 
 
 def _due_jobs_link(**filters: str) -> Link:
-    return Link(_("View due jobs"), "job_changelist", query={"state": "ready", **filters})
+    return Link(_("View due jobs"), "job_changelist", query={"state": "due", **filters})
 
 
 def _queue_link(queue: QueueMetrics) -> Link:

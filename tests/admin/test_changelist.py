@@ -22,12 +22,12 @@ from django_belay.admin import job_query
 from django_belay.admin.changelist import views
 from django_belay.admin.job import JobAdmin
 from django_belay.contract.job import NewJob
-from django_belay.contract.outcome import Failed, Retried
+from django_belay.contract.outcome import Awaiting, Failed, Retried
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.testing import drain
 from tests.integration.api.conftest import restore_registry  # noqa: F401 - a fixture
-from tests.integration.manual_worker import claim, park, run, storage
+from tests.integration.manual_worker import ack, claim, park, run, storage
 
 pytestmark = pytest.mark.django_db
 
@@ -106,6 +106,7 @@ def sample_jobs() -> dict[str, int]:
         ("state=held&queue=mail", "member"),
         ("state=held&queue=ai", ""),
         ("state=scheduled", "later"),
+        ("state=due&q=b.", "nightly"),
         ("state=unfinished&kind=a.second", "running"),
         ("state=of+another+SDK", ""),
         ("queue=ai", "running"),
@@ -157,6 +158,17 @@ def test_filters_and_search(get_list: GetList, sample_jobs: dict[str, int], quer
     assert job_ids == sorted(job_ids, reverse=True)
     assert {name for name, job_id in sample_jobs.items() if job_id in job_ids} == set(names.split())
     assert len(job_ids) == len(names.split())
+
+
+def test_overview_links_to_waits_past_their_deadline(get_list: GetList, admin_client: Client) -> None:
+    expired, _ = insert({}, {})
+    for waiting, hours in zip(claim("mail", take=2), (-1, 1), strict=True):
+        deadline = timezone.now() + timedelta(hours=hours)
+        ack(waiting, Awaiting(scope="s", name="paid", read_scopes=("s",), deadline=deadline))
+    page = admin_client.get(reverse("admin:belay_overview")).content.decode()
+    assert "1 job is due, but no workers are running." in page
+    queries = re.findall(r'href="[^"?]*(\?[^"]*state=due[^"]*)"', page)
+    assert [ids(get_list(query.replace("&amp;", "&"))) for query in queries] == [[expired]] * 2
 
 
 def test_search_by_id_and_filter_by_parent(get_list: GetList, sample_jobs: dict[str, int]) -> None:

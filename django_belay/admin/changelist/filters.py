@@ -88,7 +88,7 @@ class ChoiceFilter(JobListFilter):
 
 
 class StateFilter(ChoiceFilter):
-    """A filter by state, with additional choices for jobs that are scheduled, retrying or unfinished."""
+    """A filter by state, with additional choices for jobs that are due, scheduled, retrying or unfinished."""
 
     title = _("state")
     parameter = "state"
@@ -97,6 +97,7 @@ class StateFilter(ChoiceFilter):
     def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
         return [
             *JobState.choices,
+            ("due", pgettext_lazy("jobs", "due")),
             ("scheduled", pgettext_lazy("jobs", "scheduled")),
             ("retrying", pgettext_lazy("jobs", "retrying")),
             ("failing", pgettext_lazy("jobs", "failed or retrying")),
@@ -109,6 +110,8 @@ class StateFilter(ChoiceFilter):
             return jobs.filter_groups(
                 Q(state__in=sorted(INCOMPLETE)), lambda group: group.state in INCOMPLETE
             )
+        if value == "due":
+            return jobs.filter_due(conf.clock().now())
         if value == "scheduled":
             ready = jobs.filter_groups(Q(state="ready"), lambda group: group.state == "ready")
             return ready.filter(~retrying_condition(), ready_at__gt=conf.clock().now())

@@ -77,8 +77,8 @@ class QueueTable:
         url = self.jobs_url + quote(queue.name)
         cells: dict[str, str] = {}
         for state, label in self.states.items():
-            count = _count(queue, state)
-            cells[label] = link(count, f"{url}&state={state}") if count else _ZERO
+            count, choice = _count(queue, state), "due" if state == "ready" else state
+            cells[label] = link(count, f"{url}&state={choice}") if count else _ZERO
         cells[_("Longest wait")] = format_duration(self._get_wait(queue))
         cells[_("Finished")] = _render_trend(self.outcomes[queue.name]) if queue.name in self.outcomes else ""
         cells[_("Limits")] = _render_limits(

@@ -83,14 +83,14 @@ class QueueStats:
 
     Attributes:
         queue: The queue name.
-        ready: The number of ready jobs that are due now.
+        ready: The number of jobs that are due now, including those whose wait has passed its deadline.
         scheduled: The number of ready jobs that are due in the future.
         running: The number of running jobs.
-        awaiting: The number of jobs waiting for a signal or for child jobs.
+        awaiting: The number of other jobs that are waiting for a signal or for child jobs.
         held: The number of workflow members, debounced jobs and serial jobs that are waiting for other jobs.
         paused: The number of frozen jobs.
         failed: The number of failed jobs that have not been pruned.
-        oldest_ready_at: When the longest-waiting ready job became due, or ``None`` if no job is due.
+        oldest_ready_at: When the oldest due job became due, or ``None`` if no job is due.
         stopped_at: The limit at which counting stopped, or ``None`` if all counts are exact. A count equal
             to this limit is a lower bound.
     """

@@ -159,6 +159,17 @@ def test_queue_kinds_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> 
     assert_reads_few_rows(explain(backlog, "queue_kinds", {}))
 
 
+def test_queue_stats_do_not_scan_waits_for_expired_ones(connection: psycopg.Connection[Any]) -> None:
+    connection.execute(
+        "INSERT INTO belay_jobs (kind, queue, state, ready_at, inserted_at, await_scope, await_name) "
+        "SELECT 'k', 'q', 'awaiting', %(now)s::timestamptz + make_interval(secs => NULLIF(n %% 2, 0) * (9999 - n)),"
+        "       %(now)s, 's', 'n' FROM generate_series(1, 10010) AS n",
+        {"now": NOW},
+    )
+    connection.execute("ANALYZE belay_jobs")
+    assert_reads_few_rows(explain(connection, "queue_stats", {"now": NOW, "cap": 100, "total": 100}))
+
+
 def test_claim_does_not_scan_short_queues(connection: psycopg.Connection[Any]) -> None:
     """With many short queues, reading and sorting a whole queue can look cheapest to the planner."""
     connection.execute(

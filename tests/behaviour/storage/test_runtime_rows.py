@@ -10,9 +10,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from django_belay.contract.job import NewJob
+from django_belay.contract.job import Lease, NewJob
+from django_belay.contract.outcome import Awaiting
 from django_belay.exceptions import JobNotFound, StorageError
 from django_belay.storage.base import (
+    Ack,
     ClaimRound,
     CronRow,
     Demand,
@@ -290,7 +292,7 @@ def test_queue_stats_count_jobs_by_state(
     store.claim(ClaimRound(leased_by="n", lease_until=now), demands=[Demand(queue="q", take=2)], now=now)
     ids = [job.id for job in store.list_jobs(JobFilter(states=["ready"]), limit=20)]
     for job_id, state in zip(ids[2:], ("awaiting", "held", "paused", "failed", "succeeded"), strict=False):
-        connection.execute("UPDATE belay_jobs SET state = %s WHERE id = %s", (state, job_id))
+        connection.execute("UPDATE belay_jobs SET state = %s, ready_at = NULL WHERE id = %s", (state, job_id))
     store.insert_jobs([NewJob(kind="k", queue="only-held", state="held")], now=now)
     assert store.queue_stats(now=now) == [
         QueueStats(queue="only-held", held=1),
@@ -306,6 +308,22 @@ def test_queue_stats_count_jobs_by_state(
             oldest_ready_at=now - timedelta(seconds=9),
         ),
     ]
+
+
+def test_wait_past_its_deadline_counts_as_due(store: Storage, clock: SimClock) -> None:
+    start, hour = clock.now(), timedelta(hours=1)
+    store.insert_jobs([NewJob(kind="k", queue="q")] * 4, now=start)
+    round_ = ClaimRound(leased_by="n", lease_until=start + hour)
+    jobs = store.claim(round_, demands=[Demand(queue="q", take=4)], now=start).jobs
+    for job, deadline in zip(jobs, (start + 2 * hour, start + hour, start + 3 * hour, None), strict=True):
+        wait = Awaiting(scope="s", name="paid", read_scopes=("s",), deadline=deadline)
+        store.ack(Ack(lease=Lease.from_job(job), outcome=wait), now=start)
+    assert store.queue_stats(now=start) == [QueueStats(queue="q", awaiting=4)]
+    now = clock.advance(2 * hour)
+    expected = QueueStats(queue="q", ready=2, awaiting=2, oldest_ready_at=start + hour)
+    assert store.queue_stats(now=now) == [expected]
+    store.insert_jobs([NewJob(kind="k", queue="q")], now=now)
+    assert store.queue_stats(now=now) == [replace(expected, ready=3)]
 
 
 def test_queue_stats_counts_are_capped(

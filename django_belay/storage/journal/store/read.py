@@ -177,11 +177,12 @@ class ReadOperations(Operations):
         for row in txn.indexes.open.values():
             queue, ready_at = row["queue"], row["ready_at"]
             status: str = row["state"]
-            if status == "ready" and ready_at is not None:
-                if ready_at > txn.now_ms:
-                    status = "scheduled"
-                else:
+            if status in ("ready", "awaiting") and ready_at is not None:
+                if ready_at <= txn.now_ms:
+                    status = "ready"
                     oldest[queue] = min(ready_at, oldest.get(queue, ready_at))
+                elif status == "ready":
+                    status = "scheduled"
             counts[queue][status] += 1
         for queue, failed in txn.indexes.failed.items():
             if failed:

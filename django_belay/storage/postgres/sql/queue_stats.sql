@@ -1,8 +1,9 @@
 -- queue_stats · belay_x_jobs_ready_idx, belay_x_jobs_awaiting_idx, belay_x_jobs_parked_idx,
--- belay_x_jobs_failed_idx, belay_jobs_lease_idx
+-- belay_x_jobs_failed_idx, belay_jobs_lease_idx, belay_jobs_await_due_idx
 -- unprepared
 -- Loose scans of partial indexes find the queues. Each count stops at the cap or at the queue's share of the
 -- total, so neither succeeded jobs nor long backlogs are scanned.
+-- A wait past its deadline is claimable (§4), so it counts as ready. ORDER BY selects the index of deadlines.
 -- The planner estimates the array of queues at ten rows. Without the array it would estimate hundreds and
 -- spend seconds on JIT compilation.
 WITH RECURSIVE ready_queue AS (
@@ -48,17 +49,24 @@ bound AS MATERIALIZED (
 )
 SELECT q.queue,
        (SELECT count(*) FROM (
-          SELECT FROM belay_jobs AS j
-           WHERE j.state = 'ready' AND j.queue = q.queue
-             AND (j.ready_at IS NULL OR j.ready_at <= %(now)s::timestamptz)
-           LIMIT (SELECT b.cap FROM bound AS b)) AS c),
+          (SELECT FROM belay_jobs AS j
+            WHERE j.state = 'ready' AND j.queue = q.queue
+              AND (j.ready_at IS NULL OR j.ready_at <= %(now)s::timestamptz)
+            LIMIT (SELECT b.cap FROM bound AS b))
+          UNION ALL
+          (SELECT FROM belay_jobs AS j
+            WHERE j.state = 'awaiting' AND j.queue = q.queue AND j.ready_at <= %(now)s::timestamptz
+            ORDER BY j.ready_at LIMIT (SELECT b.cap FROM bound AS b))
+          LIMIT (SELECT b.cap FROM bound AS b)) AS c),
        (SELECT count(*) FROM (
           SELECT FROM belay_jobs AS j
            WHERE j.state = 'ready' AND j.queue = q.queue AND j.ready_at > %(now)s::timestamptz
            LIMIT (SELECT b.cap FROM bound AS b)) AS c),
        COALESCE((SELECT l.running FROM live AS l WHERE l.queue = q.queue), 0),
        (SELECT count(*) FROM (
-          SELECT FROM belay_jobs AS j WHERE j.state = 'awaiting' AND j.queue = q.queue
+          SELECT FROM belay_jobs AS j
+           WHERE j.state = 'awaiting' AND j.queue = q.queue
+             AND (j.ready_at IS NULL OR j.ready_at > %(now)s::timestamptz)
            LIMIT (SELECT b.cap FROM bound AS b)) AS c),
        (SELECT count(*) FROM (
           SELECT FROM belay_jobs AS j
@@ -80,10 +88,13 @@ SELECT q.queue,
                    ORDER BY j.priority LIMIT 1)
             FROM walk AS w WHERE w.priority IS NOT NULL
         )
-        SELECT min((SELECT j.ready_at FROM belay_jobs AS j
-                     WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority = w.priority
-                       AND j.ready_at <= %(now)s::timestamptz
-                     ORDER BY j.ready_at LIMIT 1))
+        SELECT least(min((SELECT j.ready_at FROM belay_jobs AS j
+                           WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority = w.priority
+                             AND j.ready_at <= %(now)s::timestamptz
+                           ORDER BY j.ready_at LIMIT 1)),
+                     (SELECT j.ready_at FROM belay_jobs AS j
+                       WHERE j.state = 'awaiting' AND j.queue = q.queue AND j.ready_at <= %(now)s::timestamptz
+                       ORDER BY j.ready_at LIMIT 1))
           FROM walk AS w WHERE w.priority IS NOT NULL),
        (SELECT b.cap FROM bound AS b)
   FROM queue AS q
