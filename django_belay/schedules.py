@@ -37,7 +37,13 @@ from django_belay.contract.json_value import json_text, loads
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
-from django_belay.engine.supervisor.scheduler import Scheduler, is_pause_row, merge_entries, record_edit
+from django_belay.engine.supervisor.scheduler import (
+    Scheduler,
+    is_pause_row,
+    merge_entries,
+    record_edit,
+    track_first_runs,
+)
 from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
@@ -177,6 +183,7 @@ def put(
     row = _build_row(name, expression, kind, input, timezone, catch_up, paused, options)
     existing = _Schedules.read().rows.get(name)
     if existing is None or _comparable(existing) != _comparable(row):
+        track_first_runs(_storage(), _now())  # The first worker may start after the schedule's first slot.
         _storage().put_cron(row, now=_now())
     return get(name)
 

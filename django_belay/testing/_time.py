@@ -87,6 +87,7 @@ class Crons:
 
     def __init__(self) -> None:
         self._scheduler = schedules.make_scheduler(storage_for_client().storage)
+        self._scheduler.skip_first_runs()
         self._scheduler.fire_due()
 
     def fire(self) -> list[JobHandle]:

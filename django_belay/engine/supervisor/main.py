@@ -55,6 +55,8 @@ STOP_MARGIN_S = 12.0
 SIGNAL_DEBOUNCE_S = 0.75
 # Print a notice if storage has not responded this long after startup.
 STARTUP_NOTICE_S = 2.0
+# How long the first sweep waits for the scheduler's first tick.
+FIRST_TICK_S = 5.0
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -110,9 +112,11 @@ class Supervisor:
         self._heartbeats: dict[str, NodeRow] = {}
         self._listener: Listener | None = None
         self._sweeper = Sweeper(services)
-        self._loops = self._make_loops(scheduler)
+        self._scheduler = scheduler
+        self._first_tick = threading.Event()
+        self._loops = self._make_loops()
 
-    def _make_loops(self, scheduler: Scheduler | None) -> list[Loop]:
+    def _make_loops(self) -> list[Loop]:
         options = self._options
         self._renewer = Renewer(
             self._services.storage,
@@ -135,8 +139,8 @@ class Supervisor:
             Loop("sync", self._sync, interval_s=options.sync_interval_s),
             Loop("listen", self._listen, log=notify_log),
         ]
-        if scheduler is not None:
-            loops.append(Loop("cron", scheduler.tick, interval_s=scheduler.get_delay_s, log=cron_log))
+        if self._scheduler is not None:
+            loops.append(Loop("cron", self._tick, interval_s=self._scheduler.get_delay_s, log=cron_log))
         return loops
 
     def run(self) -> int:
@@ -433,8 +437,19 @@ class Supervisor:
         elif queues := sorted({item.queue for item in notifications if isinstance(item, Poke)}):
             self._broadcast({"t": "poke", "q": queues})
 
+    def _tick(self) -> None:
+        assert self._scheduler is not None
+        try:
+            self._scheduler.tick()
+        finally:
+            self._first_tick.set()
+
     def _sweep(self) -> None:
         """Renew overdue leases before sweeping, so that this worker's running jobs are not reclaimed."""
+        if self._scheduler is not None:
+            # After a long downtime, the sweep would prune the records from which schedules catch up.
+            self._first_tick.wait(FIRST_TICK_S)
+            self._first_tick.set()
         try:
             self._renewer.catch_up()
         except Unavailable:

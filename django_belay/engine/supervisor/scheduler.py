@@ -19,7 +19,7 @@ from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, NotSupportedByProfile, Unavailable
 from django_belay.parsing.cron import CATCH_UP, CatchUp, Interval, due_slots, parse_schedule
 from django_belay.records.reserved import CRON_SCOPE
-from django_belay.storage.base import CronRow, Inserted, Storage
+from django_belay.storage.base import CronRow, ForeignCronRow, Inserted, Storage
 
 #: Builds a schedule's job without its slot, or raises if the schedule is invalid.
 JobBuilder: TypeAlias = Callable[[CronRow, datetime], NewJob]
@@ -37,7 +37,8 @@ MIN_DELAY = timedelta(milliseconds=10)
 PAUSE_KEY = "pauses_hosted_schedule"
 
 TIMINGS_SIGNAL = "timings"
-# An unchanged record of timings is rewritten this often, so that it does not reach SIGNAL_TTL.
+FIRST_RUNS_SIGNAL = "first runs"
+# Unchanged records are rewritten at a scheduler's first tick and then this often, so that they are not pruned.
 TIMINGS_REFRESH = timedelta(hours=1)
 
 
@@ -106,6 +107,7 @@ class Scheduler:
         self._excess = timedelta(0)
         self._edits = ScheduleEdits(storage)
         self._edited_at: dict[str, datetime] = {}
+        self._first_runs_since: datetime | None = None
         # The time up to which each schedule's slots have been fired or skipped.
         self._handled_until: dict[str, datetime] = {}
         # Each schedule as it was at the previous tick.
@@ -122,6 +124,10 @@ class Scheduler:
         if type(self._clock) is SystemClock:  # A project's own clock may be ahead on purpose.
             self._excess = max(now - self._storage.read_clock() - MAX_LEAD, timedelta(0))
         self.fire_due(now - self._excess)
+
+    def skip_first_runs(self) -> None:
+        """Start the schedules that have never fired from now, without catching up."""
+        self._ticked_at = self._clock.now()
 
     def get_delay_s(self) -> float:
         """Return the time until the next tick, which is early if an interval schedule is due before it."""
@@ -141,6 +147,9 @@ class Scheduler:
         last_slots = self._storage.last_cron_slots()
         self._edited_at = self._edits.sync((entries[name] for name in self._settings), last_slots, now)
         entries = self._skip_external(entries)
+        if entries.keys() - last_slots.keys():
+            max_age = TIMINGS_REFRESH if self._first_runs_since else timedelta(0)
+            self._first_runs_since = track_first_runs(self._storage, now, max_age=max_age)
         self._forget_all_but(entries)
         self._upcoming = []
         fired: list[FiredSlot] = []
@@ -184,7 +193,7 @@ class Scheduler:
                 entry.name,
                 f"will not run until after {last}, because it was last fired by a clock set in the future.",
             )
-        since = self._handled_until.setdefault(entry.name, self._initial_time(last, now))
+        since = self._handled_until.setdefault(entry.name, self._initial_time(entry, last, now))
         schedule = parse_schedule(entry.expression, entry.timezone)
         slots = due_slots(
             schedule,
@@ -219,14 +228,17 @@ class Scheduler:
                 warn_about_shared_keys(self._storage, [job], [inserted])
         return fired
 
-    def _initial_time(self, last: datetime | None, now: datetime) -> datetime:
+    def _initial_time(self, entry: CronRow, last: datetime | None, now: datetime) -> datetime:
         """Return the time from which to fire a schedule that this scheduler has not seen before.
 
-        A schedule that has never fired does not catch up. It starts from the previous tick, if there was one.
+        The caller also skips the slots before the schedule's creation, so a first run can be caught up only if
+        that time is known. Another SDK may have fired its own schedule, and pruned the job since.
         """
         if last is not None:
             return last
-        return now if self._ticked_at is None else min(self._ticked_at, now)
+        is_dated = entry.name in self._edited_at or _changed_at(entry, now) == entry.updated_at
+        tracked_since = self._first_runs_since if is_dated and not isinstance(entry, ForeignCronRow) else None
+        return min(self._ticked_at or tracked_since or now, now)
 
     def _effective_since(self, entry: CronRow, now: datetime) -> datetime:
         """Return when the schedule's timing took effect, ignoring edits that changed only its job."""
@@ -319,6 +331,7 @@ class ScheduleEdits:
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._known: dict[str, tuple[JSON, datetime]] = {}
+        self._has_synced = False
 
     def sync(
         self, entries: Iterable[CronRow], last_slots: Mapping[str, datetime], now: datetime
@@ -336,8 +349,9 @@ class ScheduleEdits:
             is_outdated = bool(self._known)
         else:
             is_outdated = record.entries != self._known or now - record.written_at > TIMINGS_REFRESH
-        if is_outdated:
+        if is_outdated or (self._known and not self._has_synced):
             _write_timings(self._storage, self._known, now)
+        self._has_synced = True
         return {name: since for name, (_, since) in self._known.items()}
 
     def _since(
@@ -359,6 +373,23 @@ def record_edit(storage: Storage, entry: CronRow, now: datetime) -> None:
     """Record that a schedule in the settings applies from now, because its stored row was deleted."""
     if (record := _read_timings(storage)) is not None:
         _write_timings(storage, {**record.entries, entry.name: (_timing(entry), now)}, record.written_at)
+
+
+def track_first_runs(storage: Storage, now: datetime, *, max_age: timedelta = timedelta.max) -> datetime:
+    """Return the time from which schedules that have never fired catch up. The first call records it.
+
+    Earlier releases skipped such slots, and an upgrade must not fire them. A record as old as ``max_age`` is
+    rewritten, so that it is not pruned.
+    """
+    signal, since = storage.find_signal([CRON_SCOPE], FIRST_RUNS_SIGNAL), now
+    if signal is not None and signal.inserted_at is not None:
+        with suppress(TypeError, ValueError):
+            since = min(datetime.fromisoformat(signal.payload), now)
+            if abs(now - signal.inserted_at) < max_age:
+                return since
+    with suppress(NotSupportedByProfile):
+        storage.write_signal(CRON_SCOPE, FIRST_RUNS_SIGNAL, since.isoformat(), now=now)
+    return since
 
 
 def find_missed_slots(

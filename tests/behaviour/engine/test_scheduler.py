@@ -6,7 +6,7 @@ import logging
 import random
 import threading
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -15,11 +15,15 @@ import pytest
 
 from django_belay.contract.job import NewJob
 from django_belay.engine.clock import SystemClock
-from django_belay.engine.supervisor.scheduler import FiredSlot, Scheduler, merge_entries
+from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
+from django_belay.engine.supervisor.scheduler import FIRST_RUNS_SIGNAL, FiredSlot, Scheduler, merge_entries
 from django_belay.exceptions import Contended, InvalidCron, Unavailable
-from django_belay.storage.base import CronRow, JobFilter, Storage
+from django_belay.records.reserved import CRON_SCOPE
+from django_belay.storage.base import CronRow, ForeignCronRow, JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.engine.test_sweeper import StorageProxy, close
+from tests.behaviour.workbench import Workbench
 
 MINUTE = timedelta(minutes=1)
 NOON = datetime(2030, 1, 1, 12, 0, tzinfo=UTC)
@@ -303,6 +307,61 @@ def test_old_and_new_settings_both_fire_during_a_rolling_deployment(store: Stora
             scheduler.fire_due()
         clock.advance(60)
     assert stored_slots(store) == ["12:01", "12:02"]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize(("catch_up", "count"), [("latest", 1), ("all", 2), ("none", 0)])
+def test_first_run_is_caught_up(
+    store: Storage, clock: SimClock, is_stored: bool, catch_up: str, count: int
+) -> None:
+    """The slot on the day of the schedule's creation has already passed, and must not fire."""
+    daily = replace(DAILY, catch_up=catch_up)
+    settings = [entry("other", "@yearly"), *([] if is_stored else [daily])]
+    assert deploy(store, clock, 7, settings[0]) == []
+    if is_stored:
+        store.put_cron(daily, now=NOON)
+    assert deploy(store, clock, 15, *settings) == []
+    assert deploy(store, clock, 48 + 15, *settings) == ["08:00"] * count
+
+
+def test_upgrade_fires_no_first_run_that_an_earlier_release_skipped(store: Storage, clock: SimClock) -> None:
+    deploy(store, clock, 7, DAILY)
+    store.put_cron(entry("stored", "0 9 * * *"), now=clock.now())
+    assert store.clear_signal(CRON_SCOPE, FIRST_RUNS_SIGNAL)  # Earlier releases record only the timings.
+    assert deploy(store, clock, 15, DAILY) == deploy(store, clock, 16, DAILY) == []
+    assert deploy(store, clock, 24 + 15, DAILY) == ["08:00", "09:00"]
+
+
+@pytest.mark.parametrize("is_foreign", [False, True])
+def test_first_run_of_a_row_with_unknown_history_is_not_caught_up(
+    postgres_store: Storage, clock: SimClock, connection: psycopg.Connection[Any], is_foreign: bool
+) -> None:
+    row = (ForeignCronRow if is_foreign else CronRow)(**asdict(DAILY))
+    deploy(postgres_store, clock, 6, entry("other", "@yearly"))
+    postgres_store.put_cron(row, now=clock.now())
+    if not is_foreign:
+        connection.execute("UPDATE belay_crons SET updated_at = NULL")
+    assert deploy(postgres_store, clock, 15) == []
+
+
+@pytest.mark.parametrize("days", [0, 8])
+def test_first_sweep_does_not_prune_the_records_of_schedules(
+    store: Storage, clock: SimClock, days: int
+) -> None:
+    """The records have reached ``SIGNAL_TTL`` whenever the worker starts."""
+    row = entry(expression=f"30 12 {1 + days} * *")
+    for delay in (timedelta(0), timedelta(days=days, minutes=20), 20 * MINUTE):
+        clock.advance(delay)
+        services = Workbench(StorageProxy(store, clock), clock, signal_ttl_s=60).services
+        scheduler = make_scheduler(store, clock, row)
+        supervisor = Supervisor(services, lambda: 1 / 0, SupervisorOptions(), scheduler=scheduler)
+        close(supervisor)
+        sweep = threading.Thread(target=supervisor._sweep)
+        sweep.start()
+        sweep.join(0.05)  # Give the sweep a head start.
+        supervisor._tick()
+        sweep.join()
+    assert stored_slots(store) == ["12:30"]
 
 
 def test_recorded_timings_outlast_signal_pruning(store: Storage, clock: SimClock) -> None:

@@ -22,13 +22,13 @@ class FakeStorage:
 
     def __init__(self) -> None:
         self.fired: list[datetime] = []
-        self.signal: Signal | None = None
+        self.signals: dict[str, Signal] = {}
 
     def find_signal(self, scopes: list[str], name: str) -> Signal | None:
-        return self.signal
+        return self.signals.get(name)
 
     def write_signal(self, scope: str, name: str, payload: Any, *, now: datetime) -> None:
-        self.signal = Signal(scope=scope, name=name, payload=payload, inserted_at=now)
+        self.signals[name] = Signal(scope=scope, name=name, payload=payload, inserted_at=now)
 
     def find_held_keys(self, keys: list[str]) -> list[str]:
         return []
@@ -67,9 +67,6 @@ def play(catch_up: str, ticks: list[tuple[int, bool, int]]) -> tuple[list[dateti
     schedulers = [start(storage, clock, catch_up) for _ in range(3)]
     for scheduler in schedulers:
         scheduler.fire_due()
-    # Fire one slot, so that restarted schedulers have a point to catch up from.
-    clock.advance(30)
-    schedulers[0].fire_due()
     last = clock.now()
     for index, restarts, seconds in ticks:
         last = clock.advance(seconds)
@@ -82,14 +79,14 @@ def play(catch_up: str, ticks: list[tuple[int, bool, int]]) -> tuple[list[dateti
 @given(st.lists(TICKS, max_size=25))
 def test_all_fires_every_slot_in_order(ticks: list[tuple[int, bool, int]]) -> None:
     fired, first, last = play("all", ticks)
-    assert fired == [first + MINUTE * n for n in range(int((last - first) / MINUTE) + 1)]
+    assert fired == [first + MINUTE * n for n in range((last - first) // MINUTE + 1)]
 
 
 @given(st.lists(TICKS, max_size=25))
 def test_latest_fires_no_slot_twice_and_always_the_newest(ticks: list[tuple[int, bool, int]]) -> None:
     fired, _, last = play("latest", ticks)
     assert fired == sorted(set(fired))
-    assert fired[-1] == last.replace(second=0)
+    assert max(fired, default=NOON) == last.replace(second=0)
 
 
 @given(
@@ -100,4 +97,4 @@ def test_running_scheduler_misses_no_slot_under_any_policy(
     ticks: list[tuple[int, bool, int]], catch_up: str
 ) -> None:
     fired, first, last = play(catch_up, ticks)
-    assert fired == [first + MINUTE * n for n in range(int((last - first) / MINUTE) + 1)]
+    assert fired == [first + MINUTE * n for n in range((last - first) // MINUTE + 1)]

@@ -718,3 +718,16 @@ def test_interval_from_settings_api_and_command(clock: SimClock) -> None:
 def test_too_short_interval_is_rejected(seconds: float) -> None:
     with pytest.raises(InvalidCron, match="Invalid interval"):
         schedules.put("a", timedelta(seconds=seconds), ECHO, {"value": 1})
+
+
+@pytest.mark.parametrize("uses_command", [False, True])
+def test_first_worker_catches_up_a_schedule_stored_before_it(clock: SimClock, uses_command: bool) -> None:
+    if uses_command:
+        call_command(
+            "belay_cron", "put", "hourly", "@hourly", ECHO, '--input={"value": 1}', stdout=io.StringIO()
+        )
+    else:
+        schedules.put("hourly", "@hourly", jobs.echo, {"value": 1}, catch_up="all")
+    clock.set(minute(13, 30))
+    fired = schedules.make_scheduler(storage_for_client().storage).fire_due()
+    assert [item.slot for item in fired] == [minute(13, 0)]

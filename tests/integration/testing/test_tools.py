@@ -403,6 +403,13 @@ def test_stored_schedules_are_fired(belay_crons: Crons, belay_clock: SimClock) -
     assert len(belay_crons.fire()) == 1
 
 
+def test_crons_ignores_slots_before_its_creation(belay_clock: SimClock) -> None:
+    schedules.put("often", "* * * * *", records, {"value": 1})
+    belay_clock.advance(600)
+    assert Crons().fire() == []
+    assert len(drain()) == 0
+
+
 def test_plugin_fixtures(
     belay_drain: Any, belay_clock: SimClock, belay_assert_enqueued: Any, belay_assert_not_enqueued: Any
 ) -> None:
