@@ -165,6 +165,12 @@ def storage_for_supervisor() -> AbstractContextManager[Storage]:
     return provider().storage_for_supervisor()
 
 
+def deliver_outbox(storage: Storage) -> None:
+    """Deliver the outbox to a supervisor's journal, however long it takes. Errors are only logged."""
+    if (options := conf.get().journal) is not None:
+        _load("journal_connection").deliver_outbox(storage, options, timeout_s=None)
+
+
 def rollup_store(storage: Storage) -> RollupStore:
     """Return the store for roll-ups that belongs to an open storage."""
     return provider().rollup_store(storage)

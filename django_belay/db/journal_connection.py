@@ -216,7 +216,7 @@ class _DjangoStore(_WaitingStore):
         return super().get_job(job_id)
 
 
-def deliver_outbox(store: Any, options: conf.JournalOptions) -> None:
+def deliver_outbox(store: Any, options: conf.JournalOptions, *, timeout_s: float | None = WAIT_S) -> None:
     """Try to deliver the outbox on another connection, whatever the state of the caller's."""
 
     def run() -> None:
@@ -227,7 +227,7 @@ def deliver_outbox(store: Any, options: conf.JournalOptions) -> None:
             logger.warning("Could not deliver the outbox to the journal: %s", error)
 
     if options.profile != "strict":
-        wait([call_in_thread(run)], WAIT_S)
+        wait([call_in_thread(run)], timeout_s)
 
 
 class OnDemandStore:

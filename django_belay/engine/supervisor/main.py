@@ -31,6 +31,7 @@ from django_belay.engine.supervisor.process_pool import CannotStart, PoolMember,
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.engine.supervisor.sweeper import Sweeper
+from django_belay.engine.supervisor.until_empty import Leftovers, check_empty
 from django_belay.engine.telemetry import (
     cron_log,
     format_count,
@@ -74,6 +75,7 @@ class Supervisor:
     """Starts worker processes, renews their leases, forwards notifications, sweeps and writes heartbeats.
 
     ``echo`` prints messages that must reach the terminal regardless of the logging configuration.
+    ``deliver_outbox`` brings in the committed writes that the storage backend has not received yet.
     """
 
     def __init__(
@@ -84,11 +86,13 @@ class Supervisor:
         *,
         scheduler: Scheduler | None = None,
         echo: Callable[[str], object] = lambda _text: None,
+        deliver_outbox: Callable[[], object] = lambda: None,
     ) -> None:
         self._services = services
         self._options = services.options
         self._plan = plan
         self._echo = echo
+        self._deliver_outbox = deliver_outbox
         self._warned_of_rss = False
         self._pool = ProcessPool(spawn, services.options.processes)
         self._orphans = OrphanReaper()
@@ -114,6 +118,11 @@ class Supervisor:
         self._sweeper = Sweeper(services)
         self._scheduler = scheduler
         self._first_tick = threading.Event()
+        self._ticked_at = -math.inf
+        self._cron_lock, self._sweep_lock = threading.RLock(), threading.Lock()
+        self._claims = 0
+        # The result of a check that found no work, with the number of claims before it.
+        self._empty: list[tuple[int, Leftovers]] = []
         self._loops = self._make_loops()
 
     def _make_loops(self) -> list[Loop]:
@@ -141,6 +150,8 @@ class Supervisor:
         ]
         if self._scheduler is not None:
             loops.append(Loop("cron", self._tick, interval_s=self._scheduler.get_delay_s, log=cron_log))
+        if self._plan.until_empty:
+            loops.append(Loop("until-empty", self._check_empty, interval_s=CHECK_S))
         return loops
 
     def run(self) -> int:
@@ -213,6 +224,7 @@ class Supervisor:
                 self._receive(TICK_S)
                 self._reap()
                 self._handle_signals()
+                self._stop_if_empty()
                 if self._is_stopping():
                     if not self._pool.members:
                         return
@@ -239,8 +251,6 @@ class Supervisor:
             replacement = self._pool.recycle(member, reason) if reason else None
             if replacement is not None:
                 self._register([replacement])
-        if self._plan.until_empty and self._is_empty():
-            self._begin_stop()
 
     def _start_once(self) -> None:
         """Start the worker processes for ``--once``, and stop when they have all exited."""
@@ -313,37 +323,29 @@ class Supervisor:
             )
         return False
 
-    def _is_empty(self) -> bool:
-        """Return whether the served queues have no jobs that are due, running or waiting for a retry.
+    def _check_empty(self) -> None:
+        """Look for remaining work if all processes are idle. This may take long, so it has its own thread."""
+        members, claims = list(self._pool.members), self._claims
+        if self._is_stopping() or not members:
+            return
+        if not all(member.state == "ready" and member.status.get("idle") for member in members):
+            return
+        duties = (self._deliver_outbox, self._tick_if_stale, partial(self._sweep, is_final=True))
+        with self._cron_lock:  # Otherwise, a short interval could start a job during every check.
+            leftovers = check_empty(self._services, duties)
+        if leftovers is not None:
+            self._empty.append((claims, leftovers))
+            self._wake()
 
-        In paused queues, only running jobs count.
-        """
-        members = self._pool.members
-        if not members or not all(m.state == "ready" and m.status.get("idle") for m in members):
-            return False
-        storage, now, queues = self._services.storage, self._services.clock.now(), self._services.queues.state
-        try:
-            served = [stats for stats in storage.queue_stats(now=now) if stats.queue in queues.served]
-            unpaused = [stats for stats in served if stats.queue not in queues.paused]
-            if any(stats.running for stats in served) or any(stats.ready for stats in unpaused):
-                return False
-            scheduled = [stats.queue for stats in unpaused if stats.scheduled]
-            if storage.has_retry_ahead(scheduled, now=now):
-                return False
-            # A retry that was claimed between those two reads appears in neither.
-            latest = storage.queue_stats(now=now) if scheduled else []
-            if any(stats.running for stats in latest if stats.queue in scheduled):
-                return False
-        except Unavailable:
-            return False
-        if paused := [stats.queue for stats in served if stats.ready]:
-            worker_log.warning("Exiting with ready jobs left in paused queues: %s", ", ".join(paused))
-        if scheduled:
-            worker_log.info(
-                "Exiting with jobs that are scheduled, sleeping or waiting to retry a step in queues: %s",
-                ", ".join(scheduled),
-            )
-        return True
+    def _stop_if_empty(self) -> None:
+        """Stop if a check found no work, and no job has been claimed since it began."""
+        if not self._empty:
+            return
+        claims, leftovers = self._empty.pop()
+        self._receive(0)  # A process reports a claim before it runs the job.
+        if claims == self._claims:
+            leftovers.log()
+            self._begin_stop()
 
     def _receive(self, timeout_s: float) -> None:
         self._touch_alive_file()
@@ -369,6 +371,7 @@ class Supervisor:
         match message:
             case {"t": "held", "r": leased_by, "j": entries}:
                 self._leases.add(member.number, leased_by, entries)
+                self._claims += len(entries)
             case {"t": "done", "j": pairs}:
                 self._leases.remove(map(tuple, pairs))
             case {"t": "late", "j": pairs}:
@@ -440,22 +443,33 @@ class Supervisor:
     def _tick(self) -> None:
         assert self._scheduler is not None
         try:
-            self._scheduler.tick()
+            with self._cron_lock:
+                self._scheduler.tick()
+                self._ticked_at = time.monotonic()
         finally:
             self._first_tick.set()
 
-    def _sweep(self) -> None:
+    def _tick_if_stale(self) -> None:
+        """Fire the due schedules. Those with a short interval are always due, but keep the last tick recent."""
+        if self._scheduler is not None and time.monotonic() - self._ticked_at > CHECK_S:
+            self._tick()
+
+    def _sweep(self, *, is_final: bool = False) -> None:
         """Renew overdue leases before sweeping, so that this worker's running jobs are not reclaimed."""
         if self._scheduler is not None:
             # After a long downtime, the sweep would prune the records from which schedules catch up.
             self._first_tick.wait(FIRST_TICK_S)
             self._first_tick.set()
-        try:
-            self._renewer.catch_up()
-        except Unavailable:
-            self._sweeper.record_outage()
-            raise
-        self._sweeper.run_once()
+        with self._sweep_lock:
+            try:
+                self._renewer.catch_up()
+            except Unavailable:
+                self._sweeper.record_outage()
+                raise
+            if is_final:
+                self._sweeper.finish()
+            else:
+                self._sweeper.run_once()
 
     def _sync(self) -> None:
         """Reload the stored queue options and send any changes to the worker processes (§3)."""

@@ -24,6 +24,8 @@ from django_belay.storage.base import Applied, Reclaimed
 
 RECLAIM_BATCH = 200
 MAX_RECLAIM_BATCHES = 20
+#: Limits ``finish()``, because a row that cannot be repaired may count as a change in every pass.
+MAX_FINAL_PASSES = 50
 PRUNE_BATCH = 500
 #: How long one sweep may prune a table. A limit on rows would fall behind fast workers.
 MAX_PRUNE_S = 2.5
@@ -61,6 +63,24 @@ class Sweeper:
         try:
             now = self._read_checked_time()
             return 0 if now is None or time.monotonic() < self._sweep_at else self._sweep(now)
+        except Unavailable:
+            self.record_outage()
+            raise
+
+    def finish(self) -> None:
+        """Make runnable all the jobs that later sweeps would, unless this node's clock is skewed.
+
+        Raises:
+            Unavailable: Storage is unavailable. The changes made so far are kept.
+        """
+        try:
+            for _ in range(MAX_FINAL_PASSES):
+                if (now := self._read_checked_time()) is None:
+                    return
+                changed = self.reconcile(now)
+                changed += self._try("enqueue on_failure jobs", partial(enqueue_deferred, self._services))
+                if not changed:
+                    return
         except Unavailable:
             self.record_outage()
             raise

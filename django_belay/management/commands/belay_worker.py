@@ -74,8 +74,9 @@ class Command(arguments.ParsingCommand):
         parser.add_argument(
             "--until-empty",
             action="store_true",
-            help="Exit when no jobs are due, running or awaiting a retry. Scheduled jobs, waiting jobs, "
-            "retries of steps and paused queues do not keep the worker running.",
+            help="Exit when no jobs are due, running or awaiting a retry, even after a final sweep and a check "
+            "of the schedules. Scheduled jobs, waiting jobs, retries of steps and paused queues do not keep "
+            "the worker running.",
         )
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
         parser.add_argument(
@@ -199,7 +200,10 @@ def supervise(overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[s
         )
         arguments = ("-m", "django_belay.management.processes.worker", overrides.dumps())
         scheduler = schedules.make_scheduler(storage, clock=services.clock, fires_hosted=False)
-        return Supervisor(services, lambda: spawn(arguments), plan, scheduler=scheduler, echo=log).run()
+        deliver = partial(db.deliver_outbox, storage)
+        return Supervisor(
+            services, lambda: spawn(arguments), plan, scheduler=scheduler, echo=log, deliver_outbox=deliver
+        ).run()
 
 
 def create_alive_file(path: Path) -> None:
