@@ -250,7 +250,7 @@ def test_import_keeps_existing_rows_and_reports_conflicts(
     empty_tables()
     new = fill(2)
     before = dump("before")
-    assert transfer("import", file, "--dry-run")["conflicts"] == 9
+    assert transfer("import", file, "--dry-run")["conflicts"] == 10
     preview = capsys.readouterr().err
     assert dump("previewed") == before
     transfer("import", file)
