@@ -231,8 +231,7 @@ def test_schedule_that_stopped_firing(belay_clock, settings, has_fired):
     assert found() == {"schedule:report": "error"}
     send_heartbeat()
     tick()
-    # A schedule that has never fired does not catch up, so nothing more can be done about it.
-    assert found() == ({} if has_fired else {"schedule:report": "warning"})
+    assert found() == {}
 
 
 def test_edited_schedule_has_not_missed_earlier_runs(belay_clock, settings):
