@@ -120,6 +120,17 @@ def owner_away(site):
         yield
 
 
+@contextmanager
+def journal_restored_afterwards(site):
+    store, backup = site.path / "journal/store", site.path / "backup"
+    with owner_away(site):
+        shutil.copytree(store, backup)
+    yield
+    with owner_away(site):
+        shutil.rmtree(store)
+        backup.rename(store)
+
+
 def salvage_into_new_store(site):
     store = site.path / "journal/store"
     stop_owner(store.parent)
@@ -284,13 +295,13 @@ def test_repeated_request_does_not_replace_a_newer_debounced_call(site):
         from unittest.mock import patch
         from django_belay.storage.journal.rpc.client import RemoteStore
         handle = refresh.enqueue("first")
-        with patch.object(RemoteStore, "apply_entry", autospec=True, side_effect=RemoteStore.apply_entry) as spy:
+        with patch.object(RemoteStore, "apply_direct", autospec=True, side_effect=RemoteStore.apply_direct) as spy:
             refresh.enqueue("older")
         # As after a timeout, another sender makes the next call.
         from django_belay.db import storage_for_client
         storage_for_client().outbox.free_senders.clear()
         refresh.enqueue("newer")
-        RemoteStore.apply_entry(*spy.call_args.args, **spy.call_args.kwargs)
+        RemoteStore.apply_direct(*spy.call_args.args, **spy.call_args.kwargs)
         assert handle.refresh().job.input == {"text": "newer"}
     """)
 
@@ -378,14 +389,80 @@ def test_restore_is_noticed_after_a_direct_write_and_a_crash(site):
     assert states(site) == ["succeeded", "paused"]
 
 
-def test_direct_writes_share_an_empty_row(site):
+@all_databases
+def test_restored_journal_receives_the_writes_that_were_made_outside_transactions(site):
+    waiting, asking = site.python("print(listen.enqueue(2).id, report.enqueue().id)").split()
+    site.work()
+    with journal_restored_afterwards(site):
+        site.python(f"""
+            handle = get_job({waiting})
+            handle.signal("go", "cleared")
+            assert handle.clear_signal("go") is True
+            handle.signal("go", "paid")
+            handle.send("one")
+            listen.enqueue(2).send("to a duplicate")
+            raises(NoRecipient, client.send, 404)
+            raises(JobNotFound, client.signal, 404, "go")
+            approvals.approve({asking}, by="editor")
+            assert say.enqueue("cancelled").cancel().done
+            workflow = Workflow()
+            workflow.add("only", say, text="member")
+            workflow.enqueue()
+            say.enqueue("plain")
+        """)
+    site.work()
+    assert sorted(site.notes()) == ["True", "['paid', 'one', 'to a duplicate']", "member", "plain"]
+    assert states(site) == ["succeeded", "succeeded", "cancelled", "succeeded", "succeeded"]
+    site.python("assert not {'rejected-writes', 'restored-database'} & {*problems()}")
+
+
+def test_row_of_a_direct_write_is_skipped_if_it_is_delivered_late(site):
     site.python("""
-        from django_belay.db.outbox import client as outbox
-        outbox.EMPTY_ROW_INTERVAL_S = 600
-        for text in "abc":
-            say.enqueue(text)
-        assert query("SELECT count(*) - count(body) FROM belay_outbox WHERE seq > 0") == 1
+        from unittest.mock import patch
+        from django_belay import db
+        from django_belay.contract.actions import Cancel
+        from django_belay.db.outbox.client import Outbox
+        from django.utils.timezone import now
+        holder, rows = listen.enqueue(1), []
+        with patch.object(Outbox, "_add_applied", lambda _, *row: rows.append(row)):
+            listen.enqueue_many([{"count": 1}, {"count": 2}])
+            assert holder.retry().done is False and listen.enqueue(2).duplicate
+            holder.signal("go", "older")
+        holder.signal("go", "newer")
+        db.storage_for_client().storage.control(Cancel(), [holder.id], now=now())
+        assert len(rows) == 2  # The other writes changed nothing.
+        for row in rows:
+            db.storage_for_client().outbox._add_applied(*row)
+        assert [signal.payload for signal in holder.signals()] == ["newer"]
     """)
+    assert states(site) == ["cancelled", "ready"]
+
+
+def test_direct_writes_wait_only_once_for_a_locked_database(site):
+    site.python("""
+        import sqlite3
+        say.enqueue("has a row")
+        timeouts = []
+
+        def watch(execute, sql, *args):
+            if sql.startswith("INSERT"):
+                timeouts.append(query("PRAGMA busy_timeout"))
+            return execute(sql, *args)
+
+        (writer := sqlite3.connect("db")).execute("BEGIN IMMEDIATE")
+        with connection.execute_wrapper(watch):
+            say.enqueue("locked"), say.enqueue("locked")
+            writer.rollback()
+            say.enqueue("has a row"), say.enqueue("has a row")
+        assert timeouts == [300, 0, 0, 300], timeouts
+        assert query("SELECT count(body) FROM belay_outbox") == 3
+    """)
+    assert states(site) == ["ready"] * 5
+
+
+def test_direct_write_works_with_a_read_only_database(site):
+    site.python("query('PRAGMA query_only = 1'); listen.enqueue(1).signal('go')")
+    assert states(site) == ["ready"]
 
 
 def test_new_calls_are_not_discarded_with_frozen_jobs(site):
@@ -505,23 +582,20 @@ def test_owner_of_an_earlier_release_gets_no_rows(site):
         from django_belay.storage.journal.rpc.operations import OPERATIONS
         with try_serve(journal_directory(options := conf.get().journal), options):
             say.enqueue("to the new owner")
+            del OPERATIONS["apply_direct"]
+            say.enqueue("to an owner that might apply it twice")
             for name in ("apply_entry", "check_room", "deliver_rows", "read_cursors", "read_results"):
                 del OPERATIONS[name]
             say.enqueue("outside")
             with transaction.atomic():
                 say.enqueue("inside")
-            assert (len(client.list_jobs()), query("SELECT count(body) FROM belay_outbox")) == (3, 0)
+            assert (len(client.list_jobs()), query("SELECT count(body) FROM belay_outbox")) == (4, 1)
     """)
 
 
 def test_restored_journal_receives_later_rows_and_a_new_journal_none(site):
-    store, backup = site.path / "journal/store", site.path / "backup"
-    with owner_away(site):
-        shutil.copytree(store, backup)
-    site.python("with transaction.atomic(): say.enqueue('after the backup')")
-    with owner_away(site):
-        shutil.rmtree(store)
-        backup.rename(store)
+    with journal_restored_afterwards(site):
+        site.python("with transaction.atomic(): say.enqueue('after the backup')")
     assert states(site) == ["ready"]
     with owner_away(site):
         shutil.rmtree(site.path / "journal")

@@ -1,9 +1,9 @@
 """Make the writes of application code without depending on the journal owner.
 
 In a transaction, a write becomes a row of the outbox, which is delivered after the commit. Outside one, it goes
-straight to the owner, after any earlier rows, and becomes a row only if the owner does not respond. It has the
-same identity both ways, so it is applied once. A direct write leaves an empty row, at most once a second per process,
-so that the journal notices if the database is later restored from an older backup.
+straight to the owner, after any earlier rows, so that the caller gets its result or error. It then becomes a row too,
+for a journal or a database that is later restored from a backup. If the owner does not respond, it only becomes a row.
+It has the same identity both ways, so it is applied once.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
-from django.db import DatabaseError, Error, OperationalError, connections
+from django.db import Error, OperationalError, connections
 
 from django_belay import conf, db
 from django_belay.contract.workflow_graph import duplicate_workflow_error
@@ -52,7 +52,8 @@ T = TypeVar("T")
 RESPONSE_TIMEOUT_S: Final = 0.3
 #: How long all processes then continue without the owner, so that they don't wait in turn with SQLite's write lock.
 PAUSE_S: Final = 1.0
-EMPTY_ROW_INTERVAL_S: Final = 1.0
+#: How long the row of a write that the journal already has waits for SQLite's write lock.
+LOCK_TIMEOUT_S: Final = 0.3
 #: The maximum number of writes whose results are read in one request.
 _RESULT_BATCH: Final = 100
 _MAX_WAITING: Final = 10_000
@@ -145,7 +146,7 @@ class Outbox:
         #: A client that raises ``Unavailable`` at once if there is no owner.
         self.running_owner = journal_connection.running_owner(options)
         self._options, self._store = options, store
-        self._empty_row_at = 0.0
+        self._lock_timeout_s = LOCK_TIMEOUT_S
         self._requests = itertools.count(1)
         #: The writes that were made in transactions, by request number.
         self._posted: WeakValueDictionary[int, OutboxResult[Any]] = WeakValueDictionary()
@@ -219,7 +220,7 @@ class Outbox:
             if not (self._head or table.exists(chain.alias)):
                 return None
             result = self.apply_or_store(chain, posted.entry, now, is_late=False)
-        except DatabaseError:
+        except Error:
             return None
         except UnknownOperation:
             self._is_owner_old = True
@@ -234,26 +235,43 @@ class Outbox:
 
         If the owner is unavailable, store the entry and return ``_STORED``. If that fails, wait for the owner.
         """
-        if entry.write.joins and time.monotonic() >= self._empty_row_at and chain.try_add_empty_row(now=now):
-            self._empty_row_at = time.monotonic() + EMPTY_ROW_INTERVAL_S
 
-        def apply(storage: JournalOperations) -> Any:
-            with suppress(DatabaseError):  # For example, an iterator() loop reads an old snapshot of SQLite.
+        def apply(storage: JournalOperations) -> tuple[Any, bool]:
+            has_outbox = False
+            with suppress(Error):  # For example, an iterator() loop reads an old snapshot of SQLite.
                 self.deliver(storage)
-            return storage.apply_entry(entry, is_late=is_late, now=now)
+                has_outbox = self._head is not None
+            result, needs_row = storage.apply_direct(entry, is_late=is_late, now=now)
+            return result, needs_row and has_outbox
 
+        is_sender_free = True
         try:
-            result = self.call_owner(apply)
+            result, needs_row = self.call_owner(apply)
         except (Unavailable, JournalLocked) as error:
             if isinstance(error.__cause__, ConnectionRejected):
                 raise
-            with suppress(DatabaseError):
+            with suppress(Error):
                 if chain.try_add(entry, now=now):
                     return _STORED
-            return apply(self._store)
-        self.free_senders.append(entry.sender)
+            result, needs_row = apply(self._store)
+            is_sender_free = False  # The owner may still read the request that timed out.
+        if needs_row:
+            self._add_applied(chain, entry, now)
+        if is_sender_free:
+            self.free_senders.append(entry.sender)
         self._is_owner_old = False
         return result
+
+    def _add_applied(self, chain: table.Chain, entry: Entry, now: datetime) -> None:
+        """Try to add the row of a write that the journal has applied. The write succeeds either way."""
+        is_added = False
+        with suppress(BelayError, Error):
+            body = table.encode(entry)
+            if is_added := chain.add_without_delay(body, now=now, timeout_s=self._lock_timeout_s):
+                # The journal recognizes the row only for as long as it keeps the write's result.
+                self.call_owner(partial(self.deliver, applied=body))
+        # A loop must not wait for the same long transaction in each of its calls.
+        self._lock_timeout_s = LOCK_TIMEOUT_S if is_added else 0
 
     def _check(self, chain: table.Chain, write: Write) -> bool:
         """Raise the errors that can be known before the commit. Return whether the owner can take the write.
@@ -327,10 +345,10 @@ class Outbox:
                     write_file(last_timeout)
             raise
 
-    def deliver(self, storage: JournalOperations) -> None:
+    def deliver(self, storage: JournalOperations, *, applied: bytes | None = None) -> None:
         """Deliver the committed rows, if there is an outbox. Call it in autocommit mode."""
         chain = self._chain or self.find_chain()
-        self._head = chain and relay.deliver(storage, chain, known=self._head)
+        self._head = chain and relay.deliver(storage, chain, known=self._head, applied=applied)
 
     def fetch(self, posted: OutboxResult[Any], storage: JournalOperations) -> None:
         """Deliver the committed rows, and set the ``response`` of a write and of the next ones that succeeded."""

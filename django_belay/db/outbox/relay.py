@@ -24,11 +24,14 @@ POLL_S: Final = 1.0
 WAIT_S: Final = 3.0
 
 
-def deliver(storage: JournalOperations, chain: Chain, *, known: Head | None = None) -> Head | None:
+def deliver(
+    storage: JournalOperations, chain: Chain, *, known: Head | None = None, applied: bytes | None = None
+) -> Head | None:
     """Deliver a chain's committed rows and return its head, or ``None`` if there is no outbox.
 
     Args:
         known: The result of an earlier call. The journal is not contacted if the head is still the same.
+        applied: The body of a row whose write the journal has. It is not sent again.
     """
     if (head := chain.read_head()) is None or head == known:
         return head
@@ -42,7 +45,7 @@ def deliver(storage: JournalOperations, chain: Chain, *, known: Head | None = No
         if last and last.seq < after:
             one.add(None, now=conf.clock().now(), after=after)  # This row shows the journal what was lost.
             last = one.read_head()
-        while last and after < last.seq and (rows := one.read(after)):
+        while last and after < last.seq and (rows := one.read(after, omit=applied)):
             storage.deliver_rows(f"{head.database}:{one.store}", rows, start=start, now=conf.clock().now())
             after = rows[-1].seq
     return head

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
@@ -144,17 +144,17 @@ class Chain(NamedTuple):
         else:
             self._query(_INSERT, *values)
 
-    def try_add_empty_row(self, *, now: datetime) -> bool:
-        """Commit a row whose absence reveals a restored backup. Return ``False`` rather than wait or fail."""
-        with suppress(DatabaseError), ExitStack() as stack:
+    def add_without_delay(self, body: bytes, *, now: datetime, timeout_s: float) -> bool:
+        """Commit a row, but wait at most ``timeout_s`` for SQLite's lock. Return whether it was added."""
+        with ExitStack() as stack:
             if (connection := connections[self.alias]).vendor == "sqlite":
-                [(timeout_ms,)] = self._query("PRAGMA busy_timeout")
+                [(usual_ms,)] = self._query("PRAGMA busy_timeout")
                 if connection.connection.in_transaction:  # Raw SQL began it, and may roll it back.
                     return False
-                stack.callback(self._query, f"PRAGMA busy_timeout = {timeout_ms:d}")
-                self._query("PRAGMA busy_timeout = 0")
-            return self.try_add(None, now=now)
-        return False
+                stack.callback(self._query, f"PRAGMA busy_timeout = {usual_ms:d}")
+                self._query(f"PRAGMA busy_timeout = {min(usual_ms, int(timeout_s * 1000)):d}")
+            self.add(body, now=now)
+        return True
 
     def read_head(self) -> Head | None:
         """Number the new rows and return the head, or ``None`` if there is no table. Call it in autocommit mode."""
@@ -191,8 +191,8 @@ class Chain(NamedTuple):
                 self._query(update, previous, seq, at, pk)
         return int(seq)
 
-    def read(self, after: int) -> list[OutboxRow]:
-        """Return as many of the rows after a number as suit one request."""
+    def read(self, after: int, *, omit: bytes | None = None) -> list[OutboxRow]:
+        """Return as many of the rows after a number as suit one request. One whose body is ``omit`` is empty."""
         rows: list[OutboxRow] = []
         size = 0
         for seq, at, previous_seq, previous_at, body in self._query(
@@ -201,11 +201,12 @@ class Chain(NamedTuple):
             "WHERE a.store = %s AND a.seq > %s ORDER BY a.seq LIMIT 100",
             *(self.store, after),
         ):
-            if (size := size + len(body or b"")) > _BATCH_BYTES and rows:
+            needed = None if body == omit else body
+            if (size := size + len(needed or b"")) > _BATCH_BYTES and rows:
                 break
             rows.append(
                 OutboxRow(
-                    seq, _TIME.from_json(at), previous_seq, _TIME.from_json(previous_at), *_decode(body)
+                    seq, _TIME.from_json(at), previous_seq, _TIME.from_json(previous_at), *_decode(needed)
                 )
             )
         return rows

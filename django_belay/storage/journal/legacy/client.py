@@ -9,10 +9,11 @@ from functools import cache
 
 from django_belay.contract.actions import Action
 from django_belay.contract.admission import Limits
-from django_belay.contract.job import Job, Lease
+from django_belay.contract.job import JSON, Job, Lease
 from django_belay.exceptions import Contended
 from django_belay.records.messages import Inbox
 from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Controlled, Demand, LimitedDemand
+from django_belay.storage.base.writes import Entry
 from django_belay.storage.journal.legacy.actions import call_released_operations
 from django_belay.storage.journal.rpc.connection import UnknownOperation
 from django_belay.storage.journal.store.store import JournalOperations
@@ -58,6 +59,12 @@ class OlderOwnerFallbacks(JournalOperations):
     def control(self, action: Action, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
         results = call_released_operations(self, action, job_ids, now)
         return super().control(action, job_ids, now=now) if results is None else results
+
+    def apply_direct(self, entry: Entry, *, is_late: bool, now: datetime) -> tuple[JSON, bool]:
+        try:
+            return super().apply_direct(entry, is_late=is_late, now=now)
+        except UnknownOperation:  # It doesn't store every result, so it might apply the row too.
+            return self.apply_entry(entry, is_late=is_late, now=now), False
 
     def resettle_messages(self, *, address: str | None = None, now: datetime) -> int:
         try:

@@ -64,13 +64,22 @@ class OutboxOperations(Operations):
         def apply(txn: Transaction) -> JSON:
             result = self._run(txn, entry, is_late=is_late)
             self.capacity.check_inserts(txn)
-            # If the request is repeated, a job is recognized by its ID, unless it was merged into another.
-            if not txn.is_empty and (not isinstance(entry.write, Enqueue) or entry.write.is_debounced):
+            if not txn.is_empty:
                 _store_result(txn, entry, result)
             return responses.pack(result)
 
         self._release_keys(entry.write, now)
         return self._write("write", now, apply)
+
+    @write(repeatable=True)
+    def apply_direct(self, entry: Entry, *, is_late: bool, now: datetime) -> tuple[JSON, bool]:
+        """Call ``apply_entry()``, and also return whether the write needs a row for a restored journal.
+
+        It does if it has changed anything. This journal then has its result, and so will skip the row.
+        """
+        result = self.apply_entry(entry, is_late=is_late, now=now)
+        with self.journal.lock:
+            return result, _was_applied(Transaction(self.memory, "read", now), entry)
 
     @read()
     def read_cursors(self) -> Mapping[str, int]:
@@ -144,7 +153,7 @@ class OutboxOperations(Operations):
                 _reject(txn, str(row.seq), "reading the outbox", StorageError(row.error))
         elif error is not None:
             _reject(txn, entry.key, str(entry.write), error)
-        else:
+        elif not _was_applied(txn, entry):
             _store_result(txn, entry, self._run(txn, entry, is_late=True))
         txn.is_new_work = False  # The caller has committed.
         txn.put(responses.TABLE, _CURSORS, {"at": _NEVER_MS, "chains": {**cursors, chain: row.seq}})
@@ -164,6 +173,12 @@ class OutboxOperations(Operations):
                 if inserted.duplicate:  # The caller may have stored the ID.
                     write_signal(txn, MERGED_SCOPE, str(job_id), inserted.job_id)
         return None if result == change.list_results(duplicate=False) else result
+
+
+def _was_applied(txn: Transaction, entry: Entry) -> bool:
+    """Return whether a write has been applied. A sender makes one write at a time, with ascending numbers."""
+    stored = txn.table_row(responses.TABLE, entry.sender)
+    return stored is not None and stored["request"] >= entry.request
 
 
 def _read_result(txn: Transaction, sender: str, request: int) -> tuple[JSON, JSON]:
