@@ -454,7 +454,7 @@ def test_direct_writes_wait_only_once_for_a_locked_database(site):
             say.enqueue("locked"), say.enqueue("locked")
             writer.rollback()
             say.enqueue("has a row"), say.enqueue("has a row")
-        assert timeouts == [300, 0, 0, 300], timeouts
+        assert timeouts == [500, 0, 0, 500], timeouts
         assert query("SELECT count(body) FROM belay_outbox") == 3
     """)
     assert states(site) == ["ready"] * 5
@@ -625,6 +625,102 @@ def test_pruning_keeps_undelivered_rows_and_the_chain(site):
     assert "Some writes are lost" in report
     assert "A row is damaged" in report
     assert states(site) == ["ready"]
+
+
+@pytest.mark.parametrize(
+    ("vendor", "statement"),
+    [
+        ("sqlite", "DELETE FROM belay_outbox"),
+        ("sqlite", "DELETE FROM belay_outbox WHERE store = ''"),
+        ("postgresql", "TRUNCATE belay_outbox RESTART IDENTITY"),
+        pytest.param("mysql", "TRUNCATE belay_outbox", marks=pytest.mark.full),
+    ],
+)
+def test_emptied_outbox_neither_stops_nor_repeats_deliveries(site, statement):
+    site.python(f"""
+        from django.core.management import call_command
+        (handle := listen.enqueue(3)).send("before")
+        assert handle.freeze().done and handle.unfreeze().done
+        call_command("flush", interactive=False)
+        assert query("SELECT count(body) FROM belay_outbox") == 4
+        query({statement!r})
+        with transaction.atomic():
+            handle.send("after")
+        query({statement!r})
+        call_command("migrate", verbosity=0)
+        handle.send("outside")
+        handle.signal("go")
+        assert not {{"rejected-writes", "restored-database"}} & {{*problems()}}
+    """)
+    site.work()
+    assert site.notes() == [str([None, "before", "after", "outside"])]
+
+
+@pytest.mark.parametrize("vendor", ["mysql"])
+def test_writes_may_exceed_the_largest_statement(site):
+    site.python("""
+        limit = query("SELECT @@max_allowed_packet")
+        query("SET GLOBAL max_allowed_packet = 1048576")
+        connection.close()
+        try:
+            inputs, workflow = [{"text": '"' * 100_000}] * 6, Workflow()
+            for number, arguments in enumerate(inputs):
+                workflow.add(f"member{number}", say, **arguments)
+            with transaction.atomic():
+                say.enqueue_many(inputs)
+                assert query("SELECT count(body) FROM belay_outbox") == 4
+                workflow.enqueue()
+            session = query("SELECT connection_id()")
+            say.enqueue_many(inputs)
+            assert query("SELECT connection_id()") == session
+        finally:
+            connection.close()
+            query("SET GLOBAL max_allowed_packet = %s", limit)
+    """)
+    assert states(site) == ["ready"] * 18
+
+
+@pytest.mark.parametrize(
+    ("vendor", "statement"),
+    [("mysql", "KILL connection_id()"), ("postgresql", "SELECT pg_terminate_backend(pg_backend_pid())")],
+)
+def test_direct_write_survives_a_connection_that_the_server_has_closed(site, statement):
+    site.python(f"""
+        from unittest.mock import patch
+        from django.db import Error
+        for text in "ab":
+            raises(Error, query, {statement!r})
+            say.enqueue(text)
+        raises(Error, query, {statement!r})
+        with patch.dict(connection.settings_dict, NAME="missing"):  # The server is down.
+            say.enqueue("no row").signal("go")
+        say.enqueue("c")
+        assert query("SELECT count(body) FROM belay_outbox") == 3
+    """)
+    assert states(site) == ["ready"] * 4
+
+
+def test_atomic_step_is_not_called_again_if_the_restored_journal_predates_its_job_run(site):
+    site.write_jobs(
+        JOBS
+        + """
+    @step(atomic=True)
+    def count() -> None:
+        note("called")
+
+    @job
+    def count_once(ctx):
+        ctx.step("before", lambda: note("repeated"))
+        count()
+        ctx.step("after", lambda: None)
+    """
+    )
+    site.python("count_once.enqueue()")
+    with journal_restored_afterwards(site):
+        site.work()
+    site.work()
+    assert site.notes() == ["repeated", "called", "repeated"]
+    assert [(job["state"], job["errors"]) for job in site.jobs()] == [("succeeded", [])]
 
 
 def test_export_includes_undelivered_jobs_of_a_split_enqueue(site):

@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -53,7 +53,7 @@ RESPONSE_TIMEOUT_S: Final = 0.3
 #: How long all processes then continue without the owner, so that they don't wait in turn with SQLite's write lock.
 PAUSE_S: Final = 1.0
 #: How long the row of a write that the journal already has waits for SQLite's write lock.
-LOCK_TIMEOUT_S: Final = 0.3
+LOCK_TIMEOUT_S: Final = 0.5
 #: The maximum number of writes whose results are read in one request.
 _RESULT_BATCH: Final = 100
 _MAX_WAITING: Final = 10_000
@@ -147,6 +147,7 @@ class Outbox:
         self.running_owner = journal_connection.running_owner(options)
         self._options, self._store = options, store
         self._lock_timeout_s = LOCK_TIMEOUT_S
+        self._is_adding = threading.RLock()
         self._requests = itertools.count(1)
         #: The writes that were made in transactions, by request number.
         self._posted: WeakValueDictionary[int, OutboxResult[Any]] = WeakValueDictionary()
@@ -264,14 +265,18 @@ class Outbox:
 
     def _add_applied(self, chain: table.Chain, entry: Entry, now: datetime) -> None:
         """Try to add the row of a write that the journal has applied. The write succeeds either way."""
-        is_added = False
-        with suppress(BelayError, Error):
+        body, is_added = None, False
+        with suppress(BelayError):
             body = table.encode(entry)
-            if is_added := chain.add_without_delay(body, now=now, timeout_s=self._lock_timeout_s):
-                # The journal recognizes the row only for as long as it keeps the write's result.
+        # SQLite's lock has no queue, so threads that competed for it would make each other time out.
+        with self._is_adding if self.session.connection.vendor == "sqlite" else nullcontext():
+            with suppress(Error):
+                is_added = chain.add_without_delay(body, now=now, timeout_s=self._lock_timeout_s)
+            # A loop must not wait for the same long transaction in each of its calls.
+            self._lock_timeout_s = LOCK_TIMEOUT_S if is_added else 0
+        if is_added:  # The journal recognizes the row only for as long as it keeps the write's result.
+            with suppress(BelayError, Error):
                 self.call_owner(partial(self.deliver, applied=body))
-        # A loop must not wait for the same long transaction in each of its calls.
-        self._lock_timeout_s = LOCK_TIMEOUT_S if is_added else 0
 
     def _check(self, chain: table.Chain, write: Write) -> bool:
         """Raise the errors that can be known before the commit. Return whether the owner can take the write.

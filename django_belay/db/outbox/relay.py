@@ -12,7 +12,7 @@ from django.db import connections
 
 from django_belay import conf
 from django_belay.db.database_tie import database_tie
-from django_belay.db.outbox.table import KEEP_S, Chain, Head, exists, is_supported
+from django_belay.db.outbox.table import KEEP_S, Chain, Head, exists, is_supported, set_identity
 from django_belay.storage.journal.store.store import JournalOperations, JournalStore
 from django_belay.utils.log import get_logger
 
@@ -36,6 +36,10 @@ def deliver(
     if (head := chain.read_head()) is None or head == known:
         return head
     cursors = storage.read_cursors()
+    if not head.database:
+        _resume(chain, cursors)
+        if not ((head := chain.read_head()) and head.database):
+            return None
     delivered = _select_chains(cursors, chain, head)
     # The default journal has only one database. If it knows another, this one has lost all earlier rows.
     start = 1 if cursors and not delivered and database_tie() else 0
@@ -49,6 +53,14 @@ def deliver(
             storage.deliver_rows(f"{head.database}:{one.store}", rows, start=start, now=conf.clock().now())
             after = rows[-1].seq
     return head
+
+
+def _resume(chain: Chain, cursors: Mapping[str, int]) -> None:
+    """Continue after the last delivered rows in a table that was emptied. A restored one would have an identity."""
+    database = max(cursors, key=cursors.__getitem__, default="").partition(":")[0]
+    delivered = _select_chains(cursors, chain, Head(database, 0))
+    set_identity(chain.alias, database, {one.store: seq for one, seq in delivered.items()})
+    logger.warning("The table belay_outbox was emptied. Any writes that had not been delivered are lost.")
 
 
 def _select_chains(cursors: Mapping[str, int], chain: Chain, head: Head) -> dict[Chain, int]:

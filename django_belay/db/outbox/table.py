@@ -12,18 +12,26 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 import orjson
 from django.apps.registry import Apps
-from django.db import DatabaseError, connections, models, transaction
+from django.db import (
+    DatabaseError,
+    IntegrityError,
+    InterfaceError,
+    OperationalError,
+    connections,
+    models,
+    transaction,
+)
 
 from django_belay import conf
 from django_belay.conf._default_journal import sqlite_file
-from django_belay.storage.base.writes import Entry
+from django_belay.storage.base.writes import Enqueue, Entry
 from django_belay.storage.journal.rpc.codec import build_codec
 from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, TooMuch, encode_frame
 from django_belay.storage.journal.store.outbox import OutboxRow
@@ -32,6 +40,8 @@ from django_belay.storage.journal.store.outbox import OutboxRow
 KEEP_S: Final = 3600
 MAX_BODY_BYTES: Final = REQUEST_BYTES - 1024
 _BATCH_BYTES: Final = 2**20
+#: A body of this size fits in a statement without asking MySQL for its limit.
+_SMALL_BYTES: Final = 2**18
 _ENTRY: Final = build_codec(Entry, where="outbox")
 _TIME: Final = build_codec(datetime | None, where="outbox")
 _IS_WRITABLE: Final = {
@@ -52,7 +62,7 @@ VENDORS: Final = frozenset(_IS_WRITABLE)
 
 
 class Head(NamedTuple):
-    """The random identity of the table, and the number of a chain's last row, or 0."""
+    """The random identity of the table, or ``""`` if it was deleted, and the number of a chain's last row, or 0."""
 
     database: str
     seq: int
@@ -60,7 +70,7 @@ class Head(NamedTuple):
 
 def exists(alias: str) -> bool:
     """Return whether a database has an outbox that this connection can write to."""
-    return is_supported(alias) and bool(_query(alias, _IS_WRITABLE[connections[alias].vendor]))
+    return is_supported(alias) and bool(_read(alias, _IS_WRITABLE[connections[alias].vendor]))
 
 
 def is_supported(alias: str) -> bool:
@@ -88,14 +98,28 @@ def create(alias: str) -> None:
             db_table = "belay_outbox"
             unique_together = (("store", "seq"),)
 
-    if not is_supported(alias):
-        return
-    if not exists(alias):
+    if is_supported(alias) and not exists(alias):
         with connections[alias].schema_editor() as editor:
             editor.create_model(Row)
-    Row._default_manager.using(alias).get_or_create(
-        store="", seq=0, defaults={"row_key": os.urandom(8).hex()}
-    )
+        set_identity(alias, None, {})
+
+
+def set_identity(alias: str, database: str | None, cursors: Mapping[str, int]) -> None:
+    """Give a table without an identity this one or a new one, and make its chains look as if they were pruned.
+
+    Args:
+        cursors: The number of the last delivered row of each store.
+    """
+    identify = "INSERT INTO belay_outbox (store, seq, row_key) VALUES ('', 0, %s)"
+    find = "SELECT 1 FROM belay_outbox WHERE store = %s AND seq = %s"
+    insert = "INSERT INTO belay_outbox (store, seq, previous_seq, written_at) VALUES (%s, %s, 0, %s)"
+    link = "UPDATE belay_outbox SET previous_seq = %s WHERE store = %s AND seq > %s AND previous_seq < %s"
+    with suppress(IntegrityError), transaction.atomic(using=alias):  # Another process may be first.
+        _query(alias, identify, database or os.urandom(8).hex())
+        for store, seq in cursors.items():
+            if not _query(alias, find, store, seq):
+                _query(alias, insert, store, seq, _TIME.to_json(conf.clock().now()))
+                _query(alias, link, seq, store, seq, seq)
 
 
 def is_locked(error: DatabaseError) -> bool:
@@ -120,18 +144,36 @@ class Chain(NamedTuple):
     alias: str
     store: str
 
-    def try_add(self, entry: Entry | None, *, now: datetime, key: str | None = None) -> bool:
-        """Insert an entry's row, or return ``False`` if there is no table."""
+    def try_add(self, entry: Entry, *, now: datetime, key: str | None = None) -> bool:
+        """Insert an entry's row, or return ``False`` if there is no table or the row is too large for the database.
+
+        Raises:
+            TooMuch: The row is too large for the journal, or is a batch that the database can take in parts.
+        """
         # SQLite is not asked first, because a deferred transaction that has read cannot wait for the lock.
         is_sqlite = connections[self.alias].vendor == "sqlite"
         try:
             if is_sqlite or exists(self.alias):
-                self.add(encode(entry) if entry else None, now=now, key=key)
-                return True
+                if self.has_room(body := encode(entry)):
+                    self.add(body, now=now, key=key)
+                    return True
+                if (
+                    isinstance(write := entry.write, Enqueue)
+                    and len(write.jobs) > 1
+                    and not write.workflow_id
+                ):
+                    raise TooMuch(f"The row for {write} exceeds the database's max_allowed_packet.")
         except DatabaseError:
             if not is_sqlite or exists(self.alias):
                 raise
         return False
+
+    def has_room(self, body: bytes) -> bool:
+        """Return whether a body fits in a statement. MySQL closes the connection if it doesn't."""
+        if len(body) <= _SMALL_BYTES or connections[self.alias].vendor != "mysql":
+            return True
+        [(limit,)] = self._query("SELECT @@max_allowed_packet")
+        return bool(2 * len(body) + 1024 <= limit)  # The driver may send each byte as two characters.
 
     def has_key(self, key: str) -> bool:
         return bool(self._query("SELECT 1 FROM belay_outbox WHERE row_key = %s", key))
@@ -144,7 +186,7 @@ class Chain(NamedTuple):
         else:
             self._query(_INSERT, *values)
 
-    def add_without_delay(self, body: bytes, *, now: datetime, timeout_s: float) -> bool:
+    def add_without_delay(self, body: bytes | None, *, now: datetime, timeout_s: float) -> bool:
         """Commit a row, but wait at most ``timeout_s`` for SQLite's lock. Return whether it was added."""
         with ExitStack() as stack:
             if (connection := connections[self.alias]).vendor == "sqlite":
@@ -153,13 +195,14 @@ class Chain(NamedTuple):
                     return False
                 stack.callback(self._query, f"PRAGMA busy_timeout = {usual_ms:d}")
                 self._query(f"PRAGMA busy_timeout = {min(usual_ms, int(timeout_s * 1000)):d}")
-            self.add(body, now=now)
+            self.add(body if body and self.has_room(body) else None, now=now)
         return True
 
     def read_head(self) -> Head | None:
         """Number the new rows and return the head, or ``None`` if there is no table. Call it in autocommit mode."""
         try:
-            found = is_supported(self.alias) and self._query(
+            found = is_supported(self.alias) and _read(
+                self.alias,
                 "SELECT row_key, (SELECT COALESCE(MAX(seq), 0) FROM belay_outbox WHERE store = %s), "
                 "EXISTS (SELECT 1 FROM belay_outbox WHERE store = %s AND seq IS NULL) "
                 "FROM belay_outbox WHERE store = ''",
@@ -171,7 +214,7 @@ class Chain(NamedTuple):
             return None
         for database, seq, has_new in found or ():
             return Head(database, self._number_rows() if has_new else seq)
-        return None
+        return Head("", 0) if is_supported(self.alias) else None
 
     def _number_rows(self) -> int:
         """Give the new rows ascending numbers and times. A row in a restored backup gets the same number again."""
@@ -249,6 +292,25 @@ def _query(alias: str, sql: str, *params: Any) -> list[Any]:
     with connections[alias].cursor() as cursor:
         cursor.execute(sql, params)
         return list(cursor.fetchall()) if cursor.description else []
+
+
+def _read(alias: str, sql: str, *params: Any) -> list[Any]:
+    """Run a query, and reconnect outside a transaction if the server has closed the connection.
+
+    A process that only enqueues jobs has no other reason to replace it.
+    """
+    connection = connections[alias]
+    try:
+        return _query(alias, sql, *params)
+    except (InterfaceError, OperationalError):
+        is_joined = connection.in_atomic_block or not connection.autocommit
+        if is_joined or connection.connection is None or connection.is_usable():
+            raise
+    # While the server is down, keep the broken connection. Without one, Django's get_autocommit() would fail.
+    with closing(connection.copy()) as probe:
+        probe.ensure_connection()
+    connection.close()
+    return _query(alias, sql, *params)
 
 
 def _next_seq(after: int) -> int:

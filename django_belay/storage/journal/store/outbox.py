@@ -19,7 +19,7 @@ from django_belay.exceptions import JournalError, StorageError
 from django_belay.records.reserved import MERGED_SCOPE, REJECTED_SCOPE
 from django_belay.storage.base import Storage
 from django_belay.storage.base.marks import read, write
-from django_belay.storage.base.writes import Enqueue, Entry, Write
+from django_belay.storage.base.writes import Enqueue, Entry, RecordStep, Write
 from django_belay.utils.log import get_logger
 
 from . import responses
@@ -166,6 +166,9 @@ class OutboxOperations(Operations):
         if isinstance(getattr(change, "target", None), int):
             change = replace(change, target=txn.resolve(change.target))
         result = change.run(cast(Storage, self._join(txn)), txn.now)
+        if isinstance(change, RecordStep) and (row := txn.get(change.job_id))["started_at"] is None:
+            # The journal is older than the run, and a worker doesn't read the history of a job's first run.
+            txn.edit(row)["started_at"] = row["inserted_at"]
         if not isinstance(change, Enqueue):
             return result
         if is_late and not change.is_debounced:
