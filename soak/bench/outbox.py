@@ -37,14 +37,12 @@ def measure(call: Callable[[], object], count: int, owner: int) -> tuple[float, 
     return 1000 * (time.perf_counter() - began) / count, 1000 * (read_cpu() - cpu) / count
 
 
-def compare(directory: Path, *, rounds: int, count: int, batch: int) -> None:
+def compare(directory: Path, *, rounds: int, count: int) -> None:
     from django_belay import client
     from django_belay.db.outbox.client import Outbox
     from django_belay.storage.journal.rpc.directory import JournalDirectory
 
-    enqueue: Callable[[], object] = partial(client.enqueue, "bench.unregistered", {"number": 1}, queue=QUEUE)
-    if batch > 1:
-        enqueue = partial(client.enqueue_many, "bench.unregistered", [{"number": 1}] * batch, queue=QUEUE)
+    enqueue: Callable[[], object] = partial(client.enqueue_job, "bench.other", {"number": 1}, queue=QUEUE)
     variants: dict[str, tuple[Callable[[], AbstractContextManager[Any]], Callable[[], object]]] = {
         "without a row": (partial(patch.object, Outbox, "_add_applied", lambda *_: None), enqueue),
         "outside atomic()": (nullcontext, enqueue),
@@ -77,7 +75,6 @@ def main() -> None:
     parser.add_argument("--journal-mode", choices=["delete", "wal"], default="delete", help="SQLite's mode.")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--count", type=int, default=200, help="The number of calls in a round.")
-    parser.add_argument("--batch", type=int, default=1, help="The number of jobs in a call.")
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(dir=options.dir) as name,
@@ -86,7 +83,7 @@ def main() -> None:
         call_command("migrate", verbosity=0)
         if options.journal_mode == "wal":
             connection.cursor().execute("PRAGMA journal_mode = wal")
-        compare(Path(name), rounds=options.rounds, count=options.count, batch=options.batch)
+        compare(Path(name), rounds=options.rounds, count=options.count)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import threading
@@ -21,6 +22,7 @@ from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from tests.integration.repository.tutorial import matches
 from tests.integration.workers import stop_owner
+from tests.prerequisites import missing_tool
 from tests.projects.guides.guide import GUIDES, find_blocks
 
 pytestmark = pytest.mark.slow
@@ -327,13 +329,18 @@ def test_journal(guide, project):
 
 
 @pytest.mark.full
-def test_journal_recovery(guide, project):
+def test_journal_recovery(guide, project, request):
+    if not shutil.which("sqlite3"):
+        missing_tool(request.config, "The sqlite3 program is not installed.")
     options = {"directory": str(project.path / "var/belay"), "durability": "write", "auto_serve": False}
     storage = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(project.path / "db.sqlite3")}
+    between = """python manage.py belay_enqueue shop.add --input '{"a": 5}'"""
     # Only a backup inside the journal's directory may be in a temporary directory.
-    page = adapt(guide, "journal-recovery.md", {"/backup/": "var/belay/"})
-    guide.open(page, jobs=ADD, settings=f"BELAY['STORAGE'] = {storage!r}", worker=False)
-    guide.execute("add.enqueue(); add.enqueue()")
+    changes = {"/backup/": "var/belay/", "\nsqlite3 -cmd": f"\n{between}\nsqlite3 -cmd"}
+    settings = f"BELAY['STORAGE'] = {storage!r}; DATABASES = {{'default': {database!r}}}"
+    guide.open(adapt(guide, "journal-recovery.md", changes), jobs=ADD, settings=settings, worker=False)
+    guide.execute("add.enqueue(); add.enqueue(); connection.close()")
     segment = max(project.path.glob("var/belay/store/**/segments/*.tay"))
     os.truncate(segment, segment.stat().st_size - 5)
     damaged = project.manage("belay_journal", "verify", "var/belay/store", check=False)
@@ -341,11 +348,12 @@ def test_journal_recovery(guide, project):
     assert "salvage --replace" in damaged.stderr
 
     guide.run_next()
-    assert "jobs: 1\n" in guide.run_next()
-    project.python("add.enqueue()")  # This job is not in the backup.
+    assert "jobs: 2\n" in guide.run_next()
+    project.python("add.enqueue(6)")  # This job is in neither copy.
     guide.run_next()
     assert "verify: ok" in guide.run_next()
-    assert [job["state"] for job in project.jobs()] == ["ready"]
+    jobs = project.python("print([(one.state, one.job.input.get('a', 1)) for one in client.list_jobs()])")
+    assert jobs == str([("ready", 5), ("ready", 1), ("ready", 1)])
 
 
 def test_postgresql(guide, project):
