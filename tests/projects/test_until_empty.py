@@ -47,9 +47,10 @@ def test_undelivered_rows_of_the_outbox_are_run(project):
         def first():
             code = '''if True:
                 from shop.jobs import *
+                from django_belay.db.outbox.client import OutboxResult
+                OutboxResult.run = lambda self: os._exit(0)  # Die between the commit and the delivery.
                 with transaction.atomic():
                     query("CREATE TABLE changed ()")
-                    transaction.on_commit(lambda: os._exit(0))
                     second.enqueue()
             '''
             subprocess.run([sys.executable, "manage.py", "shell", "-c", code], check=True)
