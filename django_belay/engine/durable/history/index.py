@@ -50,7 +50,7 @@ class History:
         calls: The header of the ``@step`` call at each position.
         unreached: The recorded calls and tasks at each position that this run has not started yet.
         placed: The names of the records that say when the job observed them.
-        places: The last marker that holds the place of each step that has one.
+        place_markers: The last marker that holds the place of each step that has one.
         position: The number of records, in the order observed, that concurrent tasks have moved past.
         bypassed: The calls and records of the exception handlers that a forced retry passes over.
         version: The version of the rules that wrote the first header, or ``None`` if earlier runs wrote none.
@@ -66,7 +66,7 @@ class History:
         self._order: dict[str, int] = {}
         self._sequence: list[str] = []
         self.placed: dict[str, tuple[str, int]] = {}
-        self.places: dict[str, str] = {}
+        self.place_markers: dict[str, str] = {}
         self._markers: set[str] = set()
         self.position = self._observed = 0
         # The records that every later run must reach, each with the name of its call. The next one is last.
@@ -90,8 +90,8 @@ class History:
             if name.startswith(FORCED):
                 self._read_forced_retry(name)
         self._loaded = dict.fromkeys(self.steps)
-        if self.places:
-            self._sort({step: (marker, 1) for step, marker in self.places.items()})
+        if self.place_markers:
+            self._sort({step: (marker, 1) for step, marker in self.place_markers.items()})
         if self.placed:  # These may follow a step that has just been moved.
             self._sort(self.placed)
 
@@ -146,7 +146,7 @@ class History:
             self._sequence.append(step.name)
         self.steps[step.name] = step
         if header and header.holds_place:
-            self.places[header.parents[-1]] = step.name
+            self.place_markers[header.parents[-1]] = step.name
             self._markers.add(step.name)
         if header and (header.parents or step.name.startswith(NESTED)):
             names = dict.fromkeys(described_steps(step))

@@ -206,7 +206,7 @@ class Steps(StepCosts):
 
     def _renew_place(self, name: str) -> None:
         """Keep a step from getting the place of an earlier call that did not commit."""
-        if name in self.history.places:
+        if name in self.history.place_markers:
             self._mark_transaction(name)
 
     def _remember(self, step: NewStep, value: bytes | None, header: Header | None = None) -> None:
