@@ -164,7 +164,7 @@ def fork(
         from_step: The name of the first step, wait, sleep, approval or spawn to run again. By default, the
             fork continues where the original stopped.
         budget: The fork's limits. An omitted limit is the original's. Kept steps cost nothing.
-        force: Keep steps although their compensations may have started. Those do not run again.
+        force: Keep steps although their compensations may have started. The fork never runs those.
 
     Raises:
         JobNotFound: The job does not exist.

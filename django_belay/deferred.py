@@ -7,7 +7,12 @@ from typing import Any, Generic, Self, TypeVar
 
 from django.db import connections, transaction
 
-from django_belay._compat.django import is_test_block, list_commit_callbacks, prioritize_last_callback
+from django_belay._compat.django import (
+    get_commit_callbacks_token,
+    is_test_block,
+    list_commit_callbacks,
+    prioritize_last_callback,
+)
 from django_belay.exceptions import ConfigurationError, StillDeferred
 from django_belay.utils.log import get_logger
 
@@ -114,31 +119,35 @@ class JoiningDeferred(Deferred[T]):
 
     def schedule(self, using: str) -> Self:
         super().schedule(using)
-        _prioritize(transaction.get_connection(using))
+        connection = transaction.get_connection(using)
+        # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
+        if connection.in_atomic_block and not is_test_block(connection, 0):
+            prioritize_last_callback(connection, lambda callback: is_probe(callback) or _is_joining(callback))
         return self
 
 
 class CommitProbe:
-    """A commit callback that shows how the open block ends. It runs before the project's, which may fail."""
+    """A commit callback that shows how the open block ends. It runs before the others, which may fail."""
 
     def __init__(self, connection: Any, callback: Callable[[], None]) -> None:
         self._connection, self._callback = connection, callback
         self.is_committed = False
         connection.on_commit(self)
-        _prioritize(connection)
+        prioritize_last_callback(connection, is_probe)
+        self._token = get_commit_callbacks_token(connection)
 
     def __call__(self) -> None:
         self.is_committed = True
         self._callback()
 
     def is_rolled_back(self) -> bool:
-        return not self.is_committed and self not in list_commit_callbacks(self._connection)
+        if self.is_committed or self._token is get_commit_callbacks_token(self._connection):
+            return False
+        return self not in list_commit_callbacks(self._connection)
 
 
-def _prioritize(connection: Any) -> None:
-    # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
-    if connection.in_atomic_block and not is_test_block(connection, 0):
-        prioritize_last_callback(connection, lambda item: _is_joining(item) or isinstance(item, CommitProbe))
+def is_probe(callback: object) -> bool:
+    return isinstance(callback, CommitProbe)
 
 
 def list_pending_writes(connection: Any, *, outside: str | None = "") -> list[JoiningDeferred[Any]]:

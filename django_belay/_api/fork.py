@@ -21,12 +21,24 @@ from django_belay.records.fork import cut_history
 from django_belay.records.lines import join_line
 from django_belay.records.reserved import CHILD, CLEANUP, ORIGIN_KEY, SHARED_KEY, Place, Trait, select
 from django_belay.records.shared_budget import get_ancestors, shares_budget
+from django_belay.records.shared_compensations import find_trailing
 from django_belay.storage.base import NewStep
+from django_belay.utils.log import get_logger
+
+logger = get_logger("django_belay.client")
 
 
 def insert_fork(job_id: int, from_step: str | None, budget: Budget | None, *, force: bool) -> Insertion:
     """Insert a fork in the caller's transaction. See ``client.fork()``."""
     row, history = prepare_fork(job_id, from_step, budget, force=force)
+    if from_step is not None and (compensation := find_trailing([step.name for step in history])):
+        logger.warning(
+            "The fork of job %s shares the compensation %r, which was declared directly before %r and runs at "
+            "most once. If it undoes that step, it covers only one of the step's two runs.",
+            job_id,
+            compensation,
+            from_step,
+        )
     return enqueue.insert_rows([row], conf.clock().now(), history=history)
 
 

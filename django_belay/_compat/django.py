@@ -116,6 +116,17 @@ def list_commit_callbacks(connection: Any, *, outside: str | None = "") -> list[
     return [callback for savepoints, callback, _ in connection.run_on_commit if outside not in savepoints]
 
 
+def get_commit_callbacks_token(connection: Any) -> object:
+    """Return an object that Django replaces at each commit and each rollback, even to a savepoint."""
+    return connection.run_on_commit
+
+
+def count_commit_callbacks(connection: Any, is_ignored: Callable[[Callback], bool]) -> int:
+    """Count the pending ``on_commit()`` callbacks. The ignored ones must be at the front."""
+    entries = connection.run_on_commit
+    return len(entries) - bisect_left(entries, True, key=lambda entry: not is_ignored(entry[1]))
+
+
 def prioritize_last_callback(connection: Any, has_priority: Callable[[Callback], bool]) -> None:
     """Move the last ``on_commit()`` callback behind those with priority, which are at the front."""
     entries = connection.run_on_commit

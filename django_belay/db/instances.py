@@ -17,11 +17,11 @@ def describe_instance(instance: Any) -> dict[str, Any]:
     if is_unsaved(instance):
         raise ValueError(f"an unsaved {options.label} cannot be stored. Save it, or pass its values.")
     keys = getattr(options, "pk_fields", [options.pk])
+    # Not the instance's own database, which may be another replica in each run.
+    database = router.db_for_write(type(instance), instance=instance)
     return {
         "model": options.label,
-        "database": router.db_for_write(
-            type(instance), instance=instance
-        ),  # A replica could differ between runs.
+        "database": database,
         "pk": {field.attname: field.value_to_string(instance) for field in keys},
     }
 

@@ -8,10 +8,10 @@ from typing import Any
 from django.db import connections
 
 from django_belay import conf
-from django_belay._compat.django import is_test_block, list_commit_callbacks
+from django_belay._compat.django import count_commit_callbacks, is_test_block, list_commit_callbacks
 from django_belay.db import storage_for_client
 from django_belay.db.transactions import CallersTransaction
-from django_belay.deferred import CommitProbe
+from django_belay.deferred import CommitProbe, is_probe
 from django_belay.storage.base import Storage
 from django_belay.storage.base.job_transaction import WatchedTransaction
 from django_belay.storage.postgres.statements import statement
@@ -45,11 +45,6 @@ def watch_block(callback: Callable[[], None]) -> Callable[[], bool] | None:
     return (lambda: any(probe.is_rolled_back() for probe in probes)) if probes else None
 
 
-def _count_callbacks(connection: Any) -> int:
-    """Count the commit callbacks that are part of the job's work."""
-    return sum(not isinstance(callback, CommitProbe) for callback in list_commit_callbacks(connection))
-
-
 def connections_need_reset() -> bool:
     """Return whether one of this thread's connections is in a transaction or is broken."""
     for connection in connections.all(initialized_only=True):
@@ -68,12 +63,12 @@ class _Transaction:
     def __init__(self, connection: Any) -> None:
         self.alias: str = connection.alias
         self._connection = connection
-        self._callbacks = _count_callbacks(connection)
+        self._callbacks = count_commit_callbacks(connection, is_probe)
         _, self._changes = self._count_changes()
 
     def has_changed(self) -> bool | None:
         connection = self._connection
-        if _count_callbacks(connection) > self._callbacks:
+        if count_commit_callbacks(connection, is_probe) > self._callbacks:
             return True
         if connection.vendor not in ("postgresql", "sqlite"):
             return None

@@ -1,7 +1,7 @@
 """The records of ``ctx.on_abort()``: declarations, withdrawals, and how their transactions ended.
 
 Both kinds of record are written at once, even inside an ``atomic()`` block, because a rollback does not undo a call
-to an API. A record in a block is *tentative*, and an ``ENDED`` record later gives its ``Outcome``. If the block runs
+to an API. A record in a block is *tentative*, and an ``ENDED`` record later gives its ``BlockResult``. If the block runs
 again, the same call can write another *version* of the record, such as ``$abort:call:release()#1~2``.
 """
 
@@ -13,24 +13,24 @@ from enum import StrEnum
 from itertools import count
 from typing import Final
 
-from django_belay.contract.job import Step
+from django_belay.contract.job import JSON, Step
 from django_belay.contract.names import is_reserved
-from django_belay.records.reserved import ABORT, COST, SPAWN, TRANSACTION
-from django_belay.records.step_history import read_value
+from django_belay.records.reserved import ABORT, SPAWN
+from django_belay.records.step_history import find_marked_step, read_value
 
 #: The step that precedes a job's first declaration.
 DECLARED: Final = ABORT + "declared"
 #: The prefixes of the calls that ``ctx.on_abort()`` has stored, and of their withdrawals.
 COMPENSATION: Final = ABORT + "call:"
 WITHDRAWN: Final = ABORT + "withdrawn:"
-#: The prefix of the outcome of a tentative record.
+#: The prefix of the result of a tentative record.
 ENDED: Final = ABORT + "ended:"
 #: The key in the value of a tentative record. It lists steps that its block had already called.
 BLOCK_KEY: Final = "block"
 _VERSION: Final = re.compile(r"~([0-9]+)$")
 
 
-class Outcome(StrEnum):
+class BlockResult(StrEnum):
     """What became of the block that a record was written in."""
 
     COMMITTED = "committed"
@@ -39,7 +39,7 @@ class Outcome(StrEnum):
     DISCARDED = "discarded"  # None of its steps survives.
 
     @classmethod
-    def of_rollback(cls, steps: Collection[str], survivors: Collection[str]) -> Outcome:
+    def of_rollback(cls, steps: Collection[str], survivors: Collection[str]) -> BlockResult:
         if not survivors:
             return cls.DISCARDED
         return cls.KEPT if set(survivors) == set(steps) else cls.MIXED
@@ -59,6 +59,11 @@ def get_call(record: str) -> str:
     return _VERSION.sub("", record)
 
 
+def without_versions(record: str) -> str:
+    """Like ``get_call()``, but also remove the version of the declaration that a withdrawal refers to."""
+    return re.sub(r"([~@][0-9]+)+$", "", record) if record.startswith(ABORT) else record
+
+
 def iter_versions(call: str) -> Iterator[str]:
     yield call
     yield from (f"{call}~{number}" for number in count(2))
@@ -74,24 +79,24 @@ def get_step_name(declaration: str) -> str:
     return declaration.rpartition("(")[0].rpartition("/")[2].rpartition(":")[2]
 
 
-def read_outcomes(steps: Iterable[Step]) -> dict[str, Outcome]:
-    """Return the outcome of each declaration and withdrawal. A block that has not ended counts as rolled back."""
+def read_block_results(steps: Iterable[Step]) -> dict[str, BlockResult]:
+    """Return the result of each declaration and withdrawal. A block that has not ended counts as rolled back."""
     history = list(steps)
     records = {step.name: step for step in history}
-    outcomes = {}
+    results = {}
     for index, step in enumerate(history):
         if not step.name.startswith((COMPENSATION, WITHDRAWN)):
             continue
         value = read_value(step)
         if not (isinstance(value, dict) and BLOCK_KEY in value):
-            outcomes[step.name] = Outcome.COMMITTED
+            results[step.name] = BlockResult.COMMITTED
         elif ended := records.get(get_ended_step(step.name)):
-            outcomes[step.name] = Outcome(read_value(ended))
+            results[step.name] = BlockResult(read_value(ended))
         else:
             # A run ends its blocks before it records a step outside them, so every later step was in this one.
             in_block = {*value[BLOCK_KEY], *_list_performed(history[index:])}
-            outcomes[step.name] = Outcome.of_rollback(in_block, in_block & records.keys())
-    return outcomes
+            results[step.name] = BlockResult.of_rollback(in_block, in_block & records.keys())
+    return results
 
 
 def _list_performed(steps: Sequence[Step]) -> Iterator[str]:
@@ -99,17 +104,17 @@ def _list_performed(steps: Sequence[Step]) -> Iterator[str]:
     for step in steps:
         if is_work(step.name):
             yield step.name
-        elif step.name.startswith((TRANSACTION, COST)):
-            yield step.name.partition(":")[2].rpartition(":")[0]
+        elif name := find_marked_step(step.name):
+            yield name
 
 
 def list_declarations(steps: Iterable[Step]) -> dict[str, tuple[Step, bool]]:
     """Map each call, oldest first, to its latest version that was not discarded and whether that was withdrawn."""
     records = {step.name: step for step in steps}
-    outcomes = read_outcomes(records.values())
-    valid = [name for name, outcome in outcomes.items() if outcome != Outcome.DISCARDED]
+    results = read_block_results(records.values())
+    valid = [name for name, result in results.items() if result != BlockResult.DISCARDED]
     latest = {get_call(name): name for name in valid}
-    calls = dict.fromkeys(get_call(name) for name in outcomes if name.startswith(COMPENSATION))
+    calls = dict.fromkeys(get_call(name) for name in results if name.startswith(COMPENSATION))
     return {
         call: (records[latest[call]], get_withdrawal(latest[call]) in latest)
         for call in calls
@@ -125,20 +130,24 @@ def list_compensations(steps: Iterable[Step]) -> list[Step]:
 
 def describe_rollbacks(steps: Sequence[Step]) -> Iterator[str]:
     """Describe the compensations of an aborted job that may be missing or wrong because of a rollback."""
-    outcomes, declarations = read_outcomes(steps), list_declarations(steps)
-    for step in steps:
-        if not step.name.startswith(COMPENSATION) or get_call(step.name) in declarations:
-            continue
-        call, others = read_value(step), (read_value(other) for other, _ in declarations.values())
-        if not any((other["step"], other["input"]) == (call["step"], call["input"]) for other in others):
-            yield (
-                f"Its compensation {call['step']!r} was discarded, because its transaction rolled back. If it "
-                "undoes work that a rollback does not, call ctx.on_abort() outside the transaction."
-            )
-    for step in list_compensations(steps):
-        if outcomes[step.name] == Outcome.MIXED:
+    results, declarations = read_block_results(steps), list_declarations(steps)
+    for step, is_withdrawn in declarations.values():
+        if results[step.name] == BlockResult.MIXED and not is_withdrawn:
             yield (
                 f"Its compensation {get_step_name(step.name)!r} was kept, although its transaction rolled back "
                 "some steps. Check that it did not get the ID of a row that was never committed, and move the "
                 "steps that don't write to the database out of the transaction."
             )
+    declared = [_read_call(step) for step, _ in declarations.values()]
+    for step in steps:
+        is_discarded = step.name.startswith(COMPENSATION) and get_call(step.name) not in declarations
+        if is_discarded and _read_call(step) not in declared:
+            yield (
+                f"Its compensation {get_step_name(step.name)!r} was discarded, because its transaction rolled "
+                "back. That is right for database writes. If it undoes other work, call ctx.on_abort() outside "
+                "the transaction."
+            )
+
+
+def _read_call(declaration: Step) -> tuple[str, JSON]:
+    return get_step_name(declaration.name), read_value(declaration).get("input")

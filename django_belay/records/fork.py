@@ -25,7 +25,7 @@ from django_belay.records.reserved import (
     select,
 )
 from django_belay.records.shared_compensations import copy_compensations
-from django_belay.records.step_history import described_steps, read_header, without_until
+from django_belay.records.step_history import described_steps, find_marked_step, read_header, without_until
 
 _MAX_CHOICES: Final = 30
 
@@ -80,7 +80,7 @@ def cut_history(
         points = list_points(job, steps)
         name = _resolve(job, points, name)
         # An enclosing step is recorded after its contents, so this drops it too.
-        earlier = steps[: points[name]]
+        earlier = _list_earlier(steps, points[name])
     recorded = {step.name for step in earlier}
     # An unfinished approval starts again, because its deadline and its wake-up signal were the original's.
     unfinished = {call for call in _approvals(earlier) if recorded.isdisjoint((call, FAILED + call))}
@@ -89,6 +89,12 @@ def cut_history(
             recorded.difference_update(described_steps(step))
     kept = [step for step in earlier if step.name in recorded and _is_kept(step, recorded)]
     return name, copy_compensations(job.id, steps, kept, force=force)
+
+
+def _list_earlier(steps: Sequence[Step], end: int) -> list[Step]:
+    """Return the records before ``end``, and those of steps that had returned by then but waited for a commit."""
+    returned_at = {find_marked_step(step.name): index for index, step in enumerate(steps)}
+    return [step for index, step in enumerate(steps) if min(index, returned_at.get(step.name, index)) < end]
 
 
 def _is_kept(step: Step, recorded: Collection[str]) -> bool:

@@ -4,9 +4,9 @@ A fork relies on the work that it keeps, and so does its original. The compensat
 whichever of them is aborted last. If one of them succeeds, they never run.
 
 - A fork and its original each get a ``SHARED`` record, which names the other job and the compensations.
-- The cleanup of an aborted job writes a ``LEFT`` record in the history of every job that it shares with. It also copies
+- The cleanup of an aborted job writes a ``RELEASED`` record in the history of every job that it shares with. It also copies
   the other such records there, because the aborted job may be pruned first.
-- A compensation may run once all of its jobs have left it. If two leave at the same time, the first to write its
+- A compensation may run once all of its jobs have released it. If two do so at the same time, the first to write its
   ``OWNER`` record, in the oldest job's history, runs it.
 """
 
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import takewhile
 from typing import Final
 
 from django_belay.contract import envelope
@@ -36,11 +37,11 @@ from django_belay.records.step_history import Header, described_steps, read_head
 
 #: The prefixes of the records that list compensations. Each ends with the ID of the job that has or had them.
 SHARED: Final = SHARING + "job:"
-LEFT: Final = SHARING + "left:"
+RELEASED: Final = SHARING + "released:"
 #: The prefix of the ID of the job that runs a compensation.
 OWNER: Final = SHARING + "owner:"
 #: The step that lists the declarations that an aborted job's own cleanup runs, if it has shared any.
-OWNED: Final = SHARING + "owned"
+TO_RUN: Final = SHARING + "to_run"
 
 
 def identify(declaration: Step) -> str:
@@ -55,40 +56,43 @@ def find_shared_id(name: str) -> int | None:
 
 
 def merge_lists(steps: Iterable[Step]) -> dict[str, set[str]]:
-    """Return the compensations in the ``SHARED`` and ``LEFT`` records of several histories, by record name."""
+    """Return the compensations in the ``SHARED`` and ``RELEASED`` records of several histories, by record name."""
     lists: dict[str, set[str]] = {}
     for step in steps:
-        if step.name.startswith((SHARED, LEFT)) and isinstance(value := read_value(step), list):  # or erased
+        if step.name.startswith((SHARED, RELEASED)) and isinstance(
+            value := read_value(step), list
+        ):  # or erased
             lists.setdefault(step.name, set()).update(value)
     return lists
 
 
 def list_held(lists: dict[str, set[str]]) -> set[str]:
-    """Return the compensations that at least one job has not left."""
+    """Return the compensations that at least one job has not released."""
     held: set[str] = set()
     for name, compensations in lists.items():
         if job_id := find_shared_id(name):
-            held |= compensations - lists.get(f"{LEFT}{job_id}", set())
+            held |= compensations - lists.get(f"{RELEASED}{job_id}", set())
     return held
 
 
 def list_owned(steps: Sequence[Step]) -> list[Step]:
     """Like ``list_compensations()``, but omit those that the job's cleanup has left to another job."""
-    owned = next((read_value(step) for step in steps if step.name == OWNED), None)
+    owned = next((read_value(step) for step in steps if step.name == TO_RUN), None)
     return [step for step in list_compensations(steps) if owned is None or step.name in owned]
 
 
 def list_undone(steps: Sequence[Step]) -> list[Step]:
-    """Return the job's compensations if its cleanup has started, because each has run or is going to."""
+    """Return the job's compensations if its cleanup has started, because it or another job may have run each."""
     return list_compensations(steps) if any(step.name == COMPENSATING for step in steps) else []
 
 
 def undone_error(job_id: int, names: Iterable[str] = ()) -> InvalidInput:
     listed = ", ".join(repr(name) for name in dict.fromkeys(map(get_step_name, names)))
     return InvalidInput(
-        f"This fork could reuse work that was undone, because job {job_id} has started its compensations"
-        f"{f' ({listed})' if listed else ''}. Fork from an earlier step, such as the first one. If the results "
-        "that the fork keeps still hold, pass force=True or --force."
+        f"This fork could reuse work that was undone: job {job_id} was aborted, and its compensations"
+        f"{f' ({listed})' if listed else ''} have started or have passed to a job that shares them. Fork from an "
+        "earlier step, such as the first. If the results that the fork keeps still hold, pass force=True or --force. "
+        "The fork then never runs these compensations, even for a step that it runs again."
     )
 
 
@@ -102,7 +106,8 @@ def copy_compensations(
     """
     declarations = _match_declarations(steps, kept)
     undone = {step.name for step in list_undone(steps)} & {step.name for step, _ in declarations.values()}
-    if undone and not any(is_work(step.name) for step in kept):  # It starts afresh and declares its own.
+    keeps_work, has_work = (any(is_work(step.name) for step in part) for part in (kept, steps))
+    if not keeps_work and (has_work or undone):  # The fork starts afresh and declares its own.
         return [step for step in kept if not step.name.startswith(ABORT)]
     if undone and not force:
         raise undone_error(job_id, sorted(undone))
@@ -120,6 +125,14 @@ def copy_compensations(
     if shared:
         copies.append(replace(kept[0], name=f"{SHARED}{job_id}", value=envelope.encode(shared)))
     return copies
+
+
+def find_trailing(names: Sequence[str]) -> str | None:
+    """Return the step of a compensation in a fork's history that no kept work follows, unless it is withdrawn."""
+    for name in takewhile(lambda name: not is_work(name), reversed(names)):
+        if name.startswith(COMPENSATION) and get_withdrawal(name) not in names:
+            return get_step_name(name)
+    return None
 
 
 def _match_declarations(steps: Sequence[Step], kept: Sequence[Step]) -> dict[str, tuple[Step, bool]]:

@@ -15,7 +15,16 @@ from typing import Any, Final
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Step
-from django_belay.records.reserved import AWAIT, CLEAR, FAILED, HEADER_MARKER, NESTED, RETRY
+from django_belay.records.reserved import (
+    AWAIT,
+    CLEAR,
+    COST,
+    FAILED,
+    HEADER_MARKER,
+    NESTED,
+    RETRY,
+    TRANSACTION,
+)
 from django_belay.utils.masking import mask_secrets
 
 _HEADER_START: Final = b'{"%b":{' % HEADER_MARKER.encode()
@@ -128,6 +137,11 @@ def described_steps(step: Step) -> Iterator[str]:
     yield step.name
     if step.name.startswith(NESTED):
         yield read_value(step)["step"]
+
+
+def find_marked_step(record: str) -> str | None:
+    """Return the step that a marker stands for. It is written when the step returns, before any commit."""
+    return record.partition(":")[2].rpartition(":")[0] if record.startswith((COST, TRANSACTION)) else None
 
 
 def clear_step(name: str, occurrence: int) -> str:

@@ -333,7 +333,7 @@ def test_fork_of_a_compensated_job_starts_at_the_beginning(admin_client):
     drain()
     page = act(admin_client, "fork", ids=[job_id])
     assert page.context["form"].initial["step"] == "reserve"
-    assert "undo its work with release" in page_text(page)
+    assert "undone by release" in page_text(page)
     rejected = act(admin_client, "fork", run=signed_state(page), step="")
     assert "could reuse work that was undone" in rejected.text
     act(admin_client, "fork", run=signed_state(rejected), step="", force="on")
@@ -342,7 +342,9 @@ def test_fork_of_a_compensated_job_starts_at_the_beginning(admin_client):
 
 def test_compensations_that_a_fork_needs_are_not_shown_as_completed(admin_client):
     job_id = start(booking)
-    assert "force" not in act(admin_client, "fork", ids=[job_id]).context["form"].fields
+    fields = act(admin_client, "fork", ids=[job_id]).context["form"].fields
+    assert "force" not in fields
+    assert "share the compensations" in fields["step"].help_text
     fork = client.fork(job_id)
     client.cancel(job_id)
     drain()

@@ -37,7 +37,7 @@ from django_belay.exceptions import BelayError, InvalidInput, JobNotFound
 from django_belay.failures import find_cancelled_dependents, find_workflows, report_cancelled_again, retry_now
 from django_belay.models import Job, Step
 from django_belay.parsing import parse_integer, parse_money
-from django_belay.records.compensations import get_step_name
+from django_belay.records.compensations import get_step_name, list_compensations
 from django_belay.records.fork import cut_history, list_points
 from django_belay.records.handled_error import HandledError, find_handled_error
 from django_belay.records.reserved import RETRY, SLEEP, SPAWN
@@ -173,7 +173,8 @@ class ForkForm(_BudgetForm):
     force = forms.BooleanField(
         label=_("Keep results that may have been undone"),
         help_text=_(
-            "Select this only if the results of the earlier steps still hold. They are not undone again."
+            "Select this only if the results of the earlier steps still hold. The fork never runs the "
+            "compensations that it keeps, even for a step that it runs again."
         ),
         required=False,
     )
@@ -199,6 +200,11 @@ class ForkForm(_BudgetForm):
                 handled.fork_point if handled and handled.fork_point in points else _UNCHOSEN
             )
             self.fields["step"].help_text = advice
+        elif list_compensations(steps) and not self.fields["step"].help_text:
+            self.fields["step"].help_text = _(
+                "The two jobs share the compensations that were declared before this step. Each runs at most "
+                "once, even if it undoes a step that the fork runs again."
+            )
         if not undone:
             del self.fields["force"]
         self.fields["step"].choices = list(choices.items())  # type: ignore[attr-defined]
@@ -218,8 +224,7 @@ class ForkForm(_BudgetForm):
         """Name the job's compensations, and preselect the point from which a fork reuses nothing."""
         names = ", ".join(dict.fromkeys(get_step_name(step.name) for step in undone))
         text = gettext(
-            "This job has started to undo its work with {names}. Fork it from the beginning, or from the first "
-            "step that was undone."
+            "This job’s work may have been undone by {names}. Fork it from the beginning to reuse nothing."
         )
         self.fields["step"].help_text = format_html(text, names=format_name(names))
         if not self.initial["step"]:

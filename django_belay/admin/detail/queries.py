@@ -51,7 +51,7 @@ from django_belay.records.reserved import (
     STATE_SIGNAL,
     WAIT_LIST,
 )
-from django_belay.records.shared_compensations import OWNED, SHARED, find_shared_id, list_owned
+from django_belay.records.shared_compensations import SHARED, TO_RUN, find_shared_id, list_owned
 from django_belay.records.step_history import DURATION_BYTES, plain_value, without_until
 from django_belay.storage.base import Storage
 
@@ -212,7 +212,7 @@ def read_history_page(job: Any, *, back: int, events_before: int | None, with_pa
 
 
 def _compensations(job_id: int) -> list[str]:
-    steps = _with_value(Step.objects.filter(job_id=job_id), _starts_with((ABORT, OWNED))).order_by("seq")
+    steps = _with_value(Step.objects.filter(job_id=job_id), _starts_with((ABORT, TO_RUN))).order_by("seq")
     records = [
         StepRow(
             job_id=job_id,

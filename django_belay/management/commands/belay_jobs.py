@@ -79,7 +79,7 @@ class Command(PrintingCommand):
         fork_parser.add_argument(
             "--force",
             action="store_true",
-            help="Keep steps although their compensations may have started. Those do not run again.",
+            help="Keep steps although their compensations may have started. The fork never runs those.",
         )
         _add_budget(fork_parser, "The {unit} limit for new steps.")
         output.add_format(fork_parser, jsonl=False)

@@ -9,7 +9,7 @@ from django.db import transaction
 from django.db.models import Value
 from django.db.models.functions import Concat
 
-from django_belay import current_context, step
+from django_belay import Cost, current_context, step
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.exceptions import LeaseLost
 from django_belay.testing import drain, override_belay
@@ -42,12 +42,12 @@ def stop(request, monkeypatch):
         killed.append(current_context().job)
         raise LeaseLost
 
-    def record_outcome(steps, *args):
+    def record_block_result(steps, *args):
         if steps._run.job not in killed:
             original(steps, *args)
 
-    killed, original = [], Steps.record_outcome
-    monkeypatch.setattr(Steps, "record_outcome", record_outcome)
+    killed, original = [], Steps.record_block_result
+    monkeypatch.setattr(Steps, "record_block_result", record_block_result)
     return stop
 
 
@@ -197,7 +197,7 @@ def test_worker_that_dies_directly_after_the_commit_keeps_the_compensation(clock
             ctx.on_abort(release, reserve())
         raise LeaseLost
 
-    monkeypatch.setattr(Steps, "record_outcome", lambda *_: None)
+    monkeypatch.setattr(Steps, "record_block_result", lambda *_: None)
     assert (settle(start(main, max_attempts=1), clock), done) == ("failed", ["release mine"])
 
 
@@ -270,3 +270,41 @@ def test_fork_from_a_rolled_back_try_inherits_only_the_compensations_of_kept_ste
         ["charge", "release mine"],
         "",
     )
+
+
+@pytest.mark.parametrize("cost", [None, Cost(usd=1)])
+def test_fork_keeps_the_earlier_steps_of_a_committed_block(cost):
+    @step(cost=cost)
+    def book() -> int:
+        return Group.objects.create(name=next(ids)).pk
+
+    def main(ctx):
+        with transaction.atomic():
+            ctx.on_abort(release, book())
+            ctx.on_abort(release, book())
+        ctx.wait_signal("go")
+
+    original = start(main)
+    fork = original.fork("book#2")
+    drain()
+    assert Group.objects.count() == 3
+    original.cancel()
+    fork.cancel()
+    drain()
+    assert Group.objects.count() == 0
+
+
+def test_drain_interrupts_a_job_that_declares_in_transactions():
+    @step(atomic=True)
+    def book():
+        current_context().on_abort(release, Group.objects.create(name="first").pk)
+
+    def main(ctx):
+        book()
+        with transaction.atomic():
+            ctx.on_abort(release, reserve("second"))
+            ctx.on_abort(release, reserve("third")).withdraw()
+        ctx.fail("no")
+
+    handle = programs.deploy(main).enqueue()
+    assert (finish(handle, interrupt=True), done) == ("failed", ["release second", "release first"])

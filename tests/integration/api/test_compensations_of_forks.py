@@ -66,17 +66,38 @@ def test_forced_fork_does_not_repeat_a_compensation():
     assert (done, reported()) == (["charge", "refund"], "")
 
 
-def test_saga_is_forked_from_its_first_step_and_compensated_again():
-    def saga(ctx):
-        for item in "ab":
-            ctx.on_abort(do, f"release {item}")
-            do(item)
-        ctx.fail("no")
+def saga(ctx):
+    for item in "ab":
+        ctx.on_abort(do, f"release {item}")
+        do(item)
+    ctx.wait_signal("go")
 
+
+@pytest.mark.parametrize("is_compensated", [False, True])
+def test_saga_is_forked_from_its_first_step_and_compensated_again(is_compensated, caplog):
+    (original := start(saga)).cancel()
+    if is_compensated:
+        drain()
+    fork = original.fork("do#1")
+    drain()
+    cancel(fork)
+    assert sorted(done) == sorted(["a", "b", "release b", "release a"] * 2)
+    assert "shares the compensation" not in caplog.text
+
+
+def test_compensation_directly_before_the_fork_point_is_reported_or_rejected(caplog):
     original = start(saga)
-    assert (finish(original.fork("do#1")), done) == ("failed", ["a", "b", "release b", "release a"] * 2)
+    original.fork("do#2")
+    assert "shares the compensation 'do', which was declared directly before 'do#2'" in caplog.text
     with pytest.raises(InvalidInput, match="undone"):
-        original.fork("do#2")
+        cancel(original).fork("do#2")
+
+
+def test_compensation_of_work_before_the_job_is_shared():
+    original = start(lambda ctx: [ctx.on_abort(do, "refund"), ctx.wait_signal("go"), do("ship")][-1])
+    fork = original.fork()
+    cancel(original)
+    assert (finish(fork), done) == ("succeeded", ["ship"])
 
 
 @pytest.mark.parametrize("is_pruned", [False, True])

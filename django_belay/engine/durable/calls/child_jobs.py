@@ -62,7 +62,7 @@ class ChildJobs:
             handlers.note_call(self._calls, step_name, is_named=True)
             identities = self._identify(job, input_list)
             self._check_history(name, identities, len(input_list))
-            self._steps.blocks.settle(self._steps)
+            self._steps.blocks.record_ended(self._steps)
             if self._steps.find(step_name) is None:
                 self._calls.check_cancel()
                 rows = self._build_rows(name, job, input_list)

@@ -55,7 +55,7 @@ def _find_obstacle(attempt: Attempt) -> str | None:
         and not job.unique_key.startswith((ENQUEUED, SPAWN))
     ):
         return "because it keeps its unique key after it has finished"
-    attempt.steps.blocks.settle(attempt.steps)
+    attempt.steps.blocks.record_ended(attempt.steps)
     if list_compensations(attempt.steps.history.steps.values()):
         return "until it withdraws the calls that it has stored with ctx.on_abort()"
     if shares_budget(job) and attempt.steps.retry(lambda: _has_open_descendant(services.storage, job.id)):

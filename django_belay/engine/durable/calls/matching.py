@@ -30,6 +30,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
 from django_belay.records.cleanup import UNDONE
+from django_belay.records.compensations import without_versions
 from django_belay.records.handled_error import RETRY_HINT
 from django_belay.records.reserved import EFFECTS, NESTED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
@@ -176,7 +177,7 @@ class Calls:
 
     def end(self, error: BaseException | None = None, *, is_parking: bool = False) -> None:
         """Check the path of a job that has returned or has raised ``error``, and write its pending records."""
-        self.steps.blocks.settle(self.steps, all_threads=True)
+        self.steps.blocks.record_ended(self.steps, all_threads=True)
         if error is None or isinstance(error, SimulatedCrash):
             self.record_caught()
         if not (self._run.is_interrupted or isinstance(error, SimulatedCrash)):
@@ -255,7 +256,9 @@ class Calls:
             return
         last = next(reversed(self.history.steps), "")
         is_reached = before or last in self.history.used
-        if last and is_reached and test.should_crash(f"before {before}" if before else f"after {last}"):
+        # The crash rolls back any transaction, whose compensations the next run then declares again.
+        point = f"before {before}" if before else f"after {without_versions(last)}"
+        if last and is_reached and test.should_crash(point):
             self.mark_caught_before_parking()
             self.stop = SimulatedCrash(self._services.clock.now())
             raise self.stop

@@ -49,7 +49,7 @@ from django_belay.records.cleanup import (
     Cancellation,
     is_compensating,
 )
-from django_belay.records.compensations import DECLARED, Outcome, read_outcomes
+from django_belay.records.compensations import DECLARED, BlockResult, read_block_results
 from django_belay.records.erasure import check_input_not_erased
 from django_belay.records.handled_error import RETRY_HINT, find_handled_error
 from django_belay.records.reserved import CLEANUP, RETRY
@@ -126,10 +126,10 @@ class Cleanup:
                 self._end_earlier_blocks()
 
     def _end_earlier_blocks(self) -> None:
-        """Record the outcomes that a run which died has left open, before this run adds to the history."""
-        for name, outcome in read_outcomes(self._steps.history.steps.values()).items():
-            if outcome != Outcome.COMMITTED:
-                self._steps.record_outcome(name, outcome)
+        """Record how the blocks of a run that died have ended, before this run adds to the history."""
+        for name, result in read_block_results(self._steps.history.steps.values()).items():
+            if result != BlockResult.COMMITTED:
+                self._steps.record_block_result(name, result)
 
     def _load_cancelled_job(self) -> None:
         """Put the cancelled job's history in front of the cleanup job's own."""

@@ -30,7 +30,7 @@ from django_belay.records.compensations import (
     BLOCK_KEY,
     COMPENSATION,
     DECLARED,
-    Outcome,
+    BlockResult,
     get_ended_step,
     get_withdrawal,
     iter_versions,
@@ -60,14 +60,14 @@ def _find_step(module: str, name: str) -> Callable[..., Any] | None:
 class Compensation:
     """A call that ``ctx.on_abort()`` has stored."""
 
-    def __init__(self, attempt: Attempt, declaration: str) -> None:
-        self._attempt, self._declaration = attempt, declaration
+    def __init__(self, attempt: Attempt, name: str) -> None:
+        self._attempt, self._declaration = attempt, name
 
     def withdraw(self) -> None:
         """Keep the call from running, because the work is final or has been undone in another way."""
         attempt, steps, call = self._attempt, self._attempt.steps, get_withdrawal(self._declaration)
         with attempt.calls.durable(), attempt.run.engine():
-            steps.blocks.settle(steps)
+            steps.blocks.record_ended(steps)
             if _find_version(attempt, call) is None:
                 _record(attempt, call, {})
 
@@ -93,7 +93,7 @@ def declare(
     name, keys = _step_names[step], attempt.services.options.encryption_keys
     input, data = stored_arguments.encode(attempt.services, step, args, kwargs, path=name)
     with attempt.calls.durable(), attempt.run.engine():
-        attempt.steps.blocks.settle(attempt.steps)
+        attempt.steps.blocks.record_ended(attempt.steps)
         call, declaration = _match(attempt, name, input)
         if declaration is None:
             stored = encrypt(data, keys) if is_encrypted(attempt.job.input) else input
@@ -109,12 +109,12 @@ def _match(attempt: Attempt, step: str, input: JSON) -> tuple[str, str | None]:
         call = COMPENSATION + calls.local_name(f"{step}()")
         if (record := _find_version(attempt, call)) is None:
             return call, _find_repeat(attempt, call, input)
-        outcome, is_equal = _get_outcome(attempt, record), _has_input(attempt, record, input)
+        result, is_equal = _get_block_result(attempt, record), _has_input(attempt, record, input)
         if is_equal:
-            return call, None if outcome == Outcome.MIXED else record
+            return call, None if result == BlockResult.MIXED else record
         if not calls.frame.parents:  # In a step, each attempt may have done different work to undo.
             break
-    if outcome != Outcome.COMMITTED:  # After a rollback, a row can get another ID.
+    if result != BlockResult.COMMITTED:  # After a rollback, a row can get another ID.
         return call, None
     calls.diverge(f"It passed other arguments to ctx.on_abort() for {step!r}.", path_checks.CURE)
     return call, record
@@ -123,7 +123,7 @@ def _match(attempt: Attempt, step: str, input: JSON) -> tuple[str, str | None]:
 def _find_version(attempt: Attempt, call: str) -> str | None:
     """Return a call's latest record that was not discarded."""
     versions = takewhile(attempt.steps.find, iter_versions(call))
-    valid = [name for name in versions if _get_outcome(attempt, name) != Outcome.DISCARDED]
+    valid = [name for name in versions if _get_block_result(attempt, name) != BlockResult.DISCARDED]
     return valid[-1] if valid else None
 
 
@@ -137,11 +137,11 @@ def _find_repeat(attempt: Attempt, call: str, input: JSON) -> str | None:
     return None
 
 
-def _get_outcome(attempt: Attempt, record: str) -> Outcome:
-    """Return a record's outcome. It has none while its block is open, and a replay cannot write records again."""
+def _get_block_result(attempt: Attempt, record: str) -> BlockResult:
+    """Return how a record's block ended, or ``COMMITTED`` if it is open or this run cannot write records."""
     ended = attempt.steps.find(get_ended_step(record))
     is_replay = attempt.calls.cleanup.is_cleanup_job or attempt.steps.is_read_only
-    return Outcome(read_value(ended)) if ended and not is_replay else Outcome.COMMITTED
+    return BlockResult(read_value(ended)) if ended and not is_replay else BlockResult.COMMITTED
 
 
 def _has_input(attempt: Attempt, record: str, input: JSON) -> bool:

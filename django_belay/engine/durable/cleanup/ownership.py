@@ -11,10 +11,10 @@ from django_belay.contract.job import JSON, Step
 from django_belay.exceptions import JobNotFound
 from django_belay.records.compensations import list_compensations
 from django_belay.records.shared_compensations import (
-    LEFT,
-    OWNED,
     OWNER,
+    RELEASED,
     SHARED,
+    TO_RUN,
     find_shared_id,
     identify,
     list_held,
@@ -33,23 +33,23 @@ def claim_compensations(storage: Storage, job_id: int, now: datetime) -> list[St
 
     steps = storage.get_steps(job_id)
     names = [step.name for step in steps]
-    if OWNED in names or not any(name.startswith(SHARED) for name in names):
+    if TO_RUN in names or not any(name.startswith(SHARED) for name in names):
         return list_owned(steps)
     calls = {identify(step): step.name for step in list_compensations(steps)}
 
     histories = _read_histories(storage, job_id)
-    lists = merge_lists(chain(*histories.values())) | {f"{LEFT}{job_id}": set(calls)}
+    lists = merge_lists(chain(*histories.values())) | {f"{RELEASED}{job_id}": set(calls)}
     for pk, history in histories.items():
         for name in lists.keys() - {step.name for step in history}:
             with suppress(JobNotFound):
                 put(pk, name, sorted(lists[name]))
 
-    # Read again after writing. Of two jobs that leave at the same time, at least one then sees the other.
+    # Read again after writing. Of two jobs that do this at the same time, at least one then sees the other.
     histories = _read_histories(storage, job_id)
     held = list_held(merge_lists(chain(*histories.values())))
     free = [identity for identity in calls if identity not in held]
     owned = [calls[identity] for identity in free if put(min(histories), OWNER + identity, job_id) == job_id]
-    put(job_id, OWNED, owned)
+    put(job_id, TO_RUN, owned)
     return list_owned(storage.get_steps(job_id))
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from django_belay.exceptions import Interrupt, StorageError
-from django_belay.records.compensations import Outcome, is_work
+from django_belay.records.compensations import BlockResult, is_work
 from django_belay.storage.base.job_transaction import WatchBlock
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ class _Entry:
     """A step, spawn or tentative record in a block."""
 
     name: str
-    is_rolled_back: Callable[[], bool] = bool
+    is_rolled_back: Callable[[], bool] = lambda: False
     is_committed: bool = False
 
 
@@ -37,14 +37,14 @@ class OpenBlocks:
 
     def add(self, name: str, steps: Steps) -> bool:
         """Note a call of the calling thread, before it is recorded. Return whether it is in a block."""
-        self.settle(steps)
+        self.record_ended(steps)
         entry = _Entry(name)
 
         def commit() -> None:
             entry.is_committed = True
             if not is_work(name):
-                with suppress(StorageError, Interrupt):  # settle() tries again.
-                    steps.record_outcome(name, Outcome.COMMITTED)
+                with suppress(StorageError, Interrupt):  # record_ended() tries again.
+                    steps.record_block_result(name, BlockResult.COMMITTED)
 
         is_rolled_back = self._watch(commit) if self._watch else None
         if is_rolled_back is None:
@@ -59,15 +59,17 @@ class OpenBlocks:
         latest = {steps.survives_rollback(name): name for name in names}
         return list(latest.values())
 
-    def settle(self, steps: Steps, *, all_threads: bool = False) -> None:
-        """Record the outcomes for the blocks that have ended. Only a thread itself can safely ask about its own."""
+    def record_ended(self, steps: Steps, *, all_threads: bool = False) -> None:
+        """Record the results for the blocks that have ended. Only a thread itself can safely ask about its own."""
         for thread in list(self._by_thread) if all_threads else [threading.get_ident()]:
             entries, ended = self._by_thread.get(thread, []), []
-            # A block that has ended contains the latest calls, because every call settles first.
+            # A block that has ended contains the latest calls, because add() first removes those of earlier blocks.
             while entries and (entries[-1].is_committed or entries[-1].is_rolled_back()):
                 ended.append(entries.pop())
             in_block = [entry.name for entry in ended if is_work(entry.name) and not entry.is_committed]
-            rollback = Outcome.of_rollback(in_block, list(filter(steps.survives_rollback, in_block)))
+            rollback = BlockResult.of_rollback(in_block, list(filter(steps.survives_rollback, in_block)))
             for entry in reversed(ended):
                 if not is_work(entry.name):
-                    steps.record_outcome(entry.name, Outcome.COMMITTED if entry.is_committed else rollback)
+                    steps.record_block_result(
+                        entry.name, BlockResult.COMMITTED if entry.is_committed else rollback
+                    )

@@ -29,7 +29,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ForeignReservedStep, Snooze
-from django_belay.records.compensations import Outcome, get_ended_step
+from django_belay.records.compensations import BlockResult, get_ended_step
 from django_belay.records.reserved import COST
 from django_belay.records.step_history import Header, unwrap
 from django_belay.storage.base import NewStep, StepWritten
@@ -229,9 +229,9 @@ class Steps(StepCosts):
         is_at_risk = name in self._rollbacks and (self._uncommitted[name] or self._is_rolled_back(name))
         return name in self.history.steps and not is_at_risk
 
-    def record_outcome(self, record: str, outcome: Outcome) -> None:
+    def record_block_result(self, record: str, result: BlockResult) -> None:
         """Record how the block of a tentative record has ended, even if the run must stop."""
-        step = NewStep(name=get_ended_step(record), value=envelope.encode(outcome.value))
+        step = NewStep(name=get_ended_step(record), value=envelope.encode(result.value))
         if record in self.history.steps and not self.find(step.name):
             with self._run.uninterrupted(), self.write_lock:
                 self._remember(step, self._write(step).value)
@@ -310,7 +310,7 @@ class Steps(StepCosts):
                     value = body()
                     unrecorded_cost = resolve_cost(spec.cost, value)
                 run.check()
-                self.blocks.settle(self)
+                self.blocks.record_ended(self)
                 # Hold the gate through the commit, so that nothing is committed after the gate closes.
                 after_commit.enter_context(services.gate)
                 step, decoded = self._encode(spec, value, unrecorded_cost)
