@@ -102,6 +102,8 @@ class OutboxOperations(Operations):
             self._transact("freeze", now, partial(self._check_chain, chain, start, row))
             self._release_keys(change, now)
             try:
+                if isinstance(change, RecordStep):
+                    self._insert_early(change.job_id, rows)
                 self._transact("write", row.at if joins else now, partial(deliver, None))
             except Exception as error:
                 if isinstance(error, JournalError) and error.refusal in _TEMPORARY:
@@ -129,6 +131,23 @@ class OutboxOperations(Operations):
         cast(Storage, self._join(txn)).control(action, marked, now=now)
         return len(marked)
 
+    def _insert_early(self, job_id: int, rows: Sequence[OutboxRow]) -> None:
+        """Apply the enqueue of a job that a restored journal lacks, before a step whose row came first.
+
+        An enqueue outside a transaction adds its row last, when a worker may already have run the job.
+        """
+        with self.journal.lock:
+            if self.memory.has(job_id):
+                return
+        for row in rows:
+            if row.entry and isinstance(row.entry.write, Enqueue) and job_id in row.entry.write.ids:
+                self._transact("write", row.at, partial(self._apply_once, row.entry))
+
+    def _apply_once(self, entry: Entry, txn: Transaction) -> None:
+        if not _was_applied(txn, entry):
+            _store_result(txn, entry, self._run(txn, entry, is_late=True))
+        txn.is_new_work = False
+
     def _release_keys(self, change: Write | None, now: datetime) -> None:
         if isinstance(change, Enqueue) and (
             keys := [job.unique_key for job in change.jobs if job.unique_key]
@@ -153,8 +172,8 @@ class OutboxOperations(Operations):
                 _reject(txn, str(row.seq), "reading the outbox", StorageError(row.error))
         elif error is not None:
             _reject(txn, entry.key, str(entry.write), error)
-        elif not _was_applied(txn, entry):
-            _store_result(txn, entry, self._run(txn, entry, is_late=True))
+        else:
+            self._apply_once(entry, txn)
         txn.is_new_work = False  # The caller has committed.
         txn.put(responses.TABLE, _CURSORS, {"at": _NEVER_MS, "chains": {**cursors, chain: row.seq}})
 
