@@ -91,6 +91,13 @@ def test_default_journal_belongs_to_the_user_of_its_database(data: Path) -> None
     assert {path.stat().st_uid for path in data.rglob("*")} == {12345}
 
 
+@pytest.mark.parametrize("name", ["store", "run"])
+def test_unrelated_directory_does_not_decide_the_user_of_a_journal(data: Path, name: str) -> None:
+    (data / name).mkdir()
+    ensure_store(JournalDirectory(data / "var/belay"), OPTIONS, now=NOW)
+    assert left_to_root(data) == [name]
+
+
 def test_journal_that_root_already_has_stays_its_own(data: Path) -> None:
     """Earlier releases that run as root reject a journal of another user."""
     os.chown(data, 0, 0)

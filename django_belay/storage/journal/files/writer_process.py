@@ -150,15 +150,14 @@ def inherit_user(directory_fd: int, name: str) -> None:
 
 
 def _find_user(directory_fd: int, name: str) -> os.stat_result:
-    """Stat the database of a default journal, or the store that the entry is next to, or else its directory."""
+    """Stat the database of a default journal, or the journal's files next to the entry, or else its directory."""
     if name.endswith(".belay"):
         with contextlib.suppress(FileNotFoundError):
             if (database := os.lstat(name.removesuffix(".belay"), dir_fd=directory_fd)).st_uid != 0:
                 return database
-    for sibling in ("store", "run"):
-        with contextlib.suppress(FileNotFoundError):
-            if sibling != name:
-                return os.lstat(sibling, dir_fd=directory_fd)
+    for sibling, marker in (("store", "STORE-V2"), ("run", "owner.lock")):
+        if sibling != name and os.access(f"{sibling}/{marker}", os.F_OK, dir_fd=directory_fd):
+            return os.lstat(sibling, dir_fd=directory_fd)
     return os.fstat(directory_fd)
 
 
