@@ -50,8 +50,8 @@ class Header:
         effects: What the step did to each argument that it changed or read from.
         observed: For a record that was written after the job observed its outcome: the name of the record that
             preceded the outcome, and a number that orders the outcomes after that record.
-        holds_place: Whether this is a marker for the step in ``parents``, whose own record was written in a
-            transaction and so may be out of order. The job observes that step after its last such marker.
+        holds_place: Whether this marker gives the position of the step in ``parents``, whose own record commits
+            later. The job observes that step after its last such marker.
         duration_ms: How long the step's function ran. It is stored first, to be read without the value.
         version: The version of the matching rules that wrote the record.
     """

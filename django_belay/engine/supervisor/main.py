@@ -450,7 +450,8 @@ class Supervisor:
             self._first_tick.set()
 
     def _tick_if_stale(self) -> None:
-        """Fire the due schedules. Those with a short interval are always due, but keep the last tick recent."""
+        """Fire the due schedules."""
+        # Skip this after a recent tick, or a schedule with a short interval would keep the worker running.
         if self._scheduler is not None and time.monotonic() - self._ticked_at > CHECK_S:
             self._tick()
 

@@ -12,7 +12,8 @@ from django_belay.contract.admission import Rate
 from django_belay.contract.names import job_scope
 from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Snoozed
 
-#: Fields that released versions do not know. See ``encode_wait()`` and ``claim_sliced()``. No owner needs the last.
+#: Fields that released versions do not know. See ``encode_wait()`` and ``claim_sliced()``.
+#: ``is_declined`` is not sent at all, because no owner needs it.
 SENT_SEPARATELY: Final = frozenset(
     {(Awaiting, "others"), (Rate, "strict"), (Rate, "per_key"), (Snoozed, "is_declined")}
 )
