@@ -1,6 +1,6 @@
 """Measure an enqueue on the journal with and without a row in the outbox of a SQLite database.
 
-The variants take turns in one process. The baseline omits the row, as a write does while the database is locked.
+The variants take turns in one process. The baseline omits the row, as most writes do with deferred transactions.
 """
 
 from __future__ import annotations
@@ -80,6 +80,8 @@ def main() -> None:
         tempfile.TemporaryDirectory(dir=options.dir) as name,
         journal_site(Path(name), options.durability, concurrency=1),
     ):
+        connection.close()
+        connection.settings_dict["OPTIONS"]["transaction_mode"] = "IMMEDIATE"
         call_command("migrate", verbosity=0)
         if options.journal_mode == "wal":
             connection.cursor().execute("PRAGMA journal_mode = wal")

@@ -14,6 +14,7 @@ from tests.integration.workers import owner_pid, stop_owner
 from tests.projects.project import Project, temporary_project
 
 all_databases = pytest.mark.parametrize("vendor", ["sqlite", "postgresql", "mysql"])
+immediate = pytest.mark.parametrize("transaction_mode", ["IMMEDIATE"])
 
 JOBS = """
     import threading
@@ -92,13 +93,19 @@ def vendor():
 
 
 @pytest.fixture
-def site(request, tmp_path, vendor):
+def transaction_mode():
+    return None
+
+
+@pytest.fixture
+def site(request, tmp_path, vendor, transaction_mode):
     with ExitStack() as stack:
         if vendor == "postgresql":
             server = request.getfixturevalue("postgres_server")
             project = stack.enter_context(temporary_project(tmp_path, server, "journal"))
         else:
             database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")}
+            database["OPTIONS"] = {"transaction_mode": transaction_mode}
             if vendor == "mysql":
                 database = request.getfixturevalue("mariadb_server").create_database()
             project = Project(tmp_path, database, "journal")
@@ -390,6 +397,7 @@ def test_restore_is_noticed_after_a_direct_write_and_a_crash(site):
 
 
 @all_databases
+@immediate
 def test_restored_journal_receives_the_writes_that_were_made_outside_transactions(site):
     waiting, asking = site.python("print(listen.enqueue(2).id, report.enqueue().id)").split()
     site.work()
@@ -416,6 +424,7 @@ def test_restored_journal_receives_the_writes_that_were_made_outside_transaction
     site.python("assert not {'rejected-writes', 'restored-database'} & {*problems()}")
 
 
+@immediate
 def test_row_of_a_direct_write_is_skipped_if_it_is_delivered_late(site):
     site.python("""
         from unittest.mock import patch
@@ -438,6 +447,7 @@ def test_row_of_a_direct_write_is_skipped_if_it_is_delivered_late(site):
     assert states(site) == ["cancelled", "ready"]
 
 
+@immediate
 def test_direct_writes_wait_only_once_for_a_locked_database(site):
     site.python("""
         import sqlite3
@@ -454,10 +464,37 @@ def test_direct_writes_wait_only_once_for_a_locked_database(site):
             say.enqueue("locked"), say.enqueue("locked")
             writer.rollback()
             say.enqueue("has a row"), say.enqueue("has a row")
-        assert timeouts == [500, 0, 0, 500], timeouts
+        assert timeouts == [100, 0, 0, 100], timeouts
         assert query("SELECT count(body) FROM belay_outbox") == 3
     """)
     assert states(site) == ["ready"] * 5
+
+
+def test_direct_writes_rarely_take_the_lock_from_deferred_transactions(site):
+    site.python("""
+        import sqlite3
+        from django_belay.db import storage_for_client
+        from django_belay.db.outbox import client as outbox
+        outbox.ROW_INTERVAL_S = 600
+        timeouts = []
+
+        def watch(execute, sql, *args):
+            if sql.startswith("INSERT"):
+                timeouts.append(query("PRAGMA busy_timeout"))
+            return execute(sql, *args)
+
+        (writer := sqlite3.connect("db")).execute("BEGIN IMMEDIATE")
+        with connection.execute_wrapper(watch):
+            handle = say.enqueue("locked")
+            writer.rollback()
+            assert handle.cancel().done
+            say.enqueue("has a row"), say.enqueue("too soon"), say.enqueue("too soon")
+            storage_for_client().outbox._next_row_at -= 600
+            say.enqueue("has a row")
+        assert timeouts == [0, 0, 0], timeouts
+        assert query("SELECT count(body) FROM belay_outbox") == 2
+    """)
+    assert states(site) == ["cancelled", *["ready"] * 4]
 
 
 def test_direct_write_works_with_a_read_only_database(site):
@@ -575,6 +612,7 @@ def test_results_of_a_commit_are_read_in_batches(site):
     assert states(site) == ["ready"] * 150
 
 
+@immediate
 def test_owner_of_an_earlier_release_gets_no_rows(site):
     site.python("""
         from django_belay import conf
@@ -636,6 +674,7 @@ def test_pruning_keeps_undelivered_rows_and_the_chain(site):
         pytest.param("mysql", "TRUNCATE belay_outbox", marks=pytest.mark.full),
     ],
 )
+@immediate
 def test_emptied_outbox_neither_stops_nor_repeats_deliveries(site, statement):
     site.python(f"""
         from django.core.management import call_command

@@ -66,7 +66,7 @@ SQL = {
     "db/job_connections/transactions.py:_execute": "an execute wrapper, which passes on the job's own SQL",
     "db/outbox/postponed.py:_insert_after": "an execute wrapper, which passes on the project's own query",
     "db/outbox/table.py:_query": "constant strings",
-    "db/outbox/table.py:add_without_delay": "an integer, because a pragma takes no parameters",
+    "db/outbox/table.py:add_with_timeout": "an integer, because a pragma takes no parameters",
     "db/postgres.py:_run": "packaged SQL files, with positional placeholders",
     "inspection/base.py:_has_tables": "a constant string",
     "inspection/base.py:get_new_connection": "packaged SQL files",

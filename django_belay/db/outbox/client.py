@@ -24,6 +24,7 @@ from weakref import WeakValueDictionary
 from django.db import Error, OperationalError, connections
 
 from django_belay import conf, db
+from django_belay.conf._default_journal import has_deferred_transactions
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import journal_connection
 from django_belay.db.outbox import postponed, relay, table
@@ -53,7 +54,9 @@ RESPONSE_TIMEOUT_S: Final = 0.3
 #: How long all processes then continue without the owner, so that they don't wait in turn with SQLite's write lock.
 PAUSE_S: Final = 1.0
 #: How long the row of a write that the journal already has waits for SQLite's write lock.
-LOCK_TIMEOUT_S: Final = 0.5
+LOCK_TIMEOUT_S: Final = 0.1
+#: The minimum time between such rows if SQLite's transactions are deferred. One that meets the lock fails at once.
+ROW_INTERVAL_S: Final = 1.0
 #: The maximum number of writes whose results are read in one request.
 _RESULT_BATCH: Final = 100
 _MAX_WAITING: Final = 10_000
@@ -147,7 +150,8 @@ class Outbox:
         self.running_owner = journal_connection.running_owner(options)
         self._options, self._store = options, store
         self._lock_timeout_s = LOCK_TIMEOUT_S
-        self._is_adding = threading.RLock()
+        self._add_lock = threading.RLock()
+        self._next_row_at = 0.0
         self._requests = itertools.count(1)
         #: The writes that were made in transactions, by request number.
         self._posted: WeakValueDictionary[int, OutboxResult[Any]] = WeakValueDictionary()
@@ -266,12 +270,18 @@ class Outbox:
     def _add_applied(self, chain: table.Chain, entry: Entry, now: datetime) -> None:
         """Try to add the row of a write that the journal has applied. The write succeeds either way."""
         body, is_added = None, False
-        with suppress(BelayError):
-            body = table.encode(entry)
+        is_deferred = has_deferred_transactions(chain.alias)
         # SQLite's lock has no queue, so threads that competed for it would make each other time out.
-        with self._is_adding if self.session.connection.vendor == "sqlite" else nullcontext():
+        with self._add_lock if self.session.connection.vendor == "sqlite" else nullcontext():
+            if is_deferred and (not entry.write.joins or time.monotonic() < self._next_row_at):
+                return
+            with suppress(BelayError):
+                body = table.encode(entry)
+            timeout_s = 0 if is_deferred else self._lock_timeout_s
             with suppress(Error):
-                is_added = chain.add_without_delay(body, now=now, timeout_s=self._lock_timeout_s)
+                is_added = chain.add_with_timeout(body, now=now, timeout_s=timeout_s)
+            if is_added:
+                self._next_row_at = time.monotonic() + ROW_INTERVAL_S
             # A loop must not wait for the same long transaction in each of its calls.
             self._lock_timeout_s = LOCK_TIMEOUT_S if is_added else 0
         if is_added:  # The journal recognizes the row only for as long as it keeps the write's result.

@@ -186,7 +186,7 @@ class Chain(NamedTuple):
         else:
             self._query(_INSERT, *values)
 
-    def add_without_delay(self, body: bytes | None, *, now: datetime, timeout_s: float) -> bool:
+    def add_with_timeout(self, body: bytes | None, *, now: datetime, timeout_s: float) -> bool:
         """Commit a row, but wait at most ``timeout_s`` for SQLite's lock. Return whether it was added."""
         with ExitStack() as stack:
             if (connection := connections[self.alias]).vendor == "sqlite":
