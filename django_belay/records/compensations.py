@@ -59,9 +59,12 @@ def get_call(record: str) -> str:
     return _VERSION.sub("", record)
 
 
-def without_versions(record: str) -> str:
-    """Like ``get_call()``, but also remove the version of the declaration that a withdrawal refers to."""
-    return re.sub(r"([~@][0-9]+)+$", "", record) if record.startswith(ABORT) else record
+def without_repeats(record: str) -> str:
+    """Return the part of a record's name that stays the same when its transaction or its step runs again."""
+    if not record.startswith(ABORT):
+        return record
+    is_in_step = "/" in record  # Each attempt of a step can number another declaration.
+    return re.sub(r"([#~@][0-9]+)+$" if is_in_step else r"([~@][0-9]+)+$", "", record)
 
 
 def iter_versions(call: str) -> Iterator[str]:

@@ -32,7 +32,7 @@ from django_belay.records.compensations import (
     list_compensations,
     list_declarations,
 )
-from django_belay.records.reserved import ABORT, FAILED, SHARING
+from django_belay.records.reserved import ABORT, AWAIT, FAILED, SHARING
 from django_belay.records.step_history import Header, described_steps, read_header, read_value
 
 #: The prefixes of the records that list compensations. Each ends with the ID of the job that has or had them.
@@ -91,7 +91,7 @@ def undone_error(job_id: int, names: Iterable[str] = ()) -> InvalidInput:
     return InvalidInput(
         f"This fork could reuse work that was undone: job {job_id} was aborted, and its compensations"
         f"{f' ({listed})' if listed else ''} have started or have passed to a job that shares them. Fork from an "
-        "earlier step, such as the first. If the results that the fork keeps still hold, pass force=True or --force. "
+        "earlier step or wait, such as the first. If the results that the fork keeps still hold, pass force=True or --force. "
         "The fork then never runs these compensations, even for a step that it runs again."
     )
 
@@ -106,8 +106,10 @@ def copy_compensations(
     """
     declarations = _match_declarations(steps, kept)
     undone = {step.name for step in list_undone(steps)} & {step.name for step, _ in declarations.values()}
-    keeps_work, has_work = (any(is_work(step.name) for step in part) for part in (kept, steps))
-    if not keeps_work and (has_work or undone):  # The fork starts afresh and declares its own.
+    # A signal's payload or a caught failure can also stand for something to undo, such as a payment.
+    keeps_outcome = any(is_work(step.name) or step.name.startswith((AWAIT, FAILED)) for step in kept)
+    has_work = any(is_work(step.name) for step in steps)
+    if not keeps_outcome and (has_work or undone):  # The fork starts afresh and declares its own.
         return [step for step in kept if not step.name.startswith(ABORT)]
     if undone and not force:
         raise undone_error(job_id, sorted(undone))

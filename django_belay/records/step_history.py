@@ -140,7 +140,7 @@ def described_steps(step: Step) -> Iterator[str]:
 
 
 def find_marked_step(record: str) -> str | None:
-    """Return the step that a marker stands for. It is written when the step returns, before any commit."""
+    """Return the step that a cost or transaction marker belongs to. That step has returned, but may not be recorded."""
     return record.partition(":")[2].rpartition(":")[0] if record.startswith((COST, TRANSACTION)) else None
 
 

@@ -491,8 +491,8 @@ def test_direct_writes_rarely_take_the_lock_from_deferred_transactions(site):
             say.enqueue("has a row"), say.enqueue("too soon"), say.enqueue("too soon")
             storage_for_client().outbox._next_row_at -= 600
             say.enqueue("has a row")
-        assert timeouts == [0, 0, 0], timeouts
-        assert query("SELECT count(body) FROM belay_outbox") == 2
+        assert timeouts == [0, 0, 0, 0], timeouts
+        assert query("SELECT count(body) FROM belay_outbox") == 3
     """)
     assert states(site) == ["cancelled", *["ready"] * 4]
 

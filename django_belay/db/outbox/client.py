@@ -273,14 +273,15 @@ class Outbox:
         is_deferred = has_deferred_transactions(chain.alias)
         # SQLite's lock has no queue, so threads that competed for it would make each other time out.
         with self._add_lock if self.session.connection.vendor == "sqlite" else nullcontext():
-            if is_deferred and (not entry.write.joins or time.monotonic() < self._next_row_at):
+            is_action = not entry.write.joins  # Without its row, a restore could revive a cancelled job.
+            if is_deferred and not is_action and time.monotonic() < self._next_row_at:
                 return
             with suppress(BelayError):
                 body = table.encode(entry)
             timeout_s = 0 if is_deferred else self._lock_timeout_s
             with suppress(Error):
                 is_added = chain.add_with_timeout(body, now=now, timeout_s=timeout_s)
-            if is_added:
+            if is_added and not is_action:
                 self._next_row_at = time.monotonic() + ROW_INTERVAL_S
             # A loop must not wait for the same long transaction in each of its calls.
             self._lock_timeout_s = LOCK_TIMEOUT_S if is_added else 0

@@ -13,6 +13,8 @@ from django.db import connections
 from django_belay import conf
 from django_belay.db.database_tie import database_tie
 from django_belay.db.outbox.table import KEEP_S, Chain, Head, exists, is_supported, set_identity
+from django_belay.storage.base.writes import RecordStep
+from django_belay.storage.journal.store.outbox import OutboxRow
 from django_belay.storage.journal.store.store import JournalOperations, JournalStore
 from django_belay.utils.log import get_logger
 
@@ -50,6 +52,8 @@ def deliver(
             one.add(None, now=conf.clock().now(), after=after)  # This row shows the journal what was lost.
             last = one.read_head()
         while last and after < last.seq and (rows := one.read(after, omit=applied)):
+            if rows[-1].seq < last.seq:
+                rows = _without_late_steps(rows)
             storage.deliver_rows(f"{head.database}:{one.store}", rows, start=start, now=conf.clock().now())
             after = rows[-1].seq
     return head
@@ -61,6 +65,14 @@ def _resume(chain: Chain, cursors: Mapping[str, int]) -> None:
     delivered = _select_chains(cursors, chain, Head(database, 0))
     set_identity(chain.alias, database, {one.store: seq for one, seq in delivered.items()})
     logger.warning("The table belay_outbox was emptied. Any writes that had not been delivered are lost.")
+
+
+def _without_late_steps(rows: list[OutboxRow]) -> list[OutboxRow]:
+    """End a batch before a step in its second half. The journal may need a later row: the enqueue of its job."""
+    for index in range(len(rows) // 2 + 1, len(rows)):
+        if (entry := rows[index].entry) and isinstance(entry.write, RecordStep):
+            return rows[:index]
+    return rows
 
 
 def _select_chains(cursors: Mapping[str, int], chain: Chain, head: Head) -> dict[Chain, int]:

@@ -107,6 +107,16 @@ def test_each_attempt_of_a_step_can_declare_its_own_compensation():
     assert (finish(start(lambda: book(), max_attempts=1)), done) == ("failed", [1, 0])
 
 
+def test_drain_interrupts_a_step_that_declares_a_new_compensation_in_each_run():
+    bookings = iter(range(9))
+
+    @step
+    def book():
+        current_context().on_abort(do, next(bookings))
+
+    assert finish(programs.deploy(lambda: book()).enqueue(), interrupt=True) == "succeeded"
+
+
 def test_changed_arguments_are_reported_and_not_compensated_twice():
     finish(start(lambda ctx: [ctx.on_abort(do, ctx.attempt), 1 / 0]))
     assert done == [1]

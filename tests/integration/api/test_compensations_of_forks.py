@@ -93,6 +93,21 @@ def test_compensation_directly_before_the_fork_point_is_reported_or_rejected(cap
         cancel(original).fork("do#2")
 
 
+def test_compensation_of_a_signal_that_the_fork_keeps_is_shared():
+    def main(ctx):
+        ctx.wait_signal("paid")
+        ctx.on_abort(do, "refund")
+        ctx.step("label", list)
+        ctx.wait_signal("go")
+        do("ship")
+
+    (original := start(main)).signal("paid")
+    drain()
+    fork = original.fork("label")
+    cancel(original)
+    assert (finish(fork), done) == ("succeeded", ["ship"])
+
+
 def test_compensation_of_work_before_the_job_is_shared():
     original = start(lambda ctx: [ctx.on_abort(do, "refund"), ctx.wait_signal("go"), do("ship")][-1])
     fork = original.fork()

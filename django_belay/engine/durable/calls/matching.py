@@ -30,7 +30,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.exceptions import Cancel, Fail, LeaseLost, Park, ReplayDiverged, Snooze
 from django_belay.records.cleanup import UNDONE
-from django_belay.records.compensations import without_versions
+from django_belay.records.compensations import without_repeats
 from django_belay.records.handled_error import RETRY_HINT
 from django_belay.records.reserved import EFFECTS, NESTED, PATCH, STARTED
 from django_belay.records.step_history import Header, join_path, read_value, unwrap
@@ -256,8 +256,8 @@ class Calls:
             return
         last = next(reversed(self.history.steps), "")
         is_reached = before or last in self.history.used
-        # The crash rolls back any transaction, whose compensations the next run then declares again.
-        point = f"before {before}" if before else f"after {without_versions(last)}"
+        # The next run can declare a compensation again under a new name, which must not be a new point.
+        point = f"before {before}" if before else f"after {without_repeats(last)}"
         if last and is_reached and test.should_crash(point):
             self.mark_caught_before_parking()
             self.stop = SimulatedCrash(self._services.clock.now())
