@@ -14,7 +14,7 @@ from tests.integration.workers import owner_pid, stop_owner
 from tests.projects.project import Project, temporary_project
 
 all_databases = pytest.mark.parametrize("vendor", ["sqlite", "postgresql", "mysql"])
-immediate = pytest.mark.parametrize("transaction_mode", ["IMMEDIATE"])
+immediate = pytest.mark.usefixtures("immediate_transactions")
 
 JOBS = """
     import threading
@@ -93,19 +93,20 @@ def vendor():
 
 
 @pytest.fixture
-def transaction_mode():
-    return None
+def immediate_transactions():
+    """Make ``site`` begin its SQLite transactions with the write lock."""
 
 
 @pytest.fixture
-def site(request, tmp_path, vendor, transaction_mode):
+def site(request, tmp_path, vendor):
     with ExitStack() as stack:
         if vendor == "postgresql":
             server = request.getfixturevalue("postgres_server")
             project = stack.enter_context(temporary_project(tmp_path, server, "journal"))
         else:
             database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")}
-            database["OPTIONS"] = {"transaction_mode": transaction_mode}
+            if "immediate_transactions" in request.fixturenames:
+                database["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}
             if vendor == "mysql":
                 database = request.getfixturevalue("mariadb_server").create_database()
             project = Project(tmp_path, database, "journal")
