@@ -60,6 +60,8 @@ def _stop_owner(directory: Path) -> None:
     if (pid := JournalDirectory(directory).find_owner()) is not None:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
+        while JournalDirectory(directory).is_locked():  # The caller is about to delete its files.
+            time.sleep(0.05)
 
 
 def timed(operation: Callable[[], Any], count: int) -> list[float]:
