@@ -153,4 +153,5 @@ def describe_rollbacks(steps: Sequence[Step]) -> Iterator[str]:
 
 
 def _read_call(declaration: Step) -> tuple[str, JSON]:
-    return get_step_name(declaration.name), read_value(declaration).get("input")
+    value = read_value(declaration)  # The sweeper must not fail on a value that it doesn't know.
+    return get_step_name(declaration.name), value.get("input") if isinstance(value, dict) else None
