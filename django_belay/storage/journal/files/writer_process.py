@@ -155,8 +155,9 @@ def _find_user(directory_fd: int, name: str) -> os.stat_result:
         with contextlib.suppress(FileNotFoundError):
             if (database := os.lstat(name.removesuffix(".belay"), dir_fd=directory_fd)).st_uid != 0:
                 return database
-    for sibling, marker in (("store", "STORE-V2"), ("run", "owner.lock")):
-        if sibling != name and os.access(f"{sibling}/{marker}", os.F_OK, dir_fd=directory_fd):
+    for marker in ("store/STORE-V2", "run/owner.lock"):
+        sibling = os.path.dirname(marker)
+        if sibling != name and os.access(marker, os.F_OK, dir_fd=directory_fd):
             return os.lstat(sibling, dir_fd=directory_fd)
     return os.fstat(directory_fd)
 
