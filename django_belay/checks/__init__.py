@@ -116,8 +116,8 @@ def _check_sqlite_transactions(config: conf.Settings) -> Iterator[checks.CheckMe
         if _default_journal.has_deferred_transactions(alias):
             yield checks.Warning(
                 f"The SQLite database {alias!r} uses deferred transactions. While a job or enqueue() writes to it, "
-                'requests and other jobs can fail with "database is locked". Restoring a backup of the journal '
-                "can also lose writes that were made outside a transaction.",
+                'requests and other jobs can fail with "database is locked". Restoring a backup can also lose '
+                "jobs and signals that were sent outside a transaction.",
                 hint='Add "transaction_mode": "IMMEDIATE" and "timeout": 30 to '
                 f'DATABASES["{alias}"]["OPTIONS"].',
                 id="belay.W015",
