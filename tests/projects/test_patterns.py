@@ -248,7 +248,8 @@ def test_progress_bar(site):
     site.hold("resize d")
     site.wait_for("resize d")
     site.kill_worker()
-    assert status()["published"] == {"done": 3, "total": 4}
+    # Without a journal owner, the view reads the index, which can be behind until another owner starts.
+    site.until(lambda: status()["published"] == {"done": 3, "total": 4})
     site.hold("resize d")
     site.start_worker()
     site.until(lambda: site.requests().count("resize d") == 2)
