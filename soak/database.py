@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import psycopg
@@ -23,6 +23,17 @@ def fresh_database(server: PostgresServer, name: str) -> Iterator[PostgresServer
         yield replace(server, dsn=make_conninfo(server.dsn, dbname=name))
     finally:
         _drop(server, name)
+
+
+@contextmanager
+def kept_database(server: PostgresServer, name: str) -> Iterator[PostgresServer]:
+    """Yield a copy of ``server`` that connects to a database, which is created if necessary and never dropped."""
+    with (
+        psycopg.connect(server.dsn, autocommit=True) as connection,
+        suppress(psycopg.errors.DuplicateDatabase),
+    ):
+        connection.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+    yield replace(server, dsn=make_conninfo(server.dsn, dbname=name))
 
 
 def _drop(server: PostgresServer, name: str) -> None:

@@ -1,4 +1,6 @@
 from django.contrib import admin
 from django.urls import path
 
-urlpatterns = [path("admin/", admin.site.urls)]
+from django_belay.contrib.health import health
+
+urlpatterns = [path("admin/", admin.site.urls), path("health/", health)]

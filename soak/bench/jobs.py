@@ -107,3 +107,36 @@ def open_chat(ctx: JobContext) -> None:
         message = ctx.receive()
         answers.append(ctx.step(f"answer {len(answers)}", secrets.token_hex, 5_000))
         ctx.reply(message, token)
+
+
+MONTH_S = 30 * 86_400
+
+
+@job(queue="bench")
+def sleeps(ctx, n: int = 0) -> None:
+    ctx.sleep("month", MONTH_S)
+
+
+@job(queue="bench")
+def awaits_until(ctx) -> int:
+    return ctx.wait_signal("go", timeout=MONTH_S)
+
+
+@job(queue="bench")
+def races(ctx) -> None:
+    ctx.first(paid=lambda: ctx.wait_signal("paid"), left=lambda: ctx.wait_signal("left"))
+
+
+@job(queue="bench")
+def receives(ctx) -> None:
+    ctx.receive()
+
+
+@job(queue="bench")
+def awaits_child(ctx) -> None:
+    ctx.call(sleeps)
+
+
+@job(queue="bench", serial=lambda key: key)
+def takes_turns(ctx, key: str) -> None:
+    ctx.sleep("month", MONTH_S)

@@ -15,7 +15,7 @@ from typing import Any
 import psycopg
 
 from django_belay.testing.postgres import SOURCES, find_postgres
-from soak.database import fresh_database
+from soak.database import fresh_database, kept_database
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -26,10 +26,18 @@ def add_postgres_option(parser: argparse.ArgumentParser) -> None:
 
 @contextmanager
 def bench_site(
-    name: str, options: Mapping[str, Any], *, force: str | None = None, settings: str = "soak.bench.settings"
+    name: str,
+    options: Mapping[str, Any],
+    *,
+    force: str | None = None,
+    settings: str = "soak.bench.settings",
+    keep: bool = False,
 ) -> Iterator[str]:
-    """Set up Django with a temporary, migrated database and yield its connection string."""
-    with find_postgres(force) as server, fresh_database(server, name) as database:
+    """Set up Django with a migrated database and yield its connection string. Drop it unless ``keep`` is true."""
+    with (
+        find_postgres(force) as server,
+        (kept_database if keep else fresh_database)(server, name) as database,
+    ):
         os.environ["DJANGO_SETTINGS_MODULE"] = settings
         os.environ["BELAY_BENCH_DATABASE"] = json.dumps(database.django_settings())
         os.environ["BELAY_BENCH_OPTIONS"] = json.dumps(options)

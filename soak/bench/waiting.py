@@ -1,0 +1,172 @@
+"""Measure what idle workers cost while many jobs wait, and how quick the health check, the overview and a new job are.
+
+If the server preloads pg_stat_statements, the costs are split by statement. Otherwise, they come from
+pg_stat_database, which counts transactions instead of statements and reports them up to ten seconds late.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import psycopg
+
+from soak.bench.site import add_postgres_option, bench_site, start_worker
+from soak.bench.waiting_jobs import KINDS, fill
+
+OPTIONS = {"QUEUES": {"bench": 10}}
+REPEATS = 7
+#: Long enough for the first sweep to end, and for polling to slow to its idle rate.
+WARM_UP_S = 10
+
+BY_STATEMENT = """
+SELECT query, shared_blks_hit + shared_blks_read, calls, total_exec_time FROM pg_stat_statements
+ WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND query !~ 'pg_stat_statements'
+"""
+BY_DATABASE = """
+SELECT 'all', blks_hit + blks_read, xact_commit + xact_rollback, active_time FROM pg_stat_database
+ WHERE datname = current_database()
+"""
+
+
+@dataclass
+class Costs:
+    """The buffers, calls and milliseconds of each statement."""
+
+    buffers: Counter[str] = field(default_factory=Counter)
+    calls: Counter[str] = field(default_factory=Counter)
+    ms: Counter[str] = field(default_factory=Counter)
+
+    def describe(self, top: int, divisor: float = 1) -> str:
+        """Return a line for each of the ``top`` statements that read the most buffers."""
+        return "".join(
+            f"\n  {buffers / divisor:9.1f} buffers {self.calls[name] / divisor:6.2f} calls "
+            f"{self.ms[name] / divisor:7.2f} ms  {name}"
+            for name, buffers in (+self.buffers).most_common(top)
+        )
+
+
+class Meter:
+    """Reads the server's statistics for one database."""
+
+    def __init__(self, connection: psycopg.Connection[Any]) -> None:
+        self._connection = connection
+        self.has_statements = False
+        with suppress(psycopg.DatabaseError):
+            connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+            connection.execute(BY_STATEMENT)
+            self.has_statements = True
+
+    @contextmanager
+    def measure(self) -> Iterator[Costs]:
+        """Yield costs that are complete once the block has ended."""
+        costs = Costs()
+        self._add(costs, -1)
+        yield costs
+        self._add(costs, 1)
+
+    def _add(self, costs: Costs, sign: int) -> None:
+        rows = self._connection.execute(BY_STATEMENT if self.has_statements else BY_DATABASE)
+        for query, buffers, calls, ms in rows:
+            name = query.split()[1] if query.startswith("-- ") else " ".join(query.split())[:100]
+            costs.buffers[name] += sign * buffers
+            costs.calls[name] += sign * calls
+            costs.ms[name] += sign * ms
+
+
+@contextmanager
+def idle_workers(count: int) -> Iterator[None]:
+    """Run workers during the block, which starts once they are all idle."""
+    from django_belay.db import storage_for_client
+
+    storage = storage_for_client().storage
+    earlier = {node.incarnation for node in storage.list_nodes()}
+    workers = [start_worker("--verbosity", "0") for _ in range(count)]
+    try:
+        while len({node.incarnation for node in storage.list_nodes()} - earlier) < count:
+            assert all(worker.poll() is None for worker in workers)
+            time.sleep(0.5)
+        time.sleep(WARM_UP_S)
+        yield
+    finally:
+        for worker in workers:
+            worker.terminate()
+        for worker in workers:
+            worker.wait(timeout=120)
+
+
+def get_probes() -> dict[str, Callable[[], float]]:
+    """Return functions that each do something that a user waits for, and return its duration in seconds."""
+    from django.contrib.auth.models import User
+    from django.test import Client
+
+    from soak.bench.jobs import started
+
+    browser = Client()
+    browser.force_login(User.objects.get_or_create(username="admin", is_staff=True, is_superuser=True)[0])
+
+    def get(path: str) -> float:
+        before = time.perf_counter()
+        response = browser.get(path)
+        assert response.status_code == 200, response.content
+        return time.perf_counter() - before
+
+    return {
+        "health check": partial(get, "/health/"),
+        "overview": partial(get, "/admin/belay/overview/"),
+        "start of a new job": lambda: started.enqueue(sent_at=time.time()).result(timeout=120),
+    }
+
+
+def report_postgres(meter: Meter, workers: int, seconds: float, top: int) -> None:
+    with meter.measure() as idle:
+        time.sleep(seconds)
+    print(
+        f"workers: {workers}; per idle second: {idle.buffers.total() / seconds:.0f} buffers, "
+        f"{idle.calls.total() / seconds:.1f} statements, {idle.ms.total() / seconds:.1f} ms"
+        f"{idle.describe(top, seconds)}",
+        flush=True,
+    )
+    for name, probe in get_probes().items():
+        durations, samples = [], []
+        for _ in range(REPEATS):
+            with meter.measure() as costs:
+                durations.append(probe())
+            samples.append(costs)
+        least = min(samples, key=lambda costs: costs.buffers.total())  # The others may include a sweep.
+        buffers = f", {least.buffers.total()} buffers{least.describe(top)}" if meter.has_statements else ""
+        print(f"{name}: {1000 * statistics.median(durations):.1f} ms{buffers}", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--jobs", type=int, default=20_000, help="the number of waiting jobs")
+    parser.add_argument("--kind", choices=KINDS, help="let all jobs wait in this way, instead of a mix")
+    parser.add_argument(
+        "--workers", type=int, nargs="*", default=[1], help="the numbers of workers to measure"
+    )
+    parser.add_argument("--seconds", type=float, default=60, help="how long to observe the idle workers")
+    parser.add_argument("--top", type=int, default=5, help="how many statements to list")
+    parser.add_argument("--keep", action="store_true", help="keep the database, and reuse one that was kept")
+    add_postgres_option(parser)
+    args = parser.parse_args()
+    name = f"belay_bench_waiting_{args.kind or 'mixed'}_{args.jobs}{'_kept' if args.keep else ''}"
+    settings = "soak.bench.admin_settings"
+    with bench_site(name, OPTIONS, force=args.postgres, settings=settings, keep=args.keep) as dsn:
+        fill(dsn, [args.kind] if args.kind else KINDS, args.jobs)
+        with psycopg.connect(dsn, autocommit=True) as connection:
+            meter = Meter(connection)
+            for workers in args.workers:
+                with idle_workers(workers):
+                    report_postgres(meter, workers, args.seconds, args.top)
+
+
+if __name__ == "__main__":
+    main()
