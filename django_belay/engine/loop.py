@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 
 from django_belay.contract.backoff import ExponentialBackoff
@@ -14,7 +15,8 @@ from django_belay.utils.log import SafeLogger
 class Loop:
     """Calls ``callback`` repeatedly in its own thread, waiting ``interval_s`` between calls.
 
-    ``interval_s`` can be a function, which is called before each wait.
+    ``interval_s`` can be a function, which is called before each wait. The wait is spent calling
+    ``meanwhile``, for as long as that returns a true value.
 
     After an exception, the loop backs off for up to ``max_delay_s``. A storage outage is logged once when it
     starts and once when it ends. Other exceptions are logged every time.
@@ -26,6 +28,7 @@ class Loop:
         callback: Callable[[], object],
         *,
         interval_s: float | Callable[[], float] = 0.0,
+        meanwhile: Callable[[], object] = lambda: False,
         log: SafeLogger = worker_log,
         wake: Callable[[], None] = lambda: None,
         max_delay_s: float = 10.0,
@@ -33,6 +36,7 @@ class Loop:
         self.name = name
         self._callback = callback
         self._interval_s = interval_s
+        self._meanwhile = meanwhile
         self._log = log
         self._wake = wake
         self._max_delay_s = max_delay_s
@@ -63,6 +67,7 @@ class Loop:
         while not (self._stopping.wait(delay_s) if delay_s else self._stopping.is_set()):
             try:
                 self._callback()
+                delay_s = self._use_interval()
             except Unavailable as error:
                 if not is_down:
                     is_down = True
@@ -76,4 +81,11 @@ class Loop:
                     is_down = False
                     self._log.warning("Storage is available again; the %s loop has resumed.", self.name)
                 backoff.reset()
-                delay_s = self._interval_s() if callable(self._interval_s) else self._interval_s
+
+    def _use_interval(self) -> float:
+        """Call ``meanwhile`` during the interval, and return the time that is left."""
+        left_s = self._interval_s() if callable(self._interval_s) else self._interval_s
+        ends_at = time.monotonic() + left_s
+        while left_s > 0 and not self._stopping.is_set() and self._meanwhile():
+            left_s = ends_at - time.monotonic()
+        return max(left_s, 0.0)

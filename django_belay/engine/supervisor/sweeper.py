@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 
 from django_belay.contract.job import Job
@@ -17,21 +17,17 @@ from django_belay.engine.execution.on_failure import build_reclaim_follow_ups, d
 from django_belay.engine.outcomes import default_delay
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.cleanups import CleanupScanner
+from django_belay.engine.supervisor.pruner import Pruner
 from django_belay.engine.telemetry import StoredOutcome, call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import Unavailable
-from django_belay.records.slices import RATE_TTL
 from django_belay.storage.base import Applied, Reclaimed
 
 RECLAIM_BATCH = 200
 MAX_RECLAIM_BATCHES = 20
 #: Limits ``finish()``, because a row that cannot be repaired may count as a change in every pass.
 MAX_FINAL_PASSES = 50
-PRUNE_BATCH = 500
-#: How long one sweep may prune a table. A limit on rows would fall behind fast workers.
-MAX_PRUNE_S = 2.5
 PRUNE_INTERVAL_S = 60.0
 SKEW_WARNING_INTERVAL_S = 60.0
-NODE_TTL = timedelta(hours=1)
 #: Warn about transactions that have been open for longer than this.
 OLD_TRANSACTION_S = 600.0
 
@@ -45,6 +41,7 @@ class Sweeper:
         self._clock = services.clock
         self._options = services.options
         self._cleanups = CleanupScanner(services.storage, services.options.max_attempts)
+        self.pruner = Pruner(services)
         self._prune_at = 0.0
         self._warn_at = 0.0  # Zero while the clock is not skewed.
         self._had_outage = False
@@ -66,6 +63,24 @@ class Sweeper:
         except Unavailable:
             self.record_outage()
             raise
+
+    def prune_more(self) -> int:
+        """Continue the pruning that a sweep began, and return the number of deleted rows.
+
+        Call this between sweeps until it returns zero.
+
+        Raises:
+            Unavailable: Storage is unavailable.
+        """
+        if (started := time.monotonic()) < self._sweep_at:
+            return 0
+        try:
+            count = self.pruner.prune()
+        except Unavailable:
+            self.record_outage()
+            raise
+        self._check_for_stall(started)
+        return count
 
     def finish(self) -> None:
         """Make runnable all the jobs that later sweeps would, unless this node's clock is skewed.
@@ -96,14 +111,18 @@ class Sweeper:
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
             changed += self._try("enqueue on_failure jobs", partial(enqueue_deferred, self._services))
-            changed += self._prune(now)
+            self.pruner.begin(now)
+            changed += self.pruner.prune()
             self._try("check for old transactions", self._check_transactions)
         self._services.rollups.flush()
+        self._check_for_stall(started)
+        return changed
+
+    def _check_for_stall(self, started: float) -> None:
         if time.monotonic() - started > self._options.renew_interval_s:
             # A full pooler stalls renewals too. Skip whole sweeps, so that a slow sweeper still reclaims.
             self._leave_time_to_renew()
             self._sweep_at = self._reclaim_at
-        return changed
 
     def reconcile(self, now: datetime | None = None) -> int:
         """Reclaim expired leases, repair missed wake-ups and start cleanups. Return the changed row count."""
@@ -251,29 +270,3 @@ class Sweeper:
             )
         self._warned_pid = pid if is_old else None
         return 0
-
-    def _prune(self, now: datetime) -> int:
-        storage, options = self._storage, self._options
-
-        def prune_jobs(limit: int) -> int:
-            return storage.prune_jobs(options.retention, now=now, limit=limit)
-
-        def prune_signals(limit: int) -> int:
-            return storage.prune_signals(older_than=now - options.signal_ttl, limit=limit)
-
-        changed = self._try("prune jobs", lambda: self._in_batches(prune_jobs))
-        changed += self._try("prune signals", lambda: self._in_batches(prune_signals))
-        changed += self._try("prune rate counters", lambda: storage.prune_rate(older_than=now - RATE_TTL))
-        changed += self._try("prune heartbeats", lambda: storage.prune_nodes(older_than=now - NODE_TTL))
-        changed += self._try("prune history", lambda: self._services.rollups.prune(now))
-        return changed
-
-    def _in_batches(self, prune: Callable[[int], int]) -> int:
-        """Prune for up to ``MAX_PRUNE_S`` and return the row count. The next sweep prunes the rest."""
-        deadline = time.monotonic() + MAX_PRUNE_S
-        pruned = 0
-        while (batch := prune(PRUNE_BATCH)) >= PRUNE_BATCH and time.monotonic() < deadline:
-            pruned += batch
-        if batch >= PRUNE_BATCH:
-            self._prune_at = 0.0
-        return pruned + batch

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import signal
+import time
 from dataclasses import replace
 from typing import Any
 
@@ -56,6 +57,9 @@ class Command(output.PrintingCommand):
                 return
             storage.check_schema()
             changed = sweeper.run_once()
+            ends_at = time.monotonic() + interval_s
+            while time.monotonic() < ends_at and (pruned := sweeper.prune_more()):
+                changed += pruned
         except (SchemaError, Unavailable) as error:
             raise output.to_command_error(error) from error
         finally:
@@ -67,7 +71,9 @@ class Command(output.PrintingCommand):
         for number in (signal.SIGTERM, signal.SIGINT):
             # The handler must not take a lock, because the interrupted main thread may hold it.
             signal.signal(number, lambda received, _frame: signals.append(received))
-        loop = Loop("sweep", sweeper.run_once, interval_s=interval_s, log=sweeper_log)
+        loop = Loop(
+            "sweep", sweeper.run_once, interval_s=interval_s, meanwhile=sweeper.prune_more, log=sweeper_log
+        )
         orphans = OrphanReaper()
         loop.start()
         while not signals:

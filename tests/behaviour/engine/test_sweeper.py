@@ -14,7 +14,7 @@ import pytest
 from django_belay.contract import envelope
 from django_belay.contract.actions import Retry
 from django_belay.contract.job import Lease
-from django_belay.engine.supervisor import sweeper
+from django_belay.engine.supervisor import pruner, sweeper
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.exceptions import Unavailable
@@ -244,10 +244,9 @@ def test_failing_task_does_not_stop_other_tasks(
     assert caplog.text.count("continuing with its other tasks") == 3
 
 
-def test_pruning_backlog_continues_in_next_sweep(bench: Workbench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pruning_backlog_continues_between_sweeps(bench: Workbench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Waiting for the next pruning interval would let the tables of a busy site grow without limit."""
-    monkeypatch.setattr(sweeper, "PRUNE_BATCH", 2)
-    monkeypatch.setattr(sweeper, "MAX_PRUNE_S", 0)
+    monkeypatch.setattr(pruner, "PRUNE_BATCH", 2)
     bench.define(lambda: None)
     for number in range(7):
         bench.add()
@@ -256,8 +255,7 @@ def test_pruning_backlog_continues_in_next_sweep(bench: Workbench, monkeypatch: 
     bench.clock.advance(timedelta(days=30))
     instance = Sweeper(bench.services)
     assert instance.run_once() == 4
-    monkeypatch.setattr(sweeper, "MAX_PRUNE_S", 600)
-    assert [instance.run_once() for _ in range(2)] == [10, 0]
+    assert [instance.prune_more() for _ in range(4)] == [4, 4, 2, 0]
 
 
 class FakeTime:
