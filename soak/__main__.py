@@ -31,7 +31,7 @@ from soak.workers import WorkerPool, is_own_worker, split_commands
 #: How long to wait for unfinished jobs after the faults stop.
 DRAIN_TIMEOUT_S = 180.0
 FIRST_SLOT_TIMEOUT_S = 90.0
-DEFAULT_WORKER = f"{sys.executable} -m soak.worker"
+DEFAULT_WORKER = f"{sys.executable} -m soak.worker; {sys.executable} -m soak.worker --preload"
 
 
 class Driver(Protocol):

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import Any, NoReturn
 
 #: Like ``asyncio.get_running_loop()``, but returns ``None`` outside a loop, without the cost of an exception.
 find_running_loop = asyncio._get_running_loop
@@ -123,6 +123,12 @@ def list_exit_finalizers() -> list[Any]:
 def run_exit_handlers() -> None:
     """Run the ``atexit`` handlers, for a process that cannot exit normally."""
     atexit._run_exitfuncs()
+
+
+def exit_without_unwinding(code: int) -> NoReturn:
+    """Shut the interpreter down normally, but without running the callers' ``finally`` and ``with`` blocks."""
+    ctypes.pythonapi.Py_Exit(code)
+    raise AssertionError("Py_Exit() returned.")
 
 
 def list_loggers() -> dict[str, object]:

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any, Protocol
 
 from django_belay.engine.ipc import Channel
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
@@ -38,6 +39,7 @@ class Program:
         file: The module's path, which is empty with ``python -c``.
         module: The name to import it by, unless it is a script.
         settings: The fingerprint of each of a supervisor's settings, which its processes compare with their own.
+        project: The supervisor's apps and databases, as ``startup.describe_project()`` returns them.
         is_repeated: Whether subprocesses run the module.
     """
 
@@ -46,6 +48,7 @@ class Program:
     module: str = ""
     arguments: list[str] = field(default_factory=list)
     settings: dict[str, str] = field(default_factory=dict)
+    project: dict[str, Any] = field(default_factory=dict)
     is_repeated: bool = False
 
     def record(self) -> None:
@@ -72,8 +75,20 @@ def _get_original_arguments() -> list[str]:
 program = Program()
 
 
-class MarkedProcess(subprocess.Popen[bytes]):
+class Process(Protocol):
     """A process with an environment marker that identifies the programs it starts."""
+
+    pid: int
+    marker: str
+    returncode: int | None
+
+    def poll(self) -> int | None: ...
+
+    def kill(self) -> None: ...
+
+
+class MarkedProcess(subprocess.Popen[bytes]):
+    """A ``Process`` that is a new interpreter."""
 
     marker: str
 
@@ -90,14 +105,14 @@ def spawn(arguments: Sequence[str]) -> tuple[MarkedProcess, Channel]:
             pass_fds=[child_socket.fileno()],
             stdin=subprocess.DEVNULL,
             # Ctrl-C reaches the terminal's foreground process group. It must not kill the programs of jobs.
-            process_group=0 if _has_terminal() else None,
+            process_group=0 if has_terminal() else None,
             env={**child_environment(), MARKER_VARIABLE: marker},
         )
     process.marker = marker
     return process, Channel(parent_socket)
 
 
-def _has_terminal() -> bool:
+def has_terminal() -> bool:
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY))
     except OSError:
@@ -109,9 +124,14 @@ def child_environment() -> dict[str, str]:
     """Return the environment of a Python process that loads the same project as this one."""
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
     environment[_PROGRAM_VARIABLE] = json.dumps(vars(program))
-    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+    if uses_gevent():
         environment[GEVENT_VARIABLE] = "1"
     return environment
+
+
+def uses_gevent() -> bool:
+    """Return whether the threads of this process have been replaced with greenlets."""
+    return bool((monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"))
 
 
 def set_up_service_process() -> None:

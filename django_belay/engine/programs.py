@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import wraps
+from glob import glob
 from multiprocessing.process import BaseProcess
 from typing import TYPE_CHECKING, Any, cast
 
@@ -36,9 +37,32 @@ def new_marker() -> str:
     return f"{os.environ.get(MARKER_VARIABLE, '')}/{secrets.token_hex(6)}"
 
 
+def adopt_marker(marker: str) -> None:
+    """Give a forked process a marker.
+
+    Other processes see only the environment that a program started with. On Linux, further forks therefore
+    carry the marker as the name of an open file.
+    """
+    os.environ[MARKER_VARIABLE] = marker
+    with suppress(AttributeError, OSError):
+        os.memfd_create(marker)
+
+
 def kill_programs(marker: str) -> None:
     """Kill the programs that were started by the process with this marker."""
-    _kill(_find(marker))
+    _kill(_find(marker, _find_forks(marker)))
+
+
+def _find_forks(marker: str) -> list[psutil.Process]:
+    import psutil
+
+    forks = []
+    for pid in filter(_may_stop, psutil.pids()):
+        for path in glob(f"/proc/{pid}/fd/*"):
+            with suppress(psutil.Error, OSError):
+                if os.readlink(path).startswith(f"/memfd:{marker}"):
+                    forks.append(psutil.Process(pid))
+    return forks
 
 
 class Programs(Resource):
@@ -54,7 +78,7 @@ class Programs(Resource):
         import psutil
 
         if len(self._started) % _PRUNE_EVERY == 0:
-            self._started = list(filter(_is_running, self._started))
+            self._started = list(filter(is_running, self._started))
         with suppress(psutil.Error):
             (self._executor_processes if in_executor else self._started).append(psutil.Process(pid))
 
@@ -66,7 +90,7 @@ class Programs(Resource):
         _kill(processes, signal.SIGTERM)
         deadline = time.monotonic() + TERMINATE_S
         # Poll rather than wait, because the job's own code collects the exit statuses.
-        while any(map(_is_running, processes)) and time.monotonic() < deadline:
+        while any(map(is_running, processes)) and time.monotonic() < deadline:
             time.sleep(0.01)
         _kill(processes)
 
@@ -132,7 +156,7 @@ def _find(marker: str, known: Iterable[psutil.Process] = ()) -> set[psutil.Proce
     """Return the marked and the known processes of this session, with their descendants."""
     import psutil
 
-    processes = set(filter(_is_running, known))
+    processes = set(filter(is_running, known))
     for pid in filter(_may_stop, psutil.pids()):
         with suppress(psutil.Error, OSError):
             process = psutil.Process(pid)
@@ -151,7 +175,7 @@ def _may_stop(pid: int) -> bool:
         return False
 
 
-def _is_running(process: psutil.Process) -> bool:
+def is_running(process: psutil.Process) -> bool:
     import psutil
 
     try:

@@ -1,8 +1,9 @@
 """Loads the project in every process that this package starts.
 
-Such a process loads ``DJANGO_SETTINGS_MODULE``. If the project cannot be imported in that way, or with
-``belay_worker --rerun-command``, it runs its parent's program, such as ``manage.py``, until that calls
-``django.setup()``. That is not the first choice, because a program may take a lock or write a PID file.
+Such a process loads ``DJANGO_SETTINGS_MODULE``. If that fails or gives other apps or databases than the worker's
+command has, or with ``belay_worker --rerun-command``, it runs its parent's program, such as ``manage.py``, until
+that calls ``django.setup()``. That is not the first choice, because a program may take a lock or write a PID
+file.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from contextlib import suppress
 from functools import partial
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import django
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 
 from django_belay._compat.cpython import run_exit_handlers
 from django_belay._compat.django import finish_setup, get_all_settings
@@ -53,11 +54,52 @@ def run(main: Callable[[], int | None]) -> NoReturn:
             importer.install()
         django.setup()
     except (ImportError, ImproperlyConfigured, ConfigurationError):
-        if program.is_repeated or not program.file:
-            raise
+        _restart_through_program()
+        raise
+    if program.project and program.project != describe_project():
+        _restart_through_program()
+    sys.exit(main())
+
+
+def _restart_through_program() -> None:
+    """Start again by running the parent's program. Return if that has been tried or is impossible."""
+    if program.file and not program.is_repeated:
         program.is_repeated = True
         os.execve(sys.executable, sys.orig_argv, child_environment())  # noqa: S606 - setup cannot run twice
-    sys.exit(main())
+
+
+def describe_project() -> dict[str, Any]:
+    """Identify the apps and databases. Credentials and options are left out, as they may vary by process."""
+    databases = connections.settings
+    places = {
+        alias: [database.get(key) for key in ("ENGINE", "HOST", "PORT", "NAME")]
+        for alias, database in databases.items()
+    }
+    return {
+        "apps": sorted(config.name for config in apps.get_app_configs()),
+        "aliases": sorted(databases),
+        "name": fingerprint(databases[DEFAULT_DB_ALIAS].get("NAME")),
+        "places": fingerprint(places),
+    }
+
+
+def require_same_project() -> None:
+    """Refuse to run jobs with other apps than the command, without one of its databases, or on another one."""
+    if not (expected := program.project):
+        return
+    own = describe_project()
+    if names := sorted({*expected["apps"]} ^ {*own["apps"]}):
+        problem = f"INSTALLED_APPS differs in {', '.join(names)}"
+    elif names := sorted({*expected["aliases"]} - {*own["aliases"]}):
+        problem = f"DATABASES lacks {', '.join(names)}"
+    elif expected["name"] != own["name"]:
+        problem = "the default database has another NAME"
+    else:
+        return
+    raise ConfigurationError(
+        f"This process has other settings than the belay_worker command: {problem}. If the command changes "
+        "them, use belay_worker --preload. If you edited them, restart the worker."
+    )
 
 
 def fingerprint_settings() -> dict[str, str]:
@@ -71,7 +113,7 @@ def report_different_settings() -> None:
     if names := sorted(name for name, value in program.settings.items() if own.get(name) != value):
         logger.warning(
             "These settings differ between the supervisor and its worker process: %s. If your command changes "
-            "them, use belay_worker --rerun-command. If you edited them, restart the worker. If they are "
+            "them, use belay_worker --preload or --rerun-command. If you edited them, restart the worker. If they are "
             "random, give them fixed values.",
             ", ".join(names),
         )

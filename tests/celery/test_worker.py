@@ -60,6 +60,60 @@ def test_startup_signals_and_bootsteps(project, isolation):
     ]
 
 
+@pytest.mark.parametrize(("options", "loads"), [((), 2), (("--preload",), 1)])
+def test_tasks_share_the_load_of_the_command(project, options, loads):
+    """Without the option, other jobs keep a load of their own, with its threads and connections."""
+    tasks = """
+        import atexit, threading
+        from django_belay import job
+
+        note("load")
+        thread = threading.Thread(target=wait_for, args=["never"], daemon=True)
+        thread.start()
+        own = connection.get_new_connection(connection.get_connection_params())
+        atexit.register(lambda: (own.close(), Path("exited").touch()))
+
+        @job(max_attempts=1)
+        def native():
+            wait_for("exited")
+            note(thread.is_alive() and own.execute("SELECT true").fetchone()[0])
+
+        @app.task
+        def first():
+            native.enqueue()
+    """
+    create(project, tasks, "CELERY_WORKER_MAX_TASKS_PER_CHILD = 1")
+    call(project, "first.delay()")
+    project.write("notes")
+    (project.path / "exited").unlink(missing_ok=True)
+    project.start_worker("--processes=1", *options)
+    project.until(lambda: set(project.notes()) - {"load"})
+    assert project.notes() == ["load"] * loads + [str(not options)]
+
+
+def test_idle_processes_exit_except_one(project):
+    tasks = """
+        from django_belay.engine.worker import isolated_executor
+
+        isolated_executor.MAX_IDLE_S = 0.1
+        signals.worker_process_shutdown.connect(lambda **_: note("exit"), weak=False)
+
+        @app.task
+        def busy():
+            note(os.getpid())
+            wait_for("go")
+    """
+    create(project, tasks, "CELERY_WORKER_CONCURRENCY = 3")
+    call(project, "for _ in range(3): busy.delay()")
+    project.start_worker("--preload")
+    project.until(lambda: len(project.notes()) == 3)
+    project.write("go")
+    project.until(lambda: project.notes().count("exit") == 2)
+    call(project, "busy.delay()")
+    project.until(lambda: len(project.notes()) == 6)
+    assert project.notes()[-1] in project.notes()[:3]
+
+
 @pytest.mark.parametrize("has_setup_receiver", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_logging_signals_keep_the_handlers_of_django(project, has_setup_receiver):
     tasks = f"""
@@ -86,15 +140,13 @@ def test_logging_signals_keep_the_handlers_of_django(project, has_setup_receiver
 
 
 @pytest.mark.full
-def test_slow_fork_server_costs_no_attempt(project):
+def test_slow_task_process_costs_no_attempt(project):
     tasks = """
-        import sys
         from django_belay import job
         from django_belay.engine.worker import isolated_executor
 
         isolated_executor.START_S = 0.5
-        if "django_belay.management.processes.isolated" in sys.orig_argv:
-            time.sleep(2)
+        signals.worker_process_init.connect(lambda **_: time.sleep(2), weak=False)
 
         @job(isolation="process", max_attempts=1)
         def plain() -> None:

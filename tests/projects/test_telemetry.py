@@ -3,6 +3,7 @@
 import json
 
 import django
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 TASKS = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
@@ -85,7 +86,8 @@ def test_opentelemetry_spans_are_exported(project):
     assert "card-number" not in "".join(project.notes())
 
 
-def test_prometheus_multiprocess_mode(project):
+@pytest.mark.parametrize("options", [(), pytest.param(("--preload",), marks=pytest.mark.full)])
+def test_prometheus_multiprocess_mode(project, options):
     project.create(
         """
         from prometheus_client import Counter, Gauge
@@ -118,7 +120,7 @@ def test_prometheus_multiprocess_mode(project):
     directory.mkdir()
     project.environment["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
     project.python("for function in (sync, coroutine, chunk, *[isolated] * 6): function.enqueue()")
-    project.start_worker()
+    project.start_worker(*options)
     project.until(lambda: not project.sql("SELECT 1 FROM belay_jobs WHERE finished_at IS NULL"))
 
     text = project.python("""

@@ -138,15 +138,19 @@ def _holds_jobs(alias: str) -> bool:
     return bool(target(connections.settings[alias]) == target(connections.settings[config.postgres.database]))
 
 
-def prepare_to_fork() -> None:
+def close_before_fork() -> None:
     """Close the connections that importing the project opened, so that no two processes share a socket."""
     caches.close_all()
     connections.close_all()
     for alias, database in connections.settings.items():
-        if pool := database["OPTIONS"].get("pool"):
-            connection = connections[alias]
-            connection.close_pool()  # type: ignore[attr-defined]
-            if connection.vendor == "postgresql":
-                # A process that runs one job opens connections on demand.
-                sizes = {"min_size": 0, "max_size": django_pool_size(database)}
-                database["OPTIONS"] = {**database["OPTIONS"], "pool": sizes if pool is True else pool | sizes}
+        if database["OPTIONS"].get("pool"):
+            connections[alias].close_pool()  # type: ignore[attr-defined]
+
+
+def prepare_to_fork() -> None:
+    """Prepare to fork processes that run one job at a time, and therefore open connections on demand."""
+    close_before_fork()
+    for alias, database in connections.settings.items():
+        if (pool := database["OPTIONS"].get("pool")) and connections[alias].vendor == "postgresql":
+            sizes = {"min_size": 0, "max_size": django_pool_size(database)}
+            database["OPTIONS"] = {**database["OPTIONS"], "pool": sizes if pool is True else pool | sizes}

@@ -11,16 +11,17 @@ from typing import Any, Literal
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
-from django_belay.engine.launcher import MarkedProcess, describe_exit
+from django_belay.engine.launcher import Process, describe_exit
 from django_belay.engine.telemetry import worker_log
 
 #: The exit code of a worker process whose settings are invalid, so that a restart would not help.
 EXIT_CONFIG = 78
-START_TIMEOUT_S = 120.0
+#: A process that is still starting after this long is reported.
+SLOW_START_S = 120.0
 MAX_FAILED_STARTS = 5
 BACKOFF_RESET_S = 60.0
 
-Spawn = Callable[[], tuple[MarkedProcess, Channel]]
+Spawn = Callable[[], tuple[Process, Channel]]
 
 
 @dataclass(slots=True, eq=False)
@@ -28,7 +29,7 @@ class PoolMember:
     """The supervisor's record of one worker process."""
 
     number: int
-    process: MarkedProcess
+    process: Process
     channel: Channel
     started_at: float = field(default_factory=time.monotonic)
     state: Literal["starting", "ready", "draining"] = "starting"
@@ -39,6 +40,7 @@ class PoolMember:
     status: dict[str, Any] = field(default_factory=dict)
     replaces: PoolMember | None = None
     is_replaced: bool = False
+    is_slow: bool = False
     is_dismissed: bool = False  # Killed because the worker is stopping.
 
     def send(self, message: Message) -> None:
@@ -120,7 +122,7 @@ class ProcessPool:
 
     def reap(self) -> list[PoolMember]:
         """Remove and return the processes that have exited. Raise ``CannotStart`` if none can start."""
-        self._kill_slow_starters()
+        self._report_slow_starters()
         exited = [member for member in self.members if member.process.poll() is not None]
         for member in exited:
             self.members.remove(member)
@@ -146,14 +148,15 @@ class ProcessPool:
         self.members.append(member)
         return member
 
-    def _kill_slow_starters(self) -> None:
+    def _report_slow_starters(self) -> None:
         for member in self.members:
-            if member.state == "starting" and time.monotonic() - member.started_at > START_TIMEOUT_S:
-                worker_log.error("%s did not start within %.0f s; killing it.", member, START_TIMEOUT_S)
-                member.process.kill()
+            is_slow = member.state == "starting" and time.monotonic() - member.started_at > SLOW_START_S
+            if is_slow and not member.is_slow:
+                member.is_slow = True
+                worker_log.warning("%s is still loading the project after %.0f s.", member, SLOW_START_S)
 
     def _handle_exit(self, member: PoolMember) -> None:
-        code = member.process.returncode
+        code = member.process.returncode or 0
         if member.is_dismissed or (member.state == "draining" and code == 0):
             worker_log.info("%s stopped.", member)
             return

@@ -1,10 +1,11 @@
 """The fork server, which creates a process for each isolated job.
 
-The server is a new interpreter that only loads the project. It has one thread and no connections or locks for
-a fork to inherit, and it runs no jobs itself.
+The server only holds the loaded project. It has one thread and no connections or locks for a fork to inherit,
+and it runs no jobs itself. The supervisor's template process is such a server too.
 
 A request holds a command and a token that identifies a process. ``RUN`` also passes the job's socket, and
-``KILL`` kills the process. When a process exits, the server responds with its token and wait status.
+``KILL`` kills the process. When a process exits, the server responds with its token and wait status. It
+responds to ``PING`` at once.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ import signal
 import socket
 import struct
 import weakref
-from collections.abc import Iterable
 from typing import Any, Final
 
 from django_belay._compat.cpython import list_exit_finalizers
@@ -28,11 +28,25 @@ REQUEST: Final = struct.Struct("!cQ")
 RESPONSE: Final = struct.Struct("!Qi")
 RUN: Final = b"r"
 KILL: Final = b"k"
+PING: Final = b"p"
 _BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
+_frozen_files: weakref.WeakSet[Any] = weakref.WeakSet()
 
-def serve(control: socket.socket) -> socket.socket | None:
-    """Fork for every request until the worker process is gone, then kill the remaining processes.
+
+def freeze() -> None:
+    """Prepare the objects of this process to be shared with its forks."""
+    _frozen_files.update(obj for obj in gc.get_objects() if type(obj) in _BUFFERED_FILES)
+    _flush()  # Otherwise every forked process would write the buffered data again.
+    # A collection is slow and makes a fork copy the objects. Frozen files need an explicit flush instead.
+    gc.freeze()
+    atexit.register(_flush)
+
+
+def serve(control: socket.socket, *, runs_jobs: bool = True) -> socket.socket | None:
+    """Fork for every request until the client is gone.
+
+    If the forks run jobs, each gets a process group, and those that remain at the end are killed.
 
     Returns:
         In each forked process, the socket of its job, so that the process can exit like any interpreter.
@@ -40,19 +54,15 @@ def serve(control: socket.socket) -> socket.socket | None:
     """
     # Finalizers created so far, such as those of temporary directories, belong to the server.
     inherited = list_exit_finalizers()
-    files = weakref.WeakSet(obj for obj in gc.get_objects() if type(obj) in _BUFFERED_FILES)
-    _flush(files)  # Otherwise every forked process would write the buffered data again.
-    # Collecting the project's objects at each exit is slow. Frozen files need an explicit flush instead.
-    gc.freeze()
-    atexit.register(_flush, files)
-    job_socket = ForkServer(control).serve()
+    freeze()
+    job_socket = ForkServer(control, runs_jobs=runs_jobs).serve()
     for finalizer in inherited:
         finalizer.atexit = job_socket is None
     return job_socket
 
 
-def _flush(files: Iterable[Any]) -> None:
-    for file in files:
+def _flush() -> None:
+    for file in _frozen_files:
         with contextlib.suppress(OSError, ValueError):  # It may be closed.
             file.flush()
 
@@ -60,8 +70,9 @@ def _flush(files: Iterable[Any]) -> None:
 class ForkServer:
     """A single-threaded loop that handles fork and kill requests and reports process exits."""
 
-    def __init__(self, control: socket.socket) -> None:
+    def __init__(self, control: socket.socket, *, runs_jobs: bool) -> None:
         self._control = control
+        self._runs_jobs = runs_jobs
         self._job_socket: socket.socket | None = None
         self._tokens: dict[int, int] = {}  # The tokens of unreaped processes, by pid.
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
@@ -75,7 +86,7 @@ class ForkServer:
             self._loop()
             return self._job_socket
         finally:
-            for pid in self._tokens:
+            for pid in self._tokens if self._runs_jobs else ():
                 os.kill(pid, signal.SIGKILL)
                 _kill_group(pid)
 
@@ -88,13 +99,18 @@ class ForkServer:
                 return
 
     def _handle(self) -> bool:
-        """Handle one request. Return false if the worker process has closed the connection."""
-        data, sockets, _, _ = socket.recv_fds(self._control, REQUEST.size, 1)
+        """Handle one request. Return false if the client has closed the connection."""
+        try:
+            data, sockets, _, _ = socket.recv_fds(self._control, REQUEST.size, 1)
+        except ConnectionResetError:  # It left a response unread.
+            return False
         if len(data) < REQUEST.size:
             return False
         command, token = REQUEST.unpack(data)
         if command == RUN:
             self._fork(token, socket.socket(fileno=sockets[0]))
+        elif command == PING:
+            self._respond(token, 0)
         else:
             for pid, process_token in self._tokens.items():
                 if process_token == token:
@@ -106,7 +122,7 @@ class ForkServer:
             try:
                 pid = os.fork()
             except OSError:
-                self._report_exit(token, -1)
+                self._respond(token, -1)
                 return
             if pid:
                 self._tokens[pid] = token
@@ -115,7 +131,8 @@ class ForkServer:
 
     def _become_job(self, job_socket: socket.socket) -> None:
         self._tokens = {}
-        os.setpgid(0, 0)  # A new process group lets the job's subprocesses be killed with it.
+        if self._runs_jobs:
+            os.setpgid(0, 0)  # A new process group lets the job's subprocesses be killed with it.
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         for sock in (self._control, self._wakeup_reader, self._wakeup_writer):
@@ -132,12 +149,12 @@ class ForkServer:
                 return
             if pid not in self._tokens:  # The project started it while it was loading.
                 continue
-            if status:
+            if status and self._runs_jobs:
                 _kill_group(pid)
-            self._report_exit(self._tokens.pop(pid), status)
+            self._respond(self._tokens.pop(pid), status)
 
-    def _report_exit(self, token: int, status: int) -> None:
-        with contextlib.suppress(OSError):  # If the worker process is gone, the loop exits at its next read.
+    def _respond(self, token: int, status: int) -> None:
+        with contextlib.suppress(OSError):  # If the client is gone, the loop exits at its next read.
             self._control.sendall(RESPONSE.pack(token, status))
 
 

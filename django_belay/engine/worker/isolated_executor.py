@@ -3,13 +3,13 @@
 A thread of the worker process waits for each job process and occupies a normal slot. The job process uses its
 own connection for steps and events, but sends its ack to the worker process to be written.
 
-A process runs one job and exits, unless it runs an extension's tasks. Those expect a long-lived process.
+A process runs one job and exits, unless it runs an extension's tasks. Those expect a long-lived process,
+so it stays until it has been idle for a while.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import signal
 import socket
@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -32,7 +33,7 @@ from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import CancelStage, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.worker.forkserver import KILL, REQUEST, RESPONSE, RUN
+from django_belay.engine.worker.forkserver_client import ForkServerClient
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import ProcessDied, Snooze, Timeout
 from django_belay.storage.base import Ack
@@ -45,6 +46,8 @@ START_S = 60.0
 MAX_START_S = 300.0
 # The time that a job's process has to flush its buffers and exit.
 EXIT_S = 10.0
+# A process that has had no task for this long exits, unless it is the only idle one.
+MAX_IDLE_S = 60.0
 POLL_INTERVAL_S = 0.25
 # A task that takes less time than this is short, and its successor may be claimed while it runs.
 SHORT_S = 0.02
@@ -78,24 +81,49 @@ class Paused:
 
 
 class IsolatedExecutor:
-    """Runs isolated jobs through a fork server, which is restarted if it exits."""
+    """Runs isolated jobs through a fork server, which is restarted if it exits.
 
-    def __init__(self, services: Services, runner: Runner, watchdog: Watchdog, spawn: Spawn) -> None:
+    ``control`` is the socket of a fork server that already exists.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        runner: Runner,
+        watchdog: Watchdog,
+        spawn: Spawn,
+        control: socket.socket | None,
+    ) -> None:
         self._services = services
         self._watchdog = watchdog
         self._runner = runner
         self._spawn = spawn
         self._lock = threading.Lock()
-        self._server: _ForkServerClient | None = None
+        self._server = ForkServerClient(control, on_exit=_report_server_exit) if control else None
         self._idle: list[_JobProcess] = []
         #: The kinds of tasks whose last run was short.
         self.short_kinds: set[str] = set()
 
-    def start_early(self) -> None:
-        """Start the fork server in advance if any kind is isolated, because loading the project is slow."""
+    def wait_until_ready(self, stop: threading.Event) -> None:
+        """Start the fork server if any kind is isolated, and wait until it has loaded the project or exited."""
         if any(definition.options.is_isolated for definition in self._services.registry):
             with contextlib.suppress(OSError):  # The first isolated job tries again.
-                self._ensure_server()
+                server = self._ensure_server()
+                server.ping()
+                while not stop.is_set() and not server.wait_for_pong(POLL_INTERVAL_S):
+                    pass
+
+    def dismiss_idle(self) -> None:
+        """End the processes that a burst of tasks has left behind."""
+        dismissed = []
+        for process in self._idle[:-1]:
+            if process.is_ready and time.monotonic() - process.used_at > MAX_IDLE_S:
+                with contextlib.suppress(ValueError):  # A task has just taken it.
+                    self._idle.remove(process)
+                    process.dismiss()
+                    dismissed.append(process)
+        for process in dismissed:
+            process.wait_for_exit()
 
     def isolate_suspect(self, run: Run) -> Run:
         """Move a run to a process of its own if the job may have crashed a worker process."""
@@ -187,6 +215,7 @@ class IsolatedExecutor:
         finally:
             run.detach()
             if is_reusable and run.pending is None:
+                process.used_at = time.monotonic()
                 self._idle.append(process)
             else:
                 process.dismiss()
@@ -211,11 +240,18 @@ class IsolatedExecutor:
             )
         return run.pending() if run.pending else ProcessDied(_describe_death(run.status))
 
-    def _ensure_server(self) -> _ForkServerClient:
+    def _ensure_server(self) -> ForkServerClient:
         with self._lock:
             if self._server is None or self._server.is_gone:
-                self._server = _ForkServerClient(*self._spawn())
+                process, channel = self._spawn()
+                self._server = ForkServerClient(channel.sock, on_exit=partial(_report_server_exit, process))
             return self._server
+
+
+def _report_server_exit(child: subprocess.Popen[bytes] | None = None) -> None:
+    if child is not None:
+        child.wait()
+    worker_log.warning("The fork server exited; it will be restarted for the next isolated job.")
 
 
 def is_crash_suspect(job: Job) -> bool:
@@ -234,9 +270,9 @@ def is_crash_suspect(job: Job) -> bool:
 class _JobProcess:
     """A worker process's connection to a newly forked process."""
 
-    def __init__(self, server: _ForkServerClient, rollups: Recorder, kind: str) -> None:
+    def __init__(self, server: ForkServerClient, rollups: Recorder, kind: str) -> None:
         self.is_ready = False
-        self.created_at = time.monotonic()
+        self.created_at = self.used_at = time.monotonic()
         self._server = server
         self._rollups = rollups
         worker_socket, job_socket = socket.socketpair()
@@ -287,60 +323,11 @@ class _JobProcess:
     def wait_for_exit(self) -> int | None:
         """Return the wait status, or ``None`` if the process had to be killed."""
         with self.connection:
-            status = self._server.wait_for_exit(self._token)
+            status = self._server.wait_for_exit(self._token, EXIT_S)
             if status is None:  # A thread or an exit handler keeps the process alive.
                 self.kill()
-                self._server.wait_for_exit(self._token)
+                self._server.wait_for_exit(self._token, EXIT_S)
         return status
-
-
-class _ForkServerClient:
-    """A worker process's connection to its fork server."""
-
-    def __init__(self, process: subprocess.Popen[bytes], channel: Channel) -> None:
-        self._process = process
-        self._control = channel.sock
-        self._tokens = itertools.count(1)
-        self._send_lock = threading.Lock()
-        self._changed = threading.Condition()
-        self._statuses: dict[int, int] = {}
-        self.is_gone = False
-        threading.Thread(target=self._read, name="belay-forkserver", daemon=True).start()
-
-    def fork(self, job_socket: socket.socket) -> int:
-        """Request a process that runs a job over the given socket, and return the process's token."""
-        token = next(self._tokens)
-        with self._send_lock:
-            socket.send_fds(self._control, [REQUEST.pack(RUN, token)], [job_socket.fileno()])
-        return token
-
-    def kill(self, token: int) -> None:
-        """Kill the process with this token if it is still running."""
-        with self._send_lock, contextlib.suppress(OSError):
-            self._control.sendall(REQUEST.pack(KILL, token))
-
-    def has_exited(self, token: int) -> bool:
-        with self._changed:
-            return token in self._statuses
-
-    def wait_for_exit(self, token: int) -> int | None:
-        """Wait up to ``EXIT_S`` for a process to exit. Return its wait status, or ``None`` if unknown."""
-        with self._changed:
-            self._changed.wait_for(lambda: token in self._statuses or self.is_gone, EXIT_S)
-            return self._statuses.pop(token, None)
-
-    def _read(self) -> None:
-        with contextlib.suppress(OSError), self._control.makefile("rb") as responses:
-            while len(data := responses.read(RESPONSE.size)) == RESPONSE.size:
-                token, status = RESPONSE.unpack(data)
-                with self._changed:
-                    self._statuses[token] = status
-                    self._changed.notify_all()
-        with self._changed:
-            self.is_gone = True
-            self._changed.notify_all()
-        self._process.wait()
-        worker_log.warning("The fork server exited; it will be restarted for the next isolated job.")
 
 
 def _describe_death(status: int | None) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import secrets
+import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -62,6 +63,7 @@ class WorkerProcess:
         incarnation: str,
         once: bool = False,
         spawn_isolated: Spawn | None = None,
+        fork_server: socket.socket | None = None,
     ) -> None:
         self.slots, self.in_place_waits = Slots(), InPlaceWaits(services)
         services = self._services = replace(
@@ -97,7 +99,9 @@ class WorkerProcess:
             services, runner, acks=self.acks, leases=self.leases, slots=self.slots, watchdog=self.watchdog
         )
         if spawn_isolated is not None:
-            self.executor.isolation = IsolatedExecutor(services, runner, self.watchdog, spawn_isolated)
+            self.executor.isolation = IsolatedExecutor(
+                services, runner, self.watchdog, spawn_isolated, fork_server
+            )
         self.producer = Producer(
             services,
             runner,
@@ -152,12 +156,15 @@ class WorkerProcess:
             self._rollup_loop,
         ):
             loop.start()
-        if self.executor.isolation is not None:
-            self.executor.isolation.start_early()
-        kinds = [hash_kind(name) for one in self._services.registry for name in (one.kind, *one.aliases)]
-        self._send({"t": "ready", "incarnation": self.incarnation, "kinds": kinds})
-        for loop in self._claim_loops:
-            loop.start()
+        if (isolation := self.executor.isolation) is not None:
+            isolation.wait_until_ready(self._stop)
+            if self._services.registry.extensions:
+                Loop("idle", isolation.dismiss_idle, interval_s=STATUS_S).start()
+        if not self._stop.is_set():
+            kinds = [hash_kind(name) for one in self._services.registry for name in (one.kind, *one.aliases)]
+            self._send({"t": "ready", "incarnation": self.incarnation, "kinds": kinds})
+            for loop in self._claim_loops:
+                loop.start()
         while not self._stop.wait(1.0):
             self._check_loops()
         is_clean = self._shut_down()

@@ -3,8 +3,8 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,14 +14,16 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import conf, db, schedules
 from django_belay._api import discovery, queue_names
 from django_belay.contrib import sentry
-from django_belay.engine.launcher import program, set_up_service_process, spawn
+from django_belay.engine.launcher import program, set_up_service_process, uses_gevent
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
+from django_belay.engine.supervisor.process_pool import Spawn
 from django_belay.management import arguments, startup
 from django_belay.management.output import command_errors
 from django_belay.management.processes.hooks import build_services, supervisor_hooks
-from django_belay.management.processes.worker import Overrides
+from django_belay.management.processes.template import Template
+from django_belay.management.processes.worker import Overrides, spawn_worker
 from django_belay.management.reloader import MANAGE, Reloader, Service
 from django_belay.management.worker_logging import configure_logging
 from django_belay.parsing import parse_integer, parse_name, parse_size
@@ -80,6 +82,12 @@ class Command(arguments.ParsingCommand):
         )
         parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
         parser.add_argument(
+            "--preload",
+            action="store_true",
+            help="Load the project once and fork every process from it, which saves memory and startup time. "
+            "Jobs cannot use threads or connections that were created on import.",
+        )
+        parser.add_argument(
             "--rerun-command",
             action="store_true",
             help="Run manage.py, or the project's own command, in each process until it calls django.setup().",
@@ -87,6 +95,7 @@ class Command(arguments.ParsingCommand):
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         program.settings = startup.fingerprint_settings()
+        program.project = startup.describe_project()
         if options.get("rerun_command"):
             if not program.file:
                 raise CommandError('--rerun-command needs a script or a module, not "python -c".')
@@ -99,6 +108,10 @@ class Command(arguments.ParsingCommand):
         for name in ("processes", "concurrency", "max_jobs", "max_rss"):
             if flags[name] is not None and flags[name] < 1:
                 raise CommandError(f"--{name.replace('_', '-')} must be at least 1, got {flags[name]}.")
+        if flags["preload"] and uses_gevent():
+            raise CommandError(
+                "--preload cannot be used with gevent's monkey patches, as jobs need real threads."
+            )
         if flags["alive_file"] is not None:
             create_alive_file(flags["alive_file"])
         overrides = Overrides(
@@ -123,7 +136,8 @@ class Command(arguments.ParsingCommand):
             else:
                 log(startup_message(overrides.apply(conf.worker_options())))
                 log(describe_kinds(limit=None if flags["verbosity"] > 1 else MAX_KINDS_SHOWN))
-                code = supervise(overrides, plan, log=log)
+                with open_spawner(overrides, preload=flags["preload"]) as spawn:
+                    code = supervise(overrides, plan, spawn, log=log)
         if code:
             sys.exit(code)
 
@@ -155,7 +169,7 @@ def require_posix(command: str) -> None:
 def format_flags(flags: dict[str, Any], queues: dict[str, int | None]) -> list[str]:
     """Return the arguments of the worker that ``--reload`` starts."""
     values = ("processes", "concurrency", "max_jobs", "max_rss", "alive_file", "verbosity")
-    switches = ("until_empty", "once", "rerun_command", "skip_checks", "traceback")
+    switches = ("until_empty", "once", "preload", "rerun_command", "skip_checks", "traceback")
     return [
         *(f"--queue={name}={limit}" if limit else f"--queue={name}" for name, limit in queues.items()),
         *(f"--{name.replace('_', '-')}={flags[name]}" for name in values if flags[name] is not None),
@@ -188,7 +202,20 @@ def describe_kinds(*, limit: int | None) -> str:
     return f"Job kinds: {', '.join(listed)}{rest}"
 
 
-def supervise(overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[str], object]) -> int:
+@contextmanager
+def open_spawner(overrides: Overrides, *, preload: bool) -> Iterator[Spawn]:
+    """Yield the function that starts a worker process. Enter this before starting any thread."""
+    # An extension's tasks run in forks in any case, so they can share the load of the supervisor.
+    if preload or (registry.extensions and not uses_gevent()):
+        with closing(Template(overrides, forks_workers=preload)) as template:
+            yield template.start_worker
+    else:
+        yield partial(spawn_worker, overrides)
+
+
+def supervise(
+    overrides: Overrides, plan: SupervisorOptions, spawn: Spawn, *, log: Callable[[str], object]
+) -> int:
     """Run the supervisor until it stops, and return the exit code."""
     set_up_service_process()
     configure_logging(overrides.verbosity)
@@ -198,12 +225,9 @@ def supervise(overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[s
         services = build_services(
             storage, options, supervisor_hooks(), queues=QueueTable(options, reports=True)
         )
-        arguments = ("-m", "django_belay.management.processes.worker", overrides.dumps())
         scheduler = schedules.make_scheduler(storage, clock=services.clock, fires_hosted=False)
         deliver = partial(db.deliver_outbox, storage)
-        return Supervisor(
-            services, lambda: spawn(arguments), plan, scheduler=scheduler, echo=log, deliver_outbox=deliver
-        ).run()
+        return Supervisor(services, spawn, plan, scheduler=scheduler, echo=log, deliver_outbox=deliver).run()
 
 
 def create_alive_file(path: Path) -> None:

@@ -1,6 +1,7 @@
 """The entry point of the fork server, which forks a process for each isolated job.
 
-A worker process runs this module with ``python -m`` and the arguments ``OVERRIDES SOCKET``.
+A worker process runs this module with ``python -m`` and the arguments ``OVERRIDES SOCKET``, unless it
+gets a fork server from the template process.
 """
 
 from __future__ import annotations
@@ -14,17 +15,27 @@ from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.engine.launcher import ignore_signal
 from django_belay.engine.worker.forkserver import serve
 from django_belay.management import startup
-from django_belay.management.processes.worker import Overrides, load_project
+from django_belay.management.processes.worker import (
+    Overrides,
+    exit_if_misconfigured,
+    load_project,
+    prepare_for_jobs,
+)
 
 # One connection for the job's thread and one for the thread that handles interrupts.
 POOL_SIZE = 2
 
 
 def main(arguments: list[str]) -> int:
-    """Fork job processes until the worker process exits. In each fork, run jobs."""
-    overrides = Overrides.loads(arguments[0])
     _ignore_signals()  # The project's program may have set handlers.
-    load_project(overrides)
+    load_project()
+    return run(socket.socket(fileno=int(arguments[1])), Overrides.loads(arguments[0]))
+
+
+def run(control: socket.socket, overrides: Overrides) -> int:
+    """Fork job processes until the worker process exits. In each fork, run jobs."""
+    with exit_if_misconfigured():
+        prepare_for_jobs(overrides)
 
     from django_belay import conf, db
     from django_belay.db.job_connections import JobConnections, prepare_to_fork
@@ -37,7 +48,6 @@ def main(arguments: list[str]) -> int:
     clock = conf.clock()
     prepare_to_fork()
     db.provider()  # Otherwise every forked process would import it.
-    control = socket.socket(fileno=int(arguments[1]))
     control.setblocking(True)
     if (job_socket := serve(control)) is None:
         return 0

@@ -1,6 +1,7 @@
 """The entry point of a worker process, which sets up Django and runs jobs.
 
-The supervisor runs this module with ``python -m`` and the arguments ``OVERRIDES SOCKET``.
+The supervisor runs this module with ``python -m`` and the arguments ``OVERRIDES SOCKET``. With ``--preload``,
+a fork of the template process calls ``run()`` instead.
 """
 
 from __future__ import annotations
@@ -25,7 +26,13 @@ from django.core.exceptions import ImproperlyConfigured
 from django_belay._compat.cpython import run_exit_handlers
 from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.engine.ipc import Channel
-from django_belay.engine.launcher import ignore_signal, open_standard_files
+from django_belay.engine.launcher import (
+    Process,
+    ignore_signal,
+    open_standard_files,
+    reset_signals_in_forks,
+    spawn,
+)
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
@@ -53,6 +60,8 @@ class Overrides:
     processes: int | None = None
     once: bool = False
     verbosity: int = 1
+    #: Whether the supervisor sends the socket of a fork server before its first message.
+    receives_fork_server: bool = False
 
     def apply(self, options: WorkerOptions) -> WorkerOptions:
         """Return a copy of ``options`` with the overrides applied."""
@@ -75,18 +84,27 @@ class Overrides:
         return cls(**json.loads(text))
 
 
+def spawn_worker(overrides: Overrides) -> tuple[Process, Channel]:
+    """Start a worker process as a new interpreter."""
+    return spawn(("-m", "django_belay.management.processes.worker", overrides.dumps()))
+
+
 def main(arguments: list[str]) -> int:
-    """Run the worker process until it stops, and return the exit code."""
-    overrides = Overrides.loads(arguments[0])
     ignore_signal(signal.SIGINT)  # The project's program may have set a handler.
     startup.report_different_settings()
-    with _exit_if_misconfigured():
-        load_project(overrides)
-        return _run(Channel(socket.socket(fileno=int(arguments[1]))), overrides)
+    load_project()
+    return run(socket.socket(fileno=int(arguments[1])), Overrides.loads(arguments[0]))
+
+
+def run(sock: socket.socket, overrides: Overrides) -> int:
+    """Run the worker process until it stops, and return the exit code."""
+    with exit_if_misconfigured():
+        prepare_for_jobs(overrides)
+        return _run(Channel(sock), overrides)
 
 
 @contextlib.contextmanager
-def _exit_if_misconfigured() -> Iterator[None]:
+def exit_if_misconfigured() -> Iterator[None]:
     try:
         yield
     except (ConfigurationError, ImproperlyConfigured):
@@ -94,12 +112,19 @@ def _exit_if_misconfigured() -> Iterator[None]:
         sys.exit(EXIT_CONFIG)
 
 
-def load_project(overrides: Overrides) -> None:
-    """Prepare this process to run the project's jobs, once Django is set up."""
-    from django_belay import conf, steps
+def load_project() -> None:
+    """Import in a new interpreter what the command has imported, once Django is set up."""
     from django_belay._api import discovery
 
+    with exit_if_misconfigured():
+        startup.require_same_project()
     discovery.import_request_code()
+
+
+def prepare_for_jobs(overrides: Overrides) -> None:
+    """Prepare this process to run the jobs of the loaded project."""
+    from django_belay import conf, steps
+
     for extension in registry.extensions:
         extension.start_worker()
     configure_logging(overrides.verbosity)
@@ -111,7 +136,6 @@ def load_project(overrides: Overrides) -> None:
 def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay import conf, db
     from django_belay.db.job_connections import JobConnections
-    from django_belay.engine.launcher import reset_signals_in_forks, spawn
     from django_belay.engine.worker.process import WorkerProcess, new_incarnation
     from django_belay.management.processes.hooks import build_services, worker_hooks
 
@@ -129,6 +153,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         incarnation=new_incarnation(options.node_name),
         once=overrides.once,
         spawn_isolated=lambda: spawn(isolated),
+        fork_server=_receive_socket(channel) if overrides.receives_fork_server else None,
     )
 
     def on_sigterm(_number: int, _frame: FrameType | None) -> None:
@@ -152,6 +177,16 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     return code
 
 
+def _receive_socket(channel: Channel) -> socket.socket | None:
+    _, descriptors, _, _ = socket.recv_fds(channel.sock, 1, 1)
+    if not descriptors:  # The supervisor has gone.
+        return None
+    sock = socket.socket(fileno=descriptors[0])
+    sock.set_inheritable(False)
+    sock.setblocking(True)
+    return sock
+
+
 def _exit_after_timeout(code: int) -> None:
     """Force the process to exit if threads that jobs left running delay its shutdown."""
     time.sleep(EXIT_S)
@@ -167,5 +202,5 @@ if __name__ == "__main__":
     # Ctrl-C reaches the whole process group, but only the supervisor handles it.
     ignore_signal(signal.SIGINT)
     reuse_metric_files()
-    with _exit_if_misconfigured():
+    with exit_if_misconfigured():
         startup.run(partial(main, sys.argv[1:]))

@@ -26,7 +26,7 @@ from django_belay.engine.ipc import Channel
 from django_belay.engine.services import Services
 from django_belay.engine.worker.process import WorkerProcess, new_incarnation
 from django_belay.management.processes.hooks import worker_hooks
-from django_belay.management.processes.worker import Overrides, load_project
+from django_belay.management.processes.worker import Overrides, prepare_for_jobs
 from django_belay.registry import registry
 from soak.distance import Distance
 from soak.proxy import dial
@@ -258,7 +258,7 @@ def main() -> None:
         database |= {"HOST": "127.0.0.1", "PORT": distance.port}
         os.environ["BELAY_TEST_WORKER_DATABASE"] = json.dumps(database)
         django.setup()
-        load_project(Overrides())
+        prepare_for_jobs(Overrides())
         for name, value in CONSTANTS.items():
             mock.patch(name, value).start()
         services = Services(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import signal
 import socket
 import subprocess
 import sys
@@ -43,6 +44,17 @@ def test_stopping_during_startup_is_not_an_error(pool: ProcessPool, caplog: pyte
     with caplog.at_level(logging.INFO, "django_belay.worker"):
         assert pool.reap() == [member]
     assert [record.levelname for record in caplog.records] == ["INFO"]
+
+
+def test_slow_starter_is_reported_once_and_not_killed(
+    pool: ProcessPool, caplog: pytest.LogCaptureFixture
+) -> None:
+    (member,) = pool.members
+    member.started_at -= 3600
+    assert pool.reap() == pool.reap() == []
+    assert caplog.text.count("is still loading the project") == 1
+    member.process.terminate()
+    assert member.process.wait(timeout=30) == -signal.SIGTERM
 
 
 def test_crash_during_startup_is_logged(pool: ProcessPool, caplog: pytest.LogCaptureFixture) -> None:
