@@ -3,7 +3,8 @@
 Two things can fill the start of a queue: the index entries of claimed jobs, which PostgreSQL cannot remove while
 an older transaction is open, and the backlog of partition keys that are at their limit. A claim that starts after
 them misses jobs that become ready in that part, such as late commits. A bookmark is therefore used only if the
-last scan from the start was expensive, and only for a time in proportion to its cost.
+last scan from the start was expensive, and only for a time in proportion to its cost. On an overloaded
+server that time could pass during the scan itself, so the bookmark then lasts for a number of claims.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ Positions: TypeAlias = Mapping[int, tuple[datetime | None, int]]
 MIN_ENTRIES = 5_000
 #: The time until the next scan from the start, for each entry that the last one read.
 TIME_PER_ENTRY: Final = timedelta(microseconds=4)
+#: A slow scan from the start serves this many claims, unless they take SLOW_SCAN_FACTOR times as long as it did.
+CLAIMS_PER_SLOW_SCAN = 50
+SLOW_SCAN_FACTOR = 10
 #: Claims read this much of the recent past again, because a job's ``ready_at`` precedes its commit.
 COMMIT_MARGIN: Final = timedelta(seconds=1)
 #: A bookmark with more priorities and keys than this would cost more than it saves.
@@ -51,7 +55,9 @@ class Bookmark:
     passed: Sequence[str] = ()
     has_key_rates: bool = False
     _scanned_at: datetime = EARLIEST
+    _scan_duration: timedelta = timedelta(0)
     _entries: int = 0
+    _claims: int = 0
     _is_rescan: bool = True
     # Any thread may append. Positions that do not fit wait for the next scan from the start.
     _released: deque[tuple[int, Position]] = field(default_factory=lambda: deque(maxlen=1000))
@@ -60,11 +66,15 @@ class Bookmark:
         """Go back to the start of the queue, if that is due."""
         if len(self.marks) + (0 if self.has_key_rates else len(self.passed)) > MAX_SIZE:
             self.marks, self._entries = {}, 0
-        expires_at = self._scanned_at + self._entries * TIME_PER_ENTRY
+        self._claims += 1
+        lifetime = self._entries * TIME_PER_ENTRY
+        if self._claims < CLAIMS_PER_SLOW_SCAN:
+            lifetime = max(lifetime, self._scan_duration * SLOW_SCAN_FACTOR)
+        expires_at = self._scanned_at + lifetime
         self._is_rescan = self._entries < MIN_ENTRIES or not self._scanned_at <= now < expires_at
         if self._is_rescan:
             self.marks, self.passed = dict.fromkeys(self.marks), ()
-            self._scanned_at, self._entries = now, 0
+            self._scanned_at, self._entries, self._claims = now, 0, 0
         with suppress(IndexError):  # An overlapping claim may take the last position.
             while self._released:
                 priority, position = self._released.popleft()
@@ -79,6 +89,10 @@ class Bookmark:
         """Count the index entries that the current claim has read, or other work in the same unit."""
         if self._is_rescan:
             self._entries += entries
+
+    def end_claim(self, duration_s: float) -> None:
+        if self._is_rescan:
+            self._scan_duration = timedelta(seconds=duration_s)
 
     def advance(self, last: Positions, *, has_more: bool, now: datetime) -> None:
         """Move the marks to the ``last`` job that a claim examined in each priority.

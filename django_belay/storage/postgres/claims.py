@@ -88,6 +88,7 @@ def _claim(
     limited_demand: LimitedDemand | None,
     now: datetime,
 ) -> tuple[list[AckResult | None], Claimed]:
+    started = time.monotonic()
     # The statement reports only job IDs, so it gets at most one ack per job.
     positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
     simple = [acks[index] for index in positions.values()]
@@ -119,6 +120,9 @@ def _claim(
         bookmarks[queue].advance({}, has_more=queue in claimable, now=now)
     if locked:
         jobs += locked.finish(claimed_limited())
+    duration_s = time.monotonic() - started
+    for queue in (*takes, *limited, *([limited_demand.demand.queue] if limited_demand else ())):
+        bookmarks[queue].end_claim(duration_s)
     return results, Claimed(jobs=jobs, claimable=tuple(claimable))
 
 

@@ -255,8 +255,9 @@ def test_claim_behind_a_noisy_tenant_visits_neither_its_backlog_nor_every_key(
 @pytest.mark.slow
 @pytest.mark.parametrize("limits", [None, Limits(rate=Rate(allowed=10**6, period_s=60))])
 def test_claim_beside_an_old_transaction_rescans_dead_entries_only_now_and_then(
-    worker, stale_statistics, old_transaction, connection, clock, limits
+    worker, stale_statistics, old_transaction, connection, clock, monkeypatch, limits
 ):
+    monkeypatch.setattr(claims, "time", SimpleNamespace(monotonic=lambda: 0))
     [first, *_] = worker.add("a" * 5_000, priority=-1)
     rows = worker.add("a" * 5_010)
     finish = "UPDATE belay_jobs SET state = 'succeeded' WHERE id > %s AND id < %s"
@@ -273,6 +274,24 @@ def test_claim_beside_an_old_transaction_rescans_dead_entries_only_now_and_then(
     assert ids(worker.claim(2, limits)) == [urgent, rows[-6]]
     clock.advance(timedelta(milliseconds=45))  # Four seconds for a million entries.
     assert ids(worker.claim(2, limits)) == [late, rows[-5]]
+
+
+@pytest.mark.parametrize("limits", [None, Limits(global_limit=1_000)])
+def test_bookmark_outlasts_a_slow_scan(worker, old_transaction, connection, clock, monkeypatch, limits):
+    """On an overloaded server, repeating the scan in every claim would add to the overload."""
+    monkeypatch.setattr(bookmark, "MIN_ENTRIES", 200)
+    monkeypatch.setattr(bookmark, "CLAIMS_PER_SLOW_SCAN", 5)
+    monkeypatch.setattr(claims, "time", SimpleNamespace(monotonic=count().__next__))  # A claim takes seconds.
+    rows = worker.add("a" * 520)
+    connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id < %s", [rows[500]])
+
+    def is_rescan(after_s):
+        clock.advance(after_s)
+        return worker.count_reads(lambda: worker.claim(1, limits)) >= 500
+
+    assert [is_rescan(2) for _ in range(10)] == [True, False, False, False, False] * 2
+    # A worker that rarely claims doesn't make a late commit wait for several claims.
+    assert [is_rescan(60) for _ in range(2)] == [True, True]
 
 
 def test_released_member_does_not_wait_for_a_scan_from_the_start(worker, clock, monkeypatch):
