@@ -48,7 +48,7 @@ def examine() -> tuple[Metrics | None, list[Problem]]:
         metrics = read_metrics()
     except (BelayError, DatabaseError, InterfaceError) as error:
         return None, [describe_outage(error)]
-    rules = (_workers, _sweeper, _failing, _diverged, _unknown_kinds, _queues, _schedules, _storage)
+    rules = (_workers, _sweeper, _pruning, _failing, _diverged, _unknown_kinds, _queues, _schedules, _storage)
     problems = [problem for rule in rules for problem in rule(metrics)]
     return metrics, sorted(problems, key=lambda problem: problem.level != "error")
 
@@ -138,6 +138,16 @@ def _sweeper(metrics: Metrics) -> Iterator[Problem]:
     query = {"state": "running", "lease_until__lte": metrics.now.isoformat(timespec="seconds")}
     link = Link(_("View jobs with expired leases"), "job_changelist", query=query)
     yield Problem("expired-leases", "error", text % {"duration": format_duration(lag)}, (link,))
+
+
+def _pruning(metrics: Metrics) -> Iterator[Problem]:
+    reported = (worker.stats.get("prune_lag_s") for worker in metrics.workers if worker.status != "gone")
+    if lags := [lag for lag in reported if type(lag) is int]:
+        text = _(
+            "Jobs expire faster than they can be deleted, and pruning is %(duration)s behind. Run fewer worker "
+            "processes, or give the database more capacity."
+        )
+        yield Problem("pruning", "warning", text % {"duration": format_seconds(max(lags))})
 
 
 def _failing(metrics: Metrics) -> Iterator[Problem]:

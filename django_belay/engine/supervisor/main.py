@@ -515,6 +515,8 @@ class Supervisor:
         }
         reported = ("running", "running_by_queue", "free", "stuck", "ran", "steps")
         stats |= {key: member.status[key] for key in reported if key in member.status}
+        if lag := self._sweeper.pruner.growing_lag:
+            stats["prune_lag_s"] = int(lag.total_seconds())
         now = self._services.clock.now()
         return NodeRow(
             incarnation=member.incarnation,

@@ -14,21 +14,31 @@ from django_belay.records.slices import RATE_TTL
 
 PRUNE_BATCH = 500
 NODE_TTL = timedelta(hours=1)
+#: Pruning is falling behind if its lag has grown in two consecutive periods, and is longer than one.
+LAG_PERIOD = timedelta(minutes=5)
 
 
 class Pruner:
     """Repeats each kind of deletion until it deletes nothing.
 
     A short batch doesn't mean that the work is done, because it may have met rows that are kept or locked.
+
+    Attributes:
+        growing_lag: How long ago the jobs that are being deleted expired, if pruning is falling behind.
     """
 
     def __init__(self, services: Services) -> None:
         self._services = services
         self._pending: dict[str, Callable[[], int]] = {}
+        self._lags: dict[State, list[tuple[datetime, timedelta]]] = {}
+        self.growing_lag: timedelta | None = None
 
     def begin(self, now: datetime) -> None:
         """Make the following batches delete what has expired by ``now``."""
         storage, options = self._services.storage, self._services.options
+        self.growing_lag = max(
+            filter(None, (self._check_lag(one, now) for one in options.retention)), default=None
+        )
         # Prune succeeded jobs last, because they may be kept only for a failed job that is pruned first.
         states: list[State] = sorted(options.retention, key=lambda state: state == "succeeded")
         self._pending = {
@@ -60,3 +70,22 @@ class Pruner:
                 del self._pending[name]
             total += count
         return total
+
+    def _check_lag(self, state: State, now: datetime) -> timedelta | None:
+        """Sample the lag of a state whose pruning is still under way, and return it if it keeps growing.
+
+        A large lag is no problem while it shrinks, and an outage makes it grow in only one period.
+        """
+        position, period = (
+            self._services.storage.get_prune_position(state),
+            self._services.options.retention[state],
+        )
+        samples = self._lags.setdefault(state, [])
+        if position is None or period is None or f"{state} jobs" not in self._pending:
+            samples.clear()
+        elif not samples or now - samples[-1][0] >= LAG_PERIOD:
+            samples[:] = [*samples[-2:], (now, now - period - position)]
+        match [lag for _, lag in samples]:
+            case [first, second, third] if first < second < third and third > LAG_PERIOD:
+                return third
+        return None

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import Protocol
 
 from django_belay.contract.state import State
-from django_belay.storage.base.marks import write
+from django_belay.storage.base.marks import local, write
 
 
 class MaintenanceStorage(Protocol):
@@ -21,6 +21,10 @@ class MaintenanceStorage(Protocol):
         workflows, succeeded jobs needed to retry their parent or workflow, cancelled jobs that need or have a
         cleanup job, and jobs whose uniqueness window is still open.
         """
+
+    @local
+    def get_prune_position(self, state: State) -> datetime | None:
+        """Return the finish time at which this object's last ``prune_jobs()`` stopped short of the end, if known."""
 
     @write(repeatable=True)
     def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int: ...

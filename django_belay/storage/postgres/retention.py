@@ -36,6 +36,10 @@ class RetentionMixin(StoreMixin):
                 deleted += self._prune_state(state, before=now - kept_for, now=now, limit=limit - deleted)
         return deleted
 
+    def get_prune_position(self, state: State) -> datetime | None:
+        cursor = self._prune_cursors.get(state)
+        return cursor[0] if cursor else None
+
     def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int:
         kept = {
             "kept_with_job": list(select(Place.SIGNAL, Lifetime.JOB)),

@@ -72,6 +72,17 @@ def test_stuck_worker_is_not_also_absent():
     assert found() == {"stuck:web-1:1": "error", "unserved:forgotten": "error"}
 
 
+def test_pruning_that_falls_behind():
+    send_heartbeat()
+    [node] = storage().list_nodes()
+    storage().heartbeat(replace(node, facts={**node.facts, "prune_lag_s": 1200}))
+    assert found() == {"pruning": "warning"}
+    assert "pruning is 20 min behind" in texts()
+    for facts in ({"prune_lag_s": "long"}, {"prune_lag_s": 1200, "state": "stopped"}):
+        storage().heartbeat(replace(node, facts=facts))
+        assert found() == {}
+
+
 def test_kind_that_no_worker_of_its_queue_knows():
     before = timezone.now() - timedelta(minutes=1)
     later = NewJob(kind="shop.bill", ready_at=before + timedelta(days=9))

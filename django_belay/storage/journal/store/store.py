@@ -77,6 +77,9 @@ class JournalOperations(
     def pinned_to(self, jobs: Iterable[Job]) -> Storage:
         return self  # The journal's IDs come from the clock, so they are never reissued.
 
+    def get_prune_position(self, state: State) -> datetime | None:
+        return None  # Pruning takes turns with the writes. The limits on the journal's size have their own warnings.
+
     def atomic_step(self) -> AbstractContextManager[Storage]:
         raise ConfigurationError("An atomic step needs a storage backend that has a Django connection.")
 
