@@ -28,6 +28,8 @@ from django_belay.records.reserved import (
 
 #: The result of a job that called ``continue_as_new()``.
 CONTINUED: Final = b'{"%b":true}' % CONTINUED_MARKER.encode()
+#: The length of ``Inbox.prefix``.
+PREFIX_LENGTH: Final = 33
 
 _START_COLUMNS: Final = (
     "kind", "queue", "input", "meta", "priority", "max_attempts", "partition_key", "unique_key", "unique_mode",

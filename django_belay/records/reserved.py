@@ -139,6 +139,7 @@ INTERRUPT_SCOPE = _scope("$interrupt", "An attempt that was cancelled with `inte
 ON_FAILURE_SCOPE = _scope("$on_failure", "A failure whose `on_failure` job another worker must enqueue.")
 DIVERGED_SCOPE = _scope("$diverged", "The latest divergence of a kind.")
 ALERTS_SCOPE = _scope("$alerts", "The problems that were reported, and the lease of the alert sender.")
+SWEEP_SCOPE = _scope("$sweep", "Where the next sweep resumes, on PostgreSQL.")
 CRON_SCOPE = _scope("$cron", "When schedules were edited or resumed, and Celery beat's entries and lease.")
 MERGED_SCOPE = _scope("$merged", "The job that the ID of a duplicate from the journal's outbox leads to.")
 REJECTED_SCOPE = _scope("$rejected", "A write from the outbox that the journal could not apply.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 from django_belay.contract import envelope
 from django_belay.contract.job import Job, NewJob
@@ -16,10 +16,6 @@ from django_belay.records.compensations import DECLARED, describe_rollbacks, lis
 from django_belay.storage.base import NewStep, Storage
 
 BATCH = 200
-#: How far each scan overlaps the previous one, to allow for clock skew and for the canceller's transaction.
-OVERLAP = timedelta(minutes=1)
-#: How often to scan all cancelled jobs, for cancellations that took even longer to commit.
-FULL_SCAN_INTERVAL = timedelta(minutes=15)
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -29,13 +25,10 @@ class CleanupScanner:
 
     def __init__(self, storage: Storage, min_attempts: int = 1) -> None:
         self._storage, self._min_attempts = storage, min_attempts
-        self._since = self._full_scan_at = _EPOCH
 
     def scan(self, now: datetime) -> int:
         """Enqueue one batch of cleanup jobs and return their number."""
-        if now >= self._full_scan_at:
-            self._since, self._full_scan_at = _EPOCH, now + FULL_SCAN_INTERVAL
-        jobs = self._storage.find_needing_cleanup(since=self._since, limit=BATCH)
+        jobs = self._storage.find_needing_cleanup(since=_EPOCH, limit=BATCH)
         for job in jobs:
             try:
                 self._enqueue(job, now)
@@ -44,7 +37,6 @@ class CleanupScanner:
             except StorageError as error:
                 fields = job_log_fields(job)
                 sweeper_log.error("Could not enqueue the cleanup of job %s: %s", job.id, error, extra=fields)
-        self._since = now - OVERLAP if len(jobs) < BATCH else jobs[-1].finished_at or self._since
         return len(jobs)
 
     def _enqueue(self, job: Job, now: datetime) -> None:

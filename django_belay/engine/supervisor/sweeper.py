@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
+from typing import cast
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Retried
@@ -20,7 +21,7 @@ from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.engine.supervisor.pruner import Pruner
 from django_belay.engine.telemetry import StoredOutcome, call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import Unavailable
-from django_belay.storage.base import Applied, Reclaimed
+from django_belay.storage.base import Applied, Reclaimed, SharedSweeps, Storage
 
 RECLAIM_BATCH = 200
 MAX_RECLAIM_BATCHES = 20
@@ -40,7 +41,6 @@ class Sweeper:
         self._storage = services.storage
         self._clock = services.clock
         self._options = services.options
-        self._cleanups = CleanupScanner(services.storage, services.options.max_attempts)
         self.pruner = Pruner(services)
         self._prune_at = 0.0
         self._warn_at = 0.0  # Zero while the clock is not skewed.
@@ -51,15 +51,18 @@ class Sweeper:
         self._is_late = False
         self._warned_pid: object = None
 
-    def run_once(self) -> int:
+    def run_once(self, *, complete: bool = False) -> int:
         """Sweep once, unless this node's clock is skewed, and return the number of changed rows.
+
+        Args:
+            complete: Examine every waiting job, instead of taking a turn in the periodic sweeps.
 
         Raises:
             Unavailable: Storage is unavailable. The changes made so far are kept.
         """
         try:
             now = self._read_checked_time()
-            return 0 if now is None or time.monotonic() < self._sweep_at else self._sweep(now)
+            return 0 if now is None or time.monotonic() < self._sweep_at else self._sweep(now, complete)
         except Unavailable:
             self.record_outage()
             raise
@@ -104,10 +107,10 @@ class Sweeper:
         """Record an outage, so that workers get time to renew their leases before the next reclaim."""
         self._had_outage = True
 
-    def _sweep(self, now: datetime) -> int:
+    def _sweep(self, now: datetime, complete: bool) -> int:
         """Reclaim and prune as of ``now``, because the clock may jump after it has been checked."""
         started = time.monotonic()
-        changed = self.reconcile(now)
+        changed = self.reconcile(now, complete=complete)
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
             changed += self._try("enqueue on_failure jobs", partial(enqueue_deferred, self._services))
@@ -124,15 +127,25 @@ class Sweeper:
             self._leave_time_to_renew()
             self._sweep_at = self._reclaim_at
 
-    def reconcile(self, now: datetime | None = None) -> int:
+    def reconcile(self, now: datetime | None = None, *, complete: bool = True) -> int:
         """Reclaim expired leases, repair missed wake-ups and start cleanups. Return the changed row count."""
-        storage, now = self._storage, now or self._clock.now()
+        now = now or self._clock.now()
         changed = self._try("reclaim expired leases", lambda: self._reclaim(now))
-        changed += self._try("reconcile parent jobs", lambda: storage.resettle_parents(now=now))
+        if complete or not self._storage.capabilities.shared_sweeps:
+            return changed + self._repair(self._storage, now)
+        return changed + self._try("repair missed wake-ups", lambda: self._repair_in_turn(now))
+
+    def _repair_in_turn(self, now: datetime) -> int:
+        with cast(SharedSweeps, self._storage).share_sweep(now=now) as view:
+            return 0 if view is None else self._repair(view, now)
+
+    def _repair(self, storage: Storage, now: datetime) -> int:
+        cleanups = CleanupScanner(storage, self._options.max_attempts)
+        changed = self._try("reconcile parent jobs", lambda: storage.resettle_parents(now=now))
         changed += self._try("reconcile signal waits", lambda: storage.resettle_signals(now=now))
         changed += self._try("reconcile messages", lambda: storage.resettle_messages(now=now))
         changed += self._try("reconcile workflows", lambda: storage.resettle_workflows(now=now))
-        changed += self._try("enqueue cleanup jobs", lambda: self._cleanups.scan(now))
+        changed += self._try("enqueue cleanup jobs", lambda: cleanups.scan(now))
         changed += self._try("release debounced and serial jobs", lambda: storage.resettle_lines(now=now))
         return changed
 

@@ -23,8 +23,9 @@ from django_belay.problems.alerts import watch_problems
 
 class Command(output.PrintingCommand):
     help = (
-        "Reclaims jobs with expired leases, repairs missed wake-ups and prunes old jobs. Runs once unless "
-        "--loop is given. Every worker also does this, and it is safe to run several sweepers at once."
+        "Reclaims jobs with expired leases, repairs missed wake-ups and prunes old jobs. Without --loop, "
+        "it runs once and examines every waiting job. Every worker also sweeps, and it is safe to run several "
+        "sweepers at once."
     )
     requires_system_checks = ["belay"]
 
@@ -56,7 +57,7 @@ class Command(output.PrintingCommand):
                     self._loop(sweeper, interval_s)
                 return
             storage.check_schema()
-            changed = sweeper.run_once()
+            changed = sweeper.run_once(complete=True)
             ends_at = time.monotonic() + interval_s
             while time.monotonic() < ends_at and (pruned := sweeper.prune_more()):
                 changed += pruned

@@ -38,7 +38,7 @@ from django_belay.storage.base.jobs import (
     MemberState,
     QueueStats,
 )
-from django_belay.storage.base.maintenance import MaintenanceStorage
+from django_belay.storage.base.maintenance import MaintenanceStorage, SharedSweeps
 from django_belay.storage.base.marks import local, read
 from django_belay.storage.base.messages import MessageStorage
 from django_belay.storage.base.runtime import CronRow, ForeignCronRow, NodeRow, QueueRow, RuntimeStorage
@@ -80,6 +80,7 @@ __all__ = [
     "ReasonCode",
     "Reclaimed",
     "Renewal",
+    "SharedSweeps",
     "Stale",
     "StepWritten",
     "Storage",
@@ -96,6 +97,7 @@ class Capabilities:
     notifications: bool  # Whether listener() can return a listener.
     resolution: timedelta  # The precision to which stored timestamps are truncated.
     parallel_writes: bool = False  # Whether concurrent writes run side by side, rather than in turn.
+    shared_sweeps: bool = False  # Whether the backend implements SharedSweeps.
 
 
 class Listener(Protocol):

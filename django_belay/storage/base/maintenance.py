@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from django_belay.contract.state import State
 from django_belay.storage.base.marks import local, write
 
+if TYPE_CHECKING:
+    from django_belay.storage.base import Storage
+
 
 class MaintenanceStorage(Protocol):
+    """A repair's ``limit`` keeps the journal from blocking other requests. PostgreSQL repairs all that it finds."""
+
     @write(repeatable=True)
     def prune_jobs(
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
@@ -54,3 +60,14 @@ class MaintenanceStorage(Protocol):
     @write(repeatable=True, wire_name="resettle_debounced")
     def resettle_lines(self, *, now: datetime) -> int:
         """Merge any remaining debounced calls, and release the jobs whose turn it is. Return the count."""
+
+
+class SharedSweeps(Protocol):
+    """A backend that has to search for missed wake-ups, and divides the search between sweeps and sweepers."""
+
+    def share_sweep(self, *, now: datetime) -> AbstractContextManager[Storage | None]:
+        """Yield a view for one sweep, or ``None`` if another sweeper has swept since this one's previous call.
+
+        The view's ``resettle_*()`` and ``find_needing_cleanup()`` methods examine recent changes and a fixed number
+        of other rows. If the block ends without an error, the next sweep resumes after those rows.
+        """

@@ -59,7 +59,11 @@ class LineMixin(StoreMixin):
         return rows[0][0] if rows else None
 
     def resettle_lines(self, *, now: datetime) -> int:
-        lines = {line for (line,) in self.session.run("find_stalled_lines")}
+        lines = {
+            line
+            for batch in self.sweep.lines()
+            for (line,) in self.session.run("find_stalled_lines", _key_params(batch))
+        }
         advance(self.session, lines, poke=self.poke, now=now)
         return len(lines)
 
@@ -84,14 +88,9 @@ def advance(session: Session, lines: Iterable[str | None], *, poke: PokePolicy |
         for chunk in chunks(list(set(filter(None, lines))), CHUNK_SIZE):
             # Lines share 256 locks, because the server's lock table is small. Released versions use these names.
             locks = list({f"belay_x_debounce:{line[-2:]}" for line in chunk})
-            next_keys = list(filter(is_next, chunk))
-            serial_keys = [line.removeprefix(SERIAL_LINE) for line in chunk if not is_next(line)]
             params: dict[str, Any] = {"classes": [0] * len(locks), "names": locks, "now": now}
-            params |= {"next_keys": next_keys, "current_keys": list(map(current_key, next_keys))}
-            params |= {
-                "serial_keys": serial_keys,
-                **timeout_params(None if session.is_joined() else MAX_WAIT_MS),
-            }
+            params |= _key_params(chunk) | timeout_params(None if session.is_joined() else MAX_WAIT_MS)
+            serial_keys, next_keys = params["serial_keys"], params["next_keys"]
             names = ["lock_advisory"]
             names += ["release_first_jobs"] if serial_keys else []
             names += ["merge_calls", "find_waiting_jobs"] if next_keys else []
@@ -103,3 +102,12 @@ def advance(session: Session, lines: Iterable[str | None], *, poke: PokePolicy |
     except StorageError as error:
         logger.warning("Could not release debounced or serial jobs; leaving them to the sweeper: %s", error)
     return waiting
+
+
+def _key_params(lines: Sequence[str]) -> dict[str, Any]:
+    next_keys = list(filter(is_next, lines))
+    return {
+        "serial_keys": [line.removeprefix(SERIAL_LINE) for line in lines if not is_next(line)],
+        "next_keys": next_keys,
+        "current_keys": list(map(current_key, next_keys)),
+    }

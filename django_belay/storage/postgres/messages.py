@@ -89,14 +89,17 @@ class MessageMixin(SignalMixin, LineMixin):
             if start is not None and transaction.run("lock_message", {"name": name}):
                 self._start(transaction, name, NewJob(**start), now)
 
-        prefix = None if address is None else Inbox(address).prefix
-        rows = self.session.run("find_stranded_messages", {"prefix": prefix})
-        for found, name, start in rows:
+        stranded = {
+            found: (name, start)
+            for prefixes in (self.sweep.inboxes() if address is None else [[Inbox(address).prefix]])
+            for found, name, start in self.session.run("find_stranded_messages", {"prefixes": list(prefixes)})
+        }
+        for found, (name, start) in stranded.items():
             inbox = Inbox(found)
             with suppress(Contended):  # The next sweep tries again.
                 atomically(self.session, partial(reconcile, inbox, name, start), retry_lock_timeout=False)
                 self.put_signal(inbox.scope, MESSAGE_SIGNAL, None, now=now)
-        return len(rows)
+        return len(stranded)
 
     def _start(self, transaction: Transaction, name: str, job: NewJob, now: datetime) -> Inserted:
         [inserted] = insert_follow_ups(transaction, [job], poke=self.poke, now=now)

@@ -62,8 +62,7 @@ class ReadMixin(PinMixin):
         return [from_row(ChildOutcome, row) for row in rows]
 
     def find_needing_cleanup(self, *, since: datetime, limit: int) -> list[Job]:
-        rows = self.session.run("find_needing_cleanup", {"since": since, "limit": limit})
-        return [Job(*row) for row in rows]
+        return self.sweep.find_needing_cleanup(since, limit)
 
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
         [(exists,)] = self.session.run("has_retry_ahead", {"queues": list(queues), "now": now})

@@ -1,24 +1,28 @@
 """Repair jobs left waiting by a lost wake-up or by another SDK (§8.4, §11).
 
-The work is done in bounded batches. A job or workflow that fails is logged and does not block the others.
+:mod:`.sweeps` chooses the candidates. A job or workflow that fails is logged and does not block the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from datetime import datetime, timedelta
-from typing import TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import copy
+from datetime import datetime
+from itertools import chain
+from typing import Self, TypeVar
+from uuid import uuid4
 
 from django_belay.contract import names, transition
 from django_belay.contract.outcome import Awaiting, Changes
-from django_belay.records.reserved import IN_TRANSIT
+from django_belay.records.reserved import IN_TRANSIT, SWEEP_SCOPE
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
 from django_belay.storage.postgres.grouping import chunks, create_wait_budget, is_outage, send_grouped
 from django_belay.storage.postgres.locks import lock
-from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
-from django_belay.storage.postgres.settlement import find_unsettled
-from django_belay.storage.postgres.signals import deliver
+from django_belay.storage.postgres.session import Run, Transaction, atomically
+from django_belay.storage.postgres.signals import SignalMixin, deliver
+from django_belay.storage.postgres.sweeps import PartialSweep
 from django_belay.storage.postgres.transitions import Intent, apply_transition
 from django_belay.storage.postgres.waits import read_waits
 from django_belay.utils.log import get_logger
@@ -29,33 +33,43 @@ T = TypeVar("T")
 
 # Jobs woken per transaction. Most jobs lock up to three signal scopes.
 WAKE_BATCH_SIZE = 100
-# Workflows read per statement. A workflow may have tens of thousands of members.
-WORKFLOW_BATCH_SIZE = 20
-# Signals read per statement among those sent since the last sweep, and per sweep among all the others.
-NEW_SIGNALS_BATCH_SIZE = 5_000
-OLD_SIGNALS_BATCH_SIZE = 100
-# How far a signal's timestamp, which comes from its sender's clock, is expected to be from its commit.
-SIGNAL_MARGIN = timedelta(seconds=10)
 
 
-class ReconcileMixin(StoreMixin):
-    _workflow_cursor: str | None
-    _signal_cursor: datetime | None
-    _signals_read_at: datetime | None
+class ReconcileMixin(SignalMixin):
+    #: Identifies the last shared sweep that this store has made or noticed.
+    _last_sweep_id: str | None = None
+
+    @contextmanager
+    def share_sweep(self, *, now: datetime) -> Iterator[Self | None]:
+        stored = self.find_signal([SWEEP_SCOPE], "last")
+        previous = stored.payload if stored else {"id": None, "cursors": {}}
+        if stored and self._last_sweep_id not in (None, previous["id"]):
+            self._last_sweep_id = previous["id"]
+            yield None
+            return
+        view = copy(self)
+        view.sweep = sweep = PartialSweep(self.session.run, previous["cursors"], now)
+        yield view
+        self._last_sweep_id = uuid4().hex
+        self.write_signal(
+            SWEEP_SCOPE, "last", {"id": self._last_sweep_id, "cursors": sweep.next_cursors}, now=now
+        )
 
     def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
+        def find(run: Run, ids: Sequence[int]) -> list[int]:
+            return [job_id for (job_id,) in run("find_unblocked_parents", {"ids": list(ids)})]
+
         def wake(transaction: Transaction, ids: Sequence[int], wait_ms: int | None) -> int:
             lock(transaction, scopes=[names.job_scope(job_id) for job_id in ids], wait_ms=wait_ms)
             rows = lock_rows(transaction, ids, wait_ms=wait_ms)
-            still_waiting = transaction.run("find_unblocked_parents", {"ids": list(ids), "limit": len(ids)})
-            woken = [row[0] for row in still_waiting if row[0] in rows]
+            woken = [job_id for job_id in find(transaction.run, ids) if job_id in rows]
             apply(transaction, rows, {job_id: transition.wake(now) for job_id in woken})
             notify.send(
                 transaction.send, poke=self.poke, queues={rows[job_id].queue for job_id in woken}, now=now
             )
             return len(woken)
 
-        ids = [row[0] for row in self.session.run("find_unblocked_parents", {"ids": None, "limit": limit})]
+        ids = sorted({pk for batch in self.sweep.awaiting_jobs() for pk in find(self.session.run, batch)})
         return self._repair(ids, wake, create_wait_budget(self.session), action="wake parent job")
 
     def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
@@ -71,28 +85,22 @@ class ReconcileMixin(StoreMixin):
 
         self._mark_late_signals(now)
         next_wait_ms = create_wait_budget(self.session)
-        targets = sorted({row[2] for row in self.session.run("list_signals", {"scope": IN_TRANSIT})})[:limit]
+        targets = sorted({row[2] for row in self.session.run("list_signals", {"scope": IN_TRANSIT})})
         woken = self._repair(targets, forward, next_wait_ms, action="pass on the signals of job", size=1)
-        intents: dict[int, Intent]
-        # A job waiting for a newer payload matches the query but is not woken, so paginate past it.
-        after, after_id = "", 0
-        while woken < limit:
-            rows = self.session.run("find_signalled", {"after": after, "after_id": after_id, "limit": limit})
-            jobs = [JobRow(*row) for row in rows]
-            if not jobs:
-                break
+        # The targets were signalled in a transaction, which may have been open for too long to count as recent.
+        for ids in chain(self.sweep.awaiting_jobs(), [targets] if targets else []):
+            jobs = [JobRow(*row) for row in self.session.run("find_signalled", {"ids": list(ids)})]
             waits = read_waits(self.session.run, jobs)
             intents = {job.id: _wake_intent(job, waits[job.id], now) for job in jobs}
             woken += self._repair(list(intents), wake, next_wait_ms, action="deliver a pending signal to job")
-            after, after_id = str(jobs[-1].await_name), jobs[-1].id
         return woken
 
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
-        workflows = [
+        workflows = {
             workflow_id
-            for chunk in chunks(self._next_workflows(limit), WORKFLOW_BATCH_SIZE)
-            for workflow_id in find_unsettled(self.session.run, chunk)
-        ]
+            for ids in self.sweep.held_members()
+            for (workflow_id,) in self.session.run("find_stalled_workflows", {"ids": list(ids)})
+        }
 
         def settle(transaction: Transaction, ids: Sequence[str], wait_ms: int | None) -> int:
             applied = apply_transition(
@@ -102,26 +110,16 @@ class ReconcileMixin(StoreMixin):
 
         next_wait_ms = create_wait_budget(self.session)
         return self._repair(
-            workflows, settle, next_wait_ms, action="update the held jobs of workflow", size=1
+            sorted(workflows), settle, next_wait_ms, action="update the held jobs of workflow", size=1
         )
 
     def _mark_late_signals(self, now: datetime) -> None:
-        """Mark as in transit the signals that another SDK sent to a job's earlier link.
-
-        Read the signals sent since the last call, or all of them in the first. Then read the next few of a
-        rotation through all signals, which finds those that were committed long after their timestamp.
-        """
-
-        def mark(after: datetime | None, limit: int) -> datetime | None:
-            params = {"after": after, "until": now + SIGNAL_MARGIN, "limit": limit, "now": now}
-            last: datetime | None = self.session.run("mark_late_signals", params)[0][0]
-            return last
-
-        after = self._signals_read_at and self._signals_read_at - SIGNAL_MARGIN
-        while after := mark(after, NEW_SIGNALS_BATCH_SIZE):
-            pass
-        self._signals_read_at = now
-        self._signal_cursor = mark(self._signal_cursor, OLD_SIGNALS_BATCH_SIZE)
+        """Mark as in transit the signals that another SDK sent to a job's earlier link."""
+        for batch in self.sweep.signals():
+            sent = [(names.parse_job_scope(scope), name) for scope, name in batch if not name.startswith("$")]
+            if to_jobs := [(job_id, name) for job_id, name in sent if job_id is not None]:
+                job_ids, signal_names = map(list, zip(*to_jobs, strict=True))
+                self.session.run("mark_late_signals", {"job_ids": job_ids, "names": signal_names, "now": now})
 
     def _repair(
         self,
@@ -150,16 +148,6 @@ class ReconcileMixin(StoreMixin):
             logger.warning("Could not %s %s: %s", action, items[index], error)
         return changed
 
-    def _next_workflows(self, limit: int) -> list[str]:
-        """Return the next workflows that have held members, wrapping around after the last workflow."""
-        start = self._workflow_cursor
-        ids = _find_held_workflows(self.session, start, limit)
-        if len(ids) < limit and start is not None:
-            missing = limit - len(ids)
-            ids += [id_ for id_ in _find_held_workflows(self.session, None, missing) if id_ not in ids]
-        self._workflow_cursor = ids[-1] if len(ids) == limit else None
-        return ids
-
 
 def _wake_intent(job: JobRow, park: Awaiting | None, now: datetime) -> Intent:
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
@@ -167,7 +155,3 @@ def _wake_intent(job: JobRow, park: Awaiting | None, now: datetime) -> Intent:
         return transition.wake(now) if still_waits and (signal_present or park is None) else None
 
     return Intent(job_id=job.id, workflow_id=None, parent_id=None, decide=decide, park=park)
-
-
-def _find_held_workflows(session: Session, after: str | None, limit: int) -> list[str]:
-    return [row[0] for row in session.run("find_held_workflows", {"after": after, "limit": limit})]

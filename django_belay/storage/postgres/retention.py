@@ -25,6 +25,7 @@ logger = get_logger("django_belay.sweeper")
 class RetentionMixin(StoreMixin):
     #: The position of the last scan for each state, so that the next scan skips jobs that were kept.
     _prune_cursors: dict[State, tuple[datetime, int]]
+    _signal_prune_cursor: datetime | None = None
 
     def prune_jobs(
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
@@ -46,7 +47,12 @@ class RetentionMixin(StoreMixin):
             "kept_while_unfinished": list(select(Place.SCOPE, Lifetime.UNFINISHED)),
             "kept_for_recipient": list(select(Place.SCOPE, Lifetime.RECIPIENT)),
         }
-        return len(self.session.run("prune_signals", {**kept, "older_than": older_than, "limit": limit}))
+        page = {"after": self._signal_prune_cursor or "-infinity", "page_size": limit * MAX_PAGES}
+        params = {**kept, **page, "older_than": older_than, "limit": limit}
+        [(deleted, page_end)] = self.session.run("prune_signals", params)
+        if deleted < limit:
+            self._signal_prune_cursor = page_end
+        return int(deleted)
 
     def prune_rate(self, *, older_than: datetime) -> int:
         prefixes = list(select(Place.RATE, Lifetime.LIMIT))

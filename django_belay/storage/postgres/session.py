@@ -9,13 +9,16 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 import psycopg
 from psycopg import errors as pg
 
 from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import Conflict, Contended, SchemaMissing, StorageError, Unavailable
+
+if TYPE_CHECKING:
+    from django_belay.storage.postgres.sweeps import CompleteSweep
 
 Params: TypeAlias = Mapping[str, Any]
 Rows: TypeAlias = list[tuple[Any, ...]]
@@ -89,6 +92,7 @@ class StoreMixin:
 
     session: Session
     poke: PokePolicy
+    sweep: CompleteSweep
 
 
 def atomically(

@@ -98,13 +98,6 @@ def confirm_settlement(
     return result
 
 
-def find_unsettled(run: Run, workflow_ids: Sequence[str]) -> list[str]:
-    """Return the workflows that have a member to release or cancel, without taking locks."""
-    loaded = _MemberSet()
-    loaded.add(_read_members(run, workflow_ids, ()))
-    return [id_ for id_, by_id in loaded.members.items() if settle(by_id.values()) != Settlement()]
-
-
 def _get_new_states(rows: Mapping[int, JobRow], changes: Mapping[int, Changes]) -> dict[int, State]:
     """Return the new states of the workflow members that finish or are held again."""
     return {

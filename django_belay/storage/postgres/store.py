@@ -30,6 +30,7 @@ from django_belay.storage.postgres.steps import (
     create_status_reader,
     create_step_writer,
 )
+from django_belay.storage.postgres.sweeps import CompleteSweep
 
 
 class PostgresStore(
@@ -67,6 +68,7 @@ class PostgresStore(
         coalesce: bool = False,
     ) -> None:
         self.session = session
+        self.sweep = CompleteSweep(session.run)
         self.poke = poke if poke is not None else PokePolicy()
         self._listen_params = listen_params
         self._listen_allow_pooler = listen_allow_pooler
@@ -75,8 +77,6 @@ class PostgresStore(
         self._step_writer = create_step_writer(session) if coalesce else None
         self._signal_reader = create_signal_reader(session) if coalesce else None
         self._prune_cursors = {}
-        self._workflow_cursor = None
-        self._signal_cursor = self._signals_read_at = None
 
     @cached_property
     def capabilities(self) -> Capabilities:
@@ -85,6 +85,7 @@ class PostgresStore(
             notifications=self._listen_params is not None,
             resolution=timedelta(microseconds=1),
             parallel_writes=True,
+            shared_sweeps=True,
         )
 
     def check_schema(self) -> None:

@@ -37,6 +37,13 @@ class StorageProxy:
     def read_clock(self) -> datetime:
         return self.clock.now() + self.skew
 
+    @contextlib.contextmanager
+    def share_sweep(self, *, now: datetime) -> Any:
+        with self.storage.share_sweep(now=now) as view:
+            proxy = StorageProxy(view, self.clock)
+            vars(proxy).update(vars(self), storage=view)
+            yield view and proxy
+
     def __getattr__(self, name: str) -> Any:
         if name in self.broken:
             raise RuntimeError(f"{name} is broken")

@@ -420,9 +420,6 @@ def test_settlement_reads_only_affected_members(connection: psycopg.Connection[A
 SWEEP_CURSORS = {
     "find_expired": datetime(1970, 1, 1, tzinfo=UTC),
     "find_leaseless": None,
-    "find_unblocked_parents": None,
-    "find_signalled": "",
-    "find_held_workflows": None,
 }
 
 
@@ -441,7 +438,7 @@ def test_sweep_does_not_read_ready_or_finished_jobs(connection: psycopg.Connecti
         {"now": NOW},
     )
     connection.execute("VACUUM ANALYZE belay_jobs")
-    page = {"now": NOW, "after_id": 0, "limit": 100, "ids": None}
+    page = {"now": NOW, "after_id": 0, "limit": 100}
     for name, after in SWEEP_CURSORS.items():
         for get_plan in (explain, explain_generic):
             assert_reads_few_rows(

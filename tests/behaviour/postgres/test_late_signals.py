@@ -10,7 +10,6 @@ from django_belay.storage.postgres import reconcile
 from django_belay.storage.postgres.statements import statement
 from tests.behaviour.engine.driver import Driver
 from tests.behaviour.operations import ack_job, add_running, claim, make_awaiting
-from tests.behaviour.postgres.test_claim_plan import assert_reads_few_rows, explain, explain_generic
 from tests.behaviour.scenarios import continue_job
 
 
@@ -151,50 +150,8 @@ def test_signal_that_was_cleared_before_the_sweep_is_not_delivered(driver, conne
     assert (sweep(driver), driver.row.state) == (0, "awaiting")
 
 
-def test_sweeps_read_new_signals_at_once_and_the_others_in_turn(
-    postgres_store, clock, connection, monkeypatch
-):
-    monkeypatch.setattr(reconcile, "NEW_SIGNALS_BATCH_SIZE", 2)
-    monkeypatch.setattr(reconcile, "OLD_SIGNALS_BATCH_SIZE", 2)
-    store = postgres_store
-    [job] = add_running(store, clock)
-    scope = f"job:{continue_twice(store, clock, job)}"
-
-    def send_behind_others(name):
-        for number in range(4):
-            store.put_signal(name, str(number), None, now=clock.now())
-            clock.advance(1)
-        send_from_another_sdk(connection, job.id, clock.now(), name)
-
-    def is_delivered(name):
-        store.resettle_signals(now=clock.now())
-        return store.find_signal([scope], name) is not None
-
-    send_behind_others("before the first sweep")
-    clock.advance(3600)
-    assert is_delivered("before the first sweep")
-    send_behind_others("new")
-    clock.advance(3600)
-    assert is_delivered("new")
-    send_from_another_sdk(connection, job.id, clock.now() - timedelta(minutes=30), "late commit")
-    assert [is_delivered("late commit") for _ in range(4)] == [False, False, False, True]
-
-
 def test_signal_that_an_earlier_release_left_behind_is_not_delivered(postgres_store, clock, connection):
     [job] = add_running(postgres_store, clock)
     continue_twice(postgres_store, clock, job)
     send_from_another_sdk(connection, job.id, clock.now() - timedelta(hours=1))
     assert postgres_store.resettle_signals(now=clock.now()) == 0
-
-
-def test_search_reads_only_its_page(postgres_store, clock, connection):
-    connection.execute(
-        "WITH jobs AS (INSERT INTO belay_jobs (kind, queue, state, inserted_at)"
-        "              SELECT 'k', 'q', 'awaiting', %(now)s FROM generate_series(1, 5000) RETURNING id) "
-        "INSERT INTO belay_signals SELECT 'job:' || id, 'go', '1', %(now)s - id * interval '1 ms' FROM jobs",
-        {"now": (now := clock.now())},
-    )
-    connection.execute("ANALYZE belay_jobs, belay_signals")
-    params = {"after": None, "until": now, "limit": 50, "now": now}
-    for get_plan in (explain, explain_generic):
-        assert_reads_few_rows(get_plan(connection, "mark_late_signals", params))

@@ -80,9 +80,6 @@ def test_cancellation_that_commits_late_is_found(store, clock):
     cancel(store, clock, slower, ago=300)
     cancel(store, clock, slow, ago=30)
     scanner.scan(clock.now())
-    assert f"$cleanup:{slow}:1" in list_keys(store)
-    clock.advance(cleanups.FULL_SCAN_INTERVAL)
-    scanner.scan(clock.now())
     assert len(list_keys(store)) == 2
 
 

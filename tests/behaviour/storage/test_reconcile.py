@@ -63,7 +63,7 @@ def test_workflow_signal_wakes_job_parked_on_other_scope(
 
 
 def test_job_waiting_for_newer_signal_is_skipped(store: Storage, clock: SimClock) -> None:
-    """The highest-numbered wait record applies, and skipped jobs do not count toward the limit."""
+    """The highest-numbered wait record applies."""
     ids = []
     for _ in range(5):
         [job] = add_running(store, clock, queue="parked")
@@ -78,7 +78,7 @@ def test_job_waiting_for_newer_signal_is_skipped(store: Storage, clock: SimClock
     plain = add_parked(store, clock, "go")
     store.write_signal(f"job:{plain}", "go", 1, now=clock.now())
 
-    assert store.resettle_signals(now=clock.now(), limit=2) == 1
+    assert store.resettle_signals(now=clock.now()) == 1
     assert get_states(store, [*ids, plain]) == ["awaiting"] * 5 + ["ready"]
 
     store.write_signal(f"job:{ids[3]}", "go", 2, now=clock.advance(1))
@@ -148,19 +148,6 @@ def test_unsettled_workflows_are_settled(store: Storage, clock: SimClock, connec
     assert store.find_signal(["job:777"], "$children") is not None
 
 
-def test_limited_scans_cycle_through_all_workflows(
-    store: Storage, clock: SimClock, connection: Connection
-) -> None:
-    for number in range(7):
-        add(store, clock, workflow_id=f"w{number}", wf_name="a")
-        add(store, clock, state="held", workflow_id=f"w{number}", wf_name="b", wf_deps=("a",))
-    connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE workflow_id = 'w6' AND wf_name = 'a'")
-    counts = [store.resettle_workflows(now=clock.now(), limit=2) for _ in range(4)]
-    assert sum(counts) == 1
-    connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE workflow_id = 'w0' AND wf_name = 'a'")
-    assert sum(store.resettle_workflows(now=clock.now(), limit=2) for _ in range(4)) == 1
-
-
 def test_failing_workflow_does_not_block_others(
     store: Storage, clock: SimClock, connection: Connection
 ) -> None:
@@ -193,7 +180,8 @@ def test_malformed_dependencies_do_not_block_other_workflows(
     assert [job.state for job in store.workflow_jobs("b")] == ["succeeded", "ready"]
 
 
-def test_resettle_signals_respects_limit(store: Storage, clock: SimClock) -> None:
+def test_journal_respects_limit(journal_store: Storage, clock: SimClock) -> None:
+    store = journal_store
     ids = [add_parked(store, clock, "go") for _ in range(5)]
     for job_id in ids:
         store.write_signal(f"job:{job_id}", "go", 1, now=clock.now())

@@ -1,17 +1,12 @@
 -- find_stranded_messages · belay_signals and belay_jobs primary keys, belay_x_jobs_key_idx
--- Return a message for each address whose job is parked without a wake-up signal, or has succeeded although
--- the message can start another. The recursion reads one message per address, however many are queued.
-WITH RECURSIVE oldest AS (
-  (SELECT s.name, s.payload FROM belay_signals AS s
-    WHERE s.scope = '$inbox' AND s.name > COALESCE(%(prefix)s::text, '') ORDER BY s.name LIMIT 1)
-  UNION ALL
-  SELECT later.name, later.payload FROM oldest, LATERAL (
-    SELECT s.name, s.payload FROM belay_signals AS s
-     WHERE s.scope = '$inbox' AND s.name > left(oldest.name, 33) || 'z' ORDER BY s.name LIMIT 1) AS later
-   WHERE %(prefix)s::text IS NULL
-), inbox AS MATERIALIZED (
-  SELECT left(s.name, 33) AS prefix, {last_job} AS job_id FROM oldest AS s
-   WHERE starts_with(s.name, COALESCE(%(prefix)s::text, ''))
+-- Return a message for each of the addresses whose job is parked without a wake-up signal, or has succeeded although
+-- the message can start another.
+WITH inbox AS MATERIALIZED (
+  SELECT given.prefix, {last_job} AS job_id
+    FROM unnest((SELECT %(prefixes)s::text[])) AS given (prefix), LATERAL (
+      SELECT s.payload FROM belay_signals AS s
+       WHERE s.scope = '$inbox' AND s.name > given.prefix AND s.name < given.prefix || 'z'
+       ORDER BY s.name LIMIT 1) AS s
 )
 SELECT message.address, message.name, message.start
   FROM inbox
