@@ -153,10 +153,15 @@ def storage_for_drain() -> AbstractContextManager[Storage]:
     return _load("postgres").storage_for_drain()  # type: ignore[no-any-return]
 
 
-def storage_for_worker(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> Storage:
-    """Open a storage with ``min_size`` to ``pool_size`` dedicated connections. The caller must close it."""
+def storage_for_worker(
+    *, pool_size: int = 4, min_size: int = 0, processes: int = 1, application_name: str = "belay"
+) -> Storage:
+    """Open a storage with ``min_size`` to ``pool_size`` dedicated connections. The caller must close it.
+
+    It opens fewer if a PostgreSQL server has too few for ``processes`` such storages.
+    """
     return provider().storage_for_worker(
-        pool_size=pool_size, min_size=min_size, application_name=application_name
+        pool_size=pool_size, min_size=min_size, processes=processes, application_name=application_name
     )
 
 

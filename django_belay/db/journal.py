@@ -162,7 +162,7 @@ def storage_for_client() -> JournalClient:
     return JournalClient().catch_up()
 
 
-def storage_for_worker(*, pool_size: int, min_size: int, application_name: str) -> Storage:
+def storage_for_worker(*, pool_size: int, **_: object) -> Storage:
     """Return a storage that connects to the journal owner. The caller must close it."""
     remote: Storage = journal_connection.remote_store(
         _options(), connections=pool_size, after_s=journal_connection.SUPERVISOR_TAKEOVER_S

@@ -63,6 +63,10 @@ T = TypeVar("T")
 
 #: A statement is prepared the third time it runs on a connection.
 PREPARE_AFTER = 2
+#: The fraction of a server's connections that a supervisor or a worker process may hold for the storage.
+POOL_SHARE = 1 / 8
+#: The fraction that all processes of a worker may hold for it together.
+POOLS_SHARE = 1 / 2
 
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
 _PLACEHOLDER = re.compile(r"%\((\w+)\)s")
@@ -435,11 +439,13 @@ def get_storage_session() -> Session:
     return _storage_session
 
 
-def storage_for_worker(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> Storage:
+def storage_for_worker(
+    *, pool_size: int = 4, min_size: int = 0, processes: int = 1, application_name: str = "belay"
+) -> Storage:
     """Open a pooled storage that the caller must close. The ``pool_size`` setting takes precedence."""
     global _storage_session
     _storage_session = worker_session(
-        pool_size=pool_size, min_size=min_size, application_name=application_name
+        pool_size=pool_size, min_size=min_size, processes=processes, application_name=application_name
     )
     return _postgres_store(_storage_session, coalesce=True)
 
@@ -449,13 +455,16 @@ def storage_for_supervisor() -> closing[Storage]:
     return closing(storage_for_worker(pool_size=6, min_size=1, application_name="belay-supervisor"))
 
 
-def worker_session(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> PoolSession:
-    """Return a pool that connects as the storage's Django database does."""
+def worker_session(
+    *, pool_size: int = 4, min_size: int = 0, processes: int = 1, application_name: str = "belay"
+) -> PoolSession:
+    """Return a pool that connects as the storage's Django database does, for one of ``processes`` processes."""
     options = conf.get().postgres
     return PoolSession(
         connection_source(options.database),
         PoolOptions(
             size=options.pool_size or pool_size,
+            share=None if options.pool_size else min(POOL_SHARE, POOLS_SHARE / processes),
             min_size=min_size,
             prepare=options.prepare,
             statement_timeout_s=options.statement_timeout,

@@ -17,7 +17,7 @@ logger = get_logger("django_belay.connections")
 
 #: The fraction of a server's connections that the jobs of one worker may hold.
 WORKER_SHARE = 0.5
-#: Jobs open no further connections once this fraction is in use, counting all clients.
+#: Jobs do without the connections that would exceed this fraction, counting all clients.
 HIGH_WATER = 0.8
 #: A process may always hold this many, so that it makes progress on a busy server.
 MINIMUM = 2
@@ -78,9 +78,9 @@ class Budget:
             reason,
         )
 
-    def allows_usage(self, usage: float) -> bool:
-        """Return whether to keep a new connection when this fraction of the server's is in use."""
-        return usage <= HIGH_WATER or self.in_use <= MINIMUM or bool(self._configured)
+    def is_exempt(self) -> bool:
+        """Return whether the connections that jobs have acquired may exceed ``HIGH_WATER``."""
+        return self.in_use <= MINIMUM or bool(self._configured)
 
     def is_full(self) -> bool:
         """Return whether a job is waiting for a connection, or the next one would have to."""

@@ -7,22 +7,26 @@ project's database backend must open each connection, in the job's thread.
 from __future__ import annotations
 
 import atexit
+import math
 import os
 import selectors
 import threading
 import time
 from bisect import bisect
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from operator import attrgetter
 from typing import Any
+from weakref import WeakSet
 
 import psycopg
 from psycopg import pq, sql
 
 from django_belay._compat.psycopg import count_handlers
-from django_belay.db.job_connections.budget import Budget
+from django_belay.db.job_connections.budget import HIGH_WATER, Budget
 from django_belay.engine.loop import Loop
+from django_belay.storage.postgres.capacity import Limit, read_limits
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.statements import statement
 
@@ -36,18 +40,9 @@ RESET_S = 0.01
 RESET_TIMEOUT_S = 5.0
 #: Limits how far a burst of jobs can overshoot before it sees that the server is full.
 CONCURRENT_CONNECTS = 4
+#: While jobs take connections, the server's free connections are counted this often.
+COUNT_INTERVAL_S = 0.5
 
-# Each connection limit that applies to this session, and its current use.
-_LIMITS = """
-    SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int,
-           (SELECT sum(numbackends) FROM pg_stat_database)
-    UNION ALL
-    SELECT datconnlimit, pg_stat_get_db_numbackends(oid)
-      FROM pg_database WHERE datname = current_database() AND datconnlimit > 0
-    UNION ALL
-    SELECT rolconnlimit, (SELECT count(*) FROM pg_stat_get_activity(NULL) WHERE usesysid = pg_roles.oid)
-      FROM pg_roles WHERE rolname = session_user AND rolconnlimit > 0
-"""
 # Makes the server cancel a query whose process was killed.
 _WATCH_CLIENT = sql.SQL("SET client_connection_check_interval = 500")
 # Like DISCARD ALL, but psycopg's prepared statements stay. Returns a row if the job ran PREPARE itself.
@@ -59,7 +54,7 @@ _RESET = sql.SQL("""
 
 
 class ServerFull(psycopg.OperationalError):
-    """A new connection would use the headroom that is left for other clients."""
+    """A connection would use the headroom that is left for other clients."""
 
 
 @dataclass(slots=True)
@@ -93,6 +88,10 @@ class Pool:
         self._connecting = threading.Semaphore(CONCURRENT_CONNECTS)
         self._closer: Loop | None = None
         self._forked_at = 0.0
+        self._opened: WeakSet[psycopg.Connection[Any]] = WeakSet()
+        # At the last count: the server's free connections below HIGH_WATER, and those plus this pool's own.
+        self._room = self._ceiling = math.inf
+        self._counted_at = -math.inf
         os.register_at_fork(after_in_parent=self._note_fork)
 
     def get(self, params: dict[str, Any]) -> Session:
@@ -105,7 +104,9 @@ class Pool:
                 and read_result(session.connection)
                 and not self.is_stale(session.connection)
             ):
-                return session
+                self._make_way(session.connection)
+                if not session.connection.closed:
+                    return session
             session.connection.close()
         if self.is_direct is False:
             connection = psycopg.connect(**params)
@@ -153,29 +154,58 @@ class Pool:
             _send(connection, statement("find_lifted_read_only").encode()) and read_result(connection)
         )
 
-    def inspect(self, connection: psycopg.Connection[Any]) -> float:
-        """Read the server's capacity into the budget, and return the fraction that is in use."""
-        limits: list[tuple[int, int]] = []
+    def inspect(self, connection: psycopg.Connection[Any]) -> None:
+        """Find out whether a new connection is direct, and read the server's capacity into the budget."""
+        limits: list[Limit] = []
         autocommit, connection.autocommit = connection.autocommit, True
         try:
             if not is_pooled(connection):
                 connection.execute(_WATCH_CLIENT)
-                limits = connection.execute(_LIMITS).fetchall()
+                limits = self._count(connection)
         except psycopg.Error:  # Treat a server that only resembles PostgreSQL like a pooler.
             if connection.closed:
                 raise
         connection.autocommit = autocommit
         self.is_direct = bool(limits)
-        self.budget.set_capacity(min((capacity for capacity, _ in limits), default=None))
-        return max((used / capacity for capacity, used in limits), default=0.0)
+        self.budget.set_capacity(min((limit.capacity for limit in limits), default=None))
+
+    def _count(self, connection: psycopg.Connection[Any]) -> list[Limit]:
+        limits = read_limits(connection)
+        self._room = min((int(capacity * HIGH_WATER) - used for capacity, used in limits), default=math.inf)
+        self._ceiling, self._counted_at = self._count_own() + self._room, time.monotonic()
+        return limits
+
+    def _count_own(self) -> int:
+        with self._lock:
+            return sum(not connection.closed for connection in self._opened)
+
+    def _make_way(self, connection: psycopg.Connection[Any]) -> None:
+        """Close an idle connection and raise ``ServerFull`` if other clients now need its place."""
+        is_due = self.is_direct and time.monotonic() - self._counted_at > COUNT_INTERVAL_S
+        if not is_due or (self.budget.is_exempt() and self._room > 0):
+            return
+        self._counted_at = time.monotonic()  # Other jobs need not count as well.
+        connection.autocommit = True  # Django sets it for every job.
+        with suppress(psycopg.Error):  # The caller replaces a connection that was lost.
+            self._count(connection)
+        if self._room < 0 and not self.budget.is_exempt():
+            connection.close()
+            self._counted_at -= COUNT_INTERVAL_S  # The next job may have to make way too.
+            raise ServerFull
 
     def _connect_within_budget(self, params: dict[str, Any]) -> psycopg.Connection[Any]:
         with self._connecting:
-            connection = psycopg.connect(**params)
-            if not self.budget.allows_usage(self.inspect(connection)):
+            # Counting takes a connection, so do not open one just for that while jobs that reuse theirs count.
+            is_outdated = time.monotonic() - self._counted_at > 2 * COUNT_INTERVAL_S
+            if is_outdated or self.budget.is_exempt() or self._count_own() < self._ceiling:
+                connection = psycopg.connect(**params)
+                with self._lock:
+                    self._opened.add(connection)
+                self.inspect(connection)
+                if self._room >= 0 or self.budget.is_exempt():
+                    return connection
                 connection.close()
-                raise ServerFull
-            return connection
+            raise ServerFull
 
     def _take_idle(self) -> Session | None:
         """Return the newest session whose reset has had time to finish, or else the oldest.

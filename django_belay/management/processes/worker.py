@@ -143,7 +143,10 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     job_connections = JobConnections(processes=options.processes, logs_budget=True)
     threading.Thread(target=job_connections.measure_budget, name="belay-budget", daemon=True).start()
     storage = db.storage_for_worker(
-        pool_size=min(options.concurrency, MAX_POOL - 3) + 3, min_size=1, application_name="belay-child"
+        pool_size=min(options.concurrency, MAX_POOL - 3) + 3,
+        min_size=1,
+        processes=options.processes,
+        application_name="belay-child",
     )
     services = build_services(storage, options, worker_hooks(job_connections), reuses_status=True)
     isolated = ("-m", "django_belay.management.processes.isolated", overrides.dumps())

@@ -18,6 +18,7 @@ from django_belay._compat.psycopg import BoundedConnection, MinSizePool
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base.job_transaction import find_job_transaction
+from django_belay.storage.postgres.capacity import read_limits
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pipeline import PipelinedTransaction
 from django_belay.storage.postgres.pooler import is_pooled
@@ -40,6 +41,8 @@ logger = get_logger("django_belay.worker")
 IDLE_S = 60.0
 #: Behind a pooler, an unused connection may occupy a server connection. One is closed per this interval.
 POOLER_IDLE_S = 0.25
+#: A pool is not reduced below this size, so that one slow statement does not hold up all others.
+MIN_SHARE = 2
 
 # The statements rely on these defaults of PostgreSQL. At SERIALIZABLE, they would also abort the application's
 # transactions.
@@ -54,10 +57,12 @@ class PoolOptions:
     """Options for the worker's connection pool. Durations are in seconds.
 
     ``prepare=True`` uses prepared statements unless a pooler is detected. Use ``"always"`` with a pooler that
-    supports them, or ``False`` to disable them.
+    supports them, or ``False`` to disable them. ``share`` reduces ``size`` to that fraction of the connections
+    that the server, the database and the role allow.
     """
 
     size: int = 4
+    share: float | None = None
     min_size: int = 0
     prepare: bool | Literal["always"] = True
     statement_timeout_s: float = 30.0
@@ -193,7 +198,7 @@ class PoolSession:
         failure = self._last_failure
         if failure is None:
             return (
-                f'the pool is exhausted (the storage option "pool_size" is {self._options.size}), the '
+                f'the pool is exhausted (the storage option "pool_size" is {self._pool.max_size}), the '
                 "server is not responding, or jobs have filled a pooler (limit them with JOB_CONNECTIONS)."
             )
         return " ".join(str(failure).split())[:500]
@@ -215,7 +220,8 @@ class PoolSession:
         connection.can_prepare = prepare == "always" or (prepare and is_direct)
         connection.prepare_threshold = None  # psycopg would deallocate all statements after a rollback.
         if is_direct:
-            self._pool.max_idle = IDLE_S / (self._options.size + 1)
+            self._fit_to_server(connection)
+            self._pool.max_idle = IDLE_S / (self._pool.max_size + 1)
             connection.execute(_SET_REQUIRED_SETTINGS)
         else:  # A session's settings would pass to the pooler's other clients.
             self._pool.max_lifetime = math.inf  # A replacement would queue behind the connections of jobs.
@@ -235,6 +241,12 @@ class PoolSession:
                 'them (PgBouncer 1.21 or later), set the storage option "prepare" to "always" to reduce '
                 "query planning time."
             )
+
+    def _fit_to_server(self, connection: BoundedConnection) -> None:
+        size, share = self._options.size, self._options.share
+        if share and size > MIN_SHARE and (limits := read_limits(connection)):
+            allowed = int(share * min(limit.capacity for limit in limits))
+            self._pool.resize(self._options.min_size, min(size, max(MIN_SHARE, allowed)))
 
 
 def _check_socket(connection: BoundedConnection) -> None:

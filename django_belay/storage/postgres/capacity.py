@@ -1,0 +1,35 @@
+"""Read how many connections the server, the database and the role allow."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import psycopg
+
+_LIMITS = """
+    SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int,
+           (SELECT sum(numbackends) FROM pg_stat_database)
+    UNION ALL
+    SELECT datconnlimit, pg_stat_get_db_numbackends(oid)
+      FROM pg_database WHERE datname = current_database() AND datconnlimit > 0
+    UNION ALL
+    SELECT rolconnlimit, (SELECT count(*) FROM pg_stat_get_activity(NULL) WHERE usesysid = pg_roles.oid)
+      FROM pg_roles WHERE rolname = session_user AND rolconnlimit > 0
+"""
+
+
+class Limit(NamedTuple):
+    """A connection limit, and the number of connections that all clients have open under it."""
+
+    capacity: int
+    used: int
+
+
+def read_limits(connection: psycopg.Connection[Any]) -> list[Limit]:
+    """Return the limits that apply to a connection in autocommit mode, or none if the server hides them."""
+    try:
+        return [Limit(*row) for row in connection.execute(_LIMITS, prepare=False)]
+    except psycopg.Error:
+        if connection.closed:
+            raise
+        return []

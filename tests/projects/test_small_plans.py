@@ -1,0 +1,112 @@
+"""Workers leave room for the site on a server that allows few connections."""
+
+from contextlib import ExitStack, closing, suppress
+
+import psycopg
+import pytest
+
+from django_belay.db import postgres
+from django_belay.db.job_connections import pool as job_pool
+from django_belay.db.job_connections.budget import Budget
+from tests.integration.workers import eventually
+
+OPEN = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+
+
+@pytest.fixture
+def small_plan(project, postgres_server):
+    """Yield a function that limits the connections of a new role or its database, and returns its parameters."""
+    name = project.database["NAME"]
+    project.sql(f"CREATE ROLE {name} LOGIN PASSWORD 'test'")
+
+    def limit(kind, count):
+        project.sql(f"ALTER {kind} {name} CONNECTION LIMIT {count}")
+        return {**postgres_server.parameters, "dbname": name, "user": name, "password": "test"}
+
+    yield limit
+    project.sql(f"DROP ROLE {name}")
+
+
+@pytest.mark.parametrize(
+    ("kind", "allowed", "processes", "pool_size", "expected"),
+    [
+        ("ROLE", 20, 1, None, 2),
+        ("DATABASE", 20, 1, None, 2),
+        ("DATABASE", 5, 1, None, 2),
+        ("DATABASE", 97, 4, None, 12),
+        ("DATABASE", 97, 16, None, 3),
+        ("DATABASE", 20, 1, 7, 7),
+    ],
+)
+def test_own_pool_fits_the_server(
+    small_plan, settings, monkeypatch, kind, allowed, processes, pool_size, expected
+):
+    settings.BELAY = {"STORAGE": {"OPTIONS": {"pool_size": pool_size}}}
+    monkeypatch.setattr(postgres, "connection_source", lambda alias: small_plan(kind, allowed))
+    with closing(postgres.worker_session(pool_size=12, processes=processes)) as session:
+        session.run("read_clock")
+        assert session._pool.max_size == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "others", "configured", "expected"),
+    [("ROLE", 9, None, 7), ("DATABASE", 6, None, 10), ("ROLE", 9, 10, 10)],
+)
+def test_jobs_make_way_for_clients_that_connect_later(
+    small_plan, project, monkeypatch, kind, others, configured, expected
+):
+    monkeypatch.setattr(job_pool, "IDLE_S", 600)
+    params = small_plan(kind, 20)
+    budget = Budget("default", shares=1, configured=configured, pool_size=None, logs=False)
+    pool = job_pool.Pool(budget, expects_writes=True)
+    budget.in_use = 10
+    with ExitStack() as stack:
+        stack.callback(pool._close_idle, 0.0)
+        admin = stack.enter_context(project.connect())
+        eventually(lambda: admin.execute(OPEN).fetchone() == (0,))
+        others -= kind == "DATABASE"  # The test's own connection counts against that limit.
+        for session in [pool.get(params) for _ in range(10)]:
+            assert pool.put(session, "UTC")
+        stack.callback(pool._closer.stop)
+        for _ in range(others):
+            stack.enter_context(psycopg.connect(**params))
+
+        monkeypatch.setattr(job_pool, "COUNT_INTERVAL_S", 0)
+        for _ in range(10):
+            with suppress(job_pool.ServerFull):
+                assert pool.put(pool.get(params), "UTC")
+            eventually(lambda: admin.execute(OPEN).fetchone() == (others + len(pool._idle),))
+        assert len(pool._idle) == expected
+
+        if not configured:  # The pool knows that there is no room, and does not connect to find out.
+            monkeypatch.setattr(job_pool, "COUNT_INTERVAL_S", 600)
+            monkeypatch.setattr(psycopg, "connect", None)
+            for _ in range(expected):
+                stack.enter_context(pool.get(params).connection)
+            with pytest.raises(job_pool.ServerFull):
+                pool.get(params)
+            monkeypatch.undo()
+
+
+def test_default_worker_runs_ten_jobs_at_once_and_leaves_a_fifth(project):
+    project.create(
+        """
+        import threading
+
+        together = threading.Barrier(10)
+
+        @job(max_attempts=1)
+        def sync(ctx):
+            query("SELECT 1")
+            for page in range(5):
+                together.wait(60)
+                ctx.step(f"page-{page}", int)
+                ctx.emit(page)
+            note(query("SELECT numbackends FROM pg_stat_database WHERE datname = current_database()"))
+        """
+    )
+    project.python("sync.enqueue_many([{}] * 20)")
+    project.sql(f"ALTER DATABASE {project.database['NAME']} CONNECTION LIMIT 20")
+    project.work()
+    assert project.sql("SELECT DISTINCT state FROM belay_jobs") == [("succeeded",)]
+    assert max(map(int, project.notes())) <= 16
