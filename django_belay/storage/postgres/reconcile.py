@@ -14,7 +14,7 @@ from typing import Self, TypeVar
 from uuid import uuid4
 
 from django_belay.contract import names, transition
-from django_belay.contract.outcome import Awaiting, Changes
+from django_belay.contract.outcome import ANY_SIGNAL, Awaiting, Changes
 from django_belay.records.reserved import IN_TRANSIT, SWEEP_SCOPE
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
@@ -69,7 +69,8 @@ class ReconcileMixin(SignalMixin):
             )
             return len(woken)
 
-        ids = sorted({pk for batch in self.sweep.awaiting_jobs() for pk in find(self.session.run, batch)})
+        batches = self.sweep.awaiting_jobs({names.CHILDREN_SIGNAL, ANY_SIGNAL})
+        ids = sorted({job_id for batch in batches for job_id in find(self.session.run, batch)})
         return self._repair(ids, wake, create_wait_budget(self.session), action="wake parent job")
 
     def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:

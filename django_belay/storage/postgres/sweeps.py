@@ -15,7 +15,7 @@ The cursors are stored in a reserved signal, so that any sweeper can resume from
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any, NamedTuple, TypeVar
@@ -82,9 +82,10 @@ class CompleteSweep:
     def __init__(self, run: Run) -> None:
         self._run = run
 
-    def awaiting_jobs(self) -> Iterator[Sequence[int]]:
+    def awaiting_jobs(self, names: Container[str] | None = None) -> Iterator[Sequence[int]]:
+        """Yield IDs. With ``names``, jobs that are known to have another ``await_name`` are left out."""
         for page in self._read_pages(AWAITING):
-            yield from _batch(job_id for _, job_id in page)
+            yield from _batch(job_id for name, job_id in page if names is None or name in names)
 
     def signals(self) -> Iterator[Sequence[tuple[str, str]]]:
         """Yield the scopes and names of signals."""
@@ -143,8 +144,8 @@ class PartialSweep(CompleteSweep):
             "new_held_jobs": None,
         }
 
-    def awaiting_jobs(self) -> Iterator[Sequence[int]]:
-        yield from super().awaiting_jobs()
+    def awaiting_jobs(self, names: Container[str] | None = None) -> Iterator[Sequence[int]]:
+        yield from super().awaiting_jobs(names)
         if self._has_other_pages(AWAITING):
             yield from _batch([*self._signalled_jobs, *self._finished_jobs.parent_ids])
 
