@@ -13,6 +13,8 @@ from django_belay.exceptions import Unavailable
 from django_belay.records.slices import RATE_TTL
 
 PRUNE_BATCH = 500
+#: How often a worker checks whether its help is needed, while another sweeps and there is nothing to delete.
+STANDBY_INTERVAL = timedelta(minutes=10)
 NODE_TTL = timedelta(hours=1)
 #: Pruning is falling behind if its lag has grown in two consecutive periods, and is longer than one.
 LAG_PERIOD = timedelta(minutes=5)
@@ -30,11 +32,19 @@ class Pruner:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._pending: dict[str, Callable[[], int]] = {}
+        self._standby_until: datetime | None = None
         self._lags: dict[State, list[tuple[datetime, timedelta]]] = {}
         self.growing_lag: timedelta | None = None
 
-    def begin(self, now: datetime) -> None:
-        """Make the following batches delete what has expired by ``now``."""
+    def begin(self, now: datetime, *, is_standby: bool = False) -> None:
+        """Make the following batches delete what has expired by ``now``.
+
+        Args:
+            is_standby: Another worker is sweeping, so rereading the rows that are kept would be wasted work.
+        """
+        if is_standby and self._standby_until is not None and now < self._standby_until:
+            return
+        self._standby_until = now + STANDBY_INTERVAL
         storage, options = self._services.storage, self._services.options
         self.growing_lag = max(
             filter(None, (self._check_lag(one, now) for one in options.retention)), default=None
@@ -69,6 +79,8 @@ class Pruner:
             if not count:
                 del self._pending[name]
             total += count
+        if total:
+            self._standby_until = None
         return total
 
     def _check_lag(self, state: State, now: datetime) -> timedelta | None:

@@ -42,6 +42,7 @@ class Sweeper:
         self._clock = services.clock
         self._options = services.options
         self.pruner = Pruner(services)
+        self._is_standby = False  # Whether another sweeper did the last shared sweep.
         self._prune_at = 0.0
         self._warn_at = 0.0  # Zero while the clock is not skewed.
         self._had_outage = False
@@ -114,7 +115,7 @@ class Sweeper:
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
             changed += self._try("enqueue on_failure jobs", partial(enqueue_deferred, self._services))
-            self.pruner.begin(now)
+            self.pruner.begin(now, is_standby=self._is_standby)
             changed += self.pruner.prune()
             self._try("check for old transactions", self._check_transactions)
         self._services.rollups.flush()
@@ -137,6 +138,7 @@ class Sweeper:
 
     def _repair_in_turn(self, now: datetime) -> int:
         with cast(SharedSweeps, self._storage).share_sweep(now=now) as view:
+            self._is_standby = view is None
             return 0 if view is None else self._repair(view, now)
 
     def _repair(self, storage: Storage, now: datetime) -> int:

@@ -303,3 +303,21 @@ def test_pruning_passes_over_kept_signals_a_page_at_a_time(postgres_store, clock
     assert [store.prune_signals(older_than=clock.now(), limit=1) for _ in range(5)] == [0, 0, 1, 1, 0]
     store.write_signal("prices", "older", 1, now=clock.now() - timedelta(days=1))
     assert store.prune_signals(older_than=clock.now(), limit=1) == 1
+
+
+def test_sweeper_that_skips_prunes_rarely_unless_it_finds_work(
+    make_sweeper, postgres_store, clock, monkeypatch
+):
+    monkeypatch.setattr("django_belay.engine.supervisor.sweeper.PRUNE_INTERVAL_S", 0)
+    standby, other = make_sweeper(), make_sweeper()
+    standby.run_once()
+
+    def prune_after(minutes):
+        clock.advance(minutes * 60)
+        other.reconcile(complete=False)
+        postgres_store.write_signal("prices", "old", 1, now=clock.now() - timedelta(days=30))
+        count = standby.run_once()
+        postgres_store.clear_signal("prices", "old")
+        return count
+
+    assert [prune_after(minutes) for minutes in (1, 8, 1, 1, 1)] == [0, 0, 1, 1, 1]
