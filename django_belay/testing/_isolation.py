@@ -15,7 +15,7 @@ from threading import RLock
 from traceback import walk_stack
 from typing import Any
 
-from django.db import IntegrityError, connections
+from django.db import IntegrityError, OperationalError, connections
 
 from django_belay._compat.autocommit import allow_locks_in_autocommit, hide_transaction, reset_to_autocommit
 from django_belay._compat.django import has_open_block, keep_execute_wrapper, remove_execute_wrapper
@@ -117,24 +117,37 @@ class _Savepoints:
         """Run a statement outside ``atomic()`` in a transaction of its own.
 
         The savepoint moves at the next statement, because SQLite cannot release it until the rows are fetched.
+        Until then, further statements share the transaction, as they do in a worker.
         """
         with _deferring_timeouts(), self._lock:
             if isinstance(sql, str) and (command := _TRANSACTION_COMMAND.fullmatch(sql)):
                 return self._emulate(command)
             if self._is_in_transaction() or self._is_executing:  # Other wrappers may run queries.
                 return execute(sql, *arguments)
-            self.begin()
+            needs_undo = self._try_to_begin()
             self._is_executing = True
             try:
                 result = execute(sql, *arguments)
+                needs_undo = True
                 if not (self._connection.vendor == "sqlite" and sql.startswith("SELECT")):  # It cannot write.
                     self._check_constraints()
             except BaseException:
-                self._undo()
+                if needs_undo:  # SQLite has undone a failed statement, and keeps the others.
+                    self._undo()
                 raise
             finally:
                 self._is_executing = False
             return result
+
+    def _try_to_begin(self) -> bool:
+        """Move the savepoint, or return false if a write on SQLite still has rows to return."""
+        try:
+            self.begin()
+        except OperationalError as error:
+            if getattr(error.__cause__, "sqlite_errorname", None) == "SQLITE_BUSY":
+                return False
+            raise
+        return True
 
     def _emulate(self, command: re.Match[str]) -> None:
         """Stand in for SQL that would end the test's transaction. The isolation level cannot change."""
@@ -157,8 +170,11 @@ class _Savepoints:
             return
         if vendor == "postgresql":
             self._run(statement("check_constraints"))
-        elif vendor == "sqlite" and raw.execute("PRAGMA foreign_key_check").fetchall():
-            raise IntegrityError("FOREIGN KEY constraint failed")
+        elif vendor == "sqlite":
+            from django_belay.testing import _sqlite  # Python can be built without SQLite.
+
+            if _sqlite.violates_foreign_key(raw):
+                raise IntegrityError("FOREIGN KEY constraint failed")
 
     def _is_aborted(self) -> bool:
         vendor, raw = self._connection.vendor, self._connection.connection

@@ -4,7 +4,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
-from django.contrib.auth.models import Group
+from django.contrib.auth.models import Group, User
 from django.db import (
     DatabaseError,
     IntegrityError,
@@ -104,6 +104,29 @@ def catches_a_missing_foreign_key():
     except IntegrityError:
         create("b")
         return "refused"
+
+
+@case(value="refused", groups="a")
+def catches_a_delete_of_a_referenced_row():
+    create("a")
+    User.objects.create(username=name("a")).groups.add(own_groups().get())
+    try:
+        with connection.cursor() as cursor:
+            cursor.execute("DELETE FROM auth_group WHERE name = %s", [name("a")])
+    except IntegrityError:
+        return "refused"
+
+
+@case(groups="abcd")
+def writes_while_it_reads_returned_rows():
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO auth_group (name) VALUES (%s), (%s) RETURNING id", [name("a"), name("b")])
+        for _, letter in zip(cursor, "cd", strict=True):
+            with suppress(IntegrityError):
+                create("a")
+            create(letter)
+    with rolled_back():
+        create("e")
 
 
 @case(value=["inside", "refused"], groups="a")

@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.contrib.auth.models import Group
+from django.contrib.auth.models import Group, User
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
@@ -201,6 +201,26 @@ def test_invalid_foreign_key_of_the_test_does_not_fail_the_job() -> None:
     drain(raise_failures=True)
     link.delete()
     assert Group.objects.get().name == "made"
+
+
+def test_sqlite_does_not_read_rows_that_the_job_ignores() -> None:
+    if connection.vendor != "sqlite":
+        pytest.skip("It counts the instructions that SQLite executes.")
+
+    def count_instructions(name: str) -> int:
+        make_group.enqueue(name)
+        calls: list[None] = []
+        connection.connection.set_progress_handler(lambda: calls.append(None), 1)
+        try:
+            drain(raise_failures=True)
+        finally:
+            connection.connection.set_progress_handler(None, 1)
+        return len(calls)
+
+    before = count_instructions("first")
+    groups = Group.objects.bulk_create(Group(name=str(number)) for number in range(1000))
+    User.objects.create().groups.set(groups)
+    assert count_instructions("second") <= before
 
 
 @pytest.mark.postgres
