@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Literal
 
@@ -36,6 +36,10 @@ class Extension(ABC):
     @abstractmethod
     def get_queues(self) -> Mapping[str, int]:
         """Return the queues that the tasks are routed to, with the default limit of each."""
+
+    def get_added_queues(self) -> Collection[str]:
+        """Return the queues that the project added during ``start_worker()``, which ``--queue`` does not exclude."""
+        return ()
 
     @abstractmethod
     def get_schedules(self, *, reads_database: bool) -> Mapping[str, HostedSchedule]:

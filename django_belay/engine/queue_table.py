@@ -6,6 +6,7 @@ queues, and a concurrency given there overrides the row's. Other workers also se
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -29,7 +30,7 @@ class QueueState:
 
 
 class QueueTable:
-    """The queues that a process currently serves. Any thread may read them, but only one may apply rows.
+    """The queues that a process currently serves. Any thread may read or change them.
 
     Args:
         reports: Whether to log invalid rows. Only one process per worker does, to avoid duplicates.
@@ -42,6 +43,8 @@ class QueueTable:
         self._serves_dynamic_queues = options.serves_dynamic_queues
         self._reports = reports
         self._reported: dict[str, tuple[str, ...]] = {}
+        self._rows: Sequence[QueueRow] = ()
+        self._lock = threading.Lock()
         self.state = QueueState(
             served=options.queues,
             paused=frozenset(name for name, queue in options.queues.items() if queue.paused),
@@ -67,8 +70,21 @@ class QueueTable:
             if (rate := self.get_limits(name).rate) is not None:
                 yield name, rate
 
+    def include(self, limits: Mapping[str, int]) -> None:
+        """Add the queues that a worker process serves, which may have gained some while it started."""
+        with self._lock:
+            if added := {name: QueueOptions(limit=limits[name]) for name in limits.keys() - self._static}:
+                self._known = {**added, **self._known}
+                self._static = {**self._static, **{name: self._known[name] for name in sorted(added)}}
+                self._rebuild(self._rows)
+
     def apply(self, rows: Sequence[QueueRow]) -> bool:
         """Rebuild the state from all rows of ``belay_queues``, and return whether it changed."""
+        with self._lock:
+            self._rows = rows
+            return self._rebuild(rows)
+
+    def _rebuild(self, rows: Sequence[QueueRow]) -> bool:
         by_name = {row.name: row for row in rows}
         names = list(self._static)
         if self._serves_dynamic_queues:

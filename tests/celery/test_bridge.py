@@ -533,7 +533,9 @@ def test_check_names_each_option_that_is_not_honored(project):
         CELERY_TASK_SEND_SENT_EVENT = True
     """
     create(project, tasks, settings, migrate=False)
-    warnings = [line for line in project.manage("check").stderr.splitlines() if "belay.W019" in line]
+    output = project.manage("check").stderr
+    assert "Remove" not in output  # The project's code may read a setting.
+    warnings = [line for line in output.splitlines() if "belay.W019" in line]
     assert sorted(line.partition("does not honor ")[2] for line in warnings) == [
         "receivers of the signal heartbeat_sent.",
         "the consumer bootsteps that start, stop or require another step.",

@@ -139,6 +139,81 @@ def test_logging_signals_keep_the_handlers_of_django(project, has_setup_receiver
     assert (project.path / "site.log").read_text().count("stock is low") == 1
 
 
+PRINTS = """
+    import logging, sys
+    from django_belay import job
+
+    @app.task
+    def report():
+        print("100% done")
+        print("12 rows skipped", file=sys.stderr)
+        plain.enqueue()
+
+    @job
+    def plain() -> None:
+        print("from a job", flush=True)
+"""
+LOG_FILE = """
+    handler = {"class": "logging.FileHandler", "filename": "site.log", "formatter": "short"}
+    LOGGING = {"version": 1, "disable_existing_loggers": False, "handlers": {"file": handler}}
+    LOGGING["formatters"] = {"short": {"format": "%(name)s %(levelname)s %(message)s"}}
+    LOGGING["root"] = {"handlers": ["file"], "level": "INFO"}
+"""
+
+
+@pytest.mark.parametrize(
+    ("isolation", "change", "level"),
+    [
+        ("thread", "CELERY_WORKER_REDIRECT_STDOUTS_LEVEL = 'INFO'", "INFO"),
+        pytest.param("process", "", "WARNING", marks=pytest.mark.full),
+        pytest.param("thread", "CELERY_WORKER_REDIRECT_STDOUTS = False", None, marks=pytest.mark.full),
+        pytest.param("thread", "handler['level'] = 'ERROR'", None, marks=pytest.mark.full),
+    ],
+)
+def test_output_of_tasks_is_redirected(project, isolation, change, level):
+    create(project, PRINTS, dedent(LOG_FILE) + change, celery={"ISOLATION": isolation})
+    call(project, "report.delay()")
+    printed = project.work().splitlines()
+    logged = [line for line in (project.path / "site.log").read_text().splitlines() if "redirected" in line]
+    lines = ["100% done", "12 rows skipped"]
+    assert logged == [f"celery.redirected {level} {line}" for line in lines if level]
+    assert [line in printed for line in lines] == [not level] * 2
+    assert "from a job" in printed
+    assert not any("belay.W019" in line for line in printed)
+
+
+@pytest.mark.parametrize("flags", [["--queue=celery"], pytest.param([], marks=pytest.mark.full)])
+def test_queue_that_a_receiver_adds_is_served(project, flags):
+    tasks = """
+        @signals.celeryd_after_setup.connect
+        def add_queue(sender, instance, **kwargs):
+            instance.app.amqp.queues.select_add(f"{sender}.dq")
+
+        @app.task(bind=True)
+        def retry_once(self):
+            if not self.request.retries:
+                raise self.retry(countdown=2)  # --until-empty waits only if the supervisor knows the queue.
+    """
+    create(project, tasks, celery={"ISOLATION": "thread"}, NODE_NAME="web1")
+    call(project, "retry_once.apply_async(queue='belay@web1.dq')")
+    project.work(*flags)
+    assert summary(project) == [("retry_once", "succeeded", 2)]
+
+
+def test_unsupported_command_raises_only_if_it_needs_a_reply(project):
+    create(project)
+    code = """
+        from unittest import TestCase
+
+        with TestCase().assertLogs("django_belay.client", "WARNING") as logs:
+            print(app.control.broadcast("forget_prices"), app.control.rate_limit("shop.tasks.add", "1/s"))
+        print(*(record.args[0] for record in logs.records))
+        with TestCase().assertRaises(NotImplementedError):
+            app.control.broadcast("forget_prices", reply=True)
+    """
+    assert call(project, code).splitlines() == ["None None", "forget_prices rate_limit"]
+
+
 @pytest.mark.full
 def test_slow_task_process_costs_no_attempt(project):
     tasks = """
@@ -182,13 +257,15 @@ def test_process_that_never_finishes_starting_is_replaced(project):
 @pytest.mark.full
 def test_retries_and_declared_errors_are_expected(project):
     settings = """
+        import sys
         import sentry_sdk
         from sentry_sdk.integrations.celery import CeleryIntegration
 
         class Print(sentry_sdk.Transport):
             def capture_envelope(self, envelope):
                 if event := envelope.get_event():
-                    print("Sentry got", event["exception"]["values"][-1]["type"], flush=True)
+                    name = event["exception"]["values"][-1]["type"]
+                    print("Sentry got", name, file=sys.__stdout__, flush=True)
 
         # The other integrations would import every model client that is installed.
         options = {"integrations": [CeleryIntegration()], "auto_enabling_integrations": False}

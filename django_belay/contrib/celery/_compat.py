@@ -72,6 +72,18 @@ def get_project_apps() -> list[Celery]:
     return [app for app in _state._get_active_apps() if app.main != "default" or app.fixups]
 
 
+def observe_added_queues(app: Celery, observe: Callable[[str], None]) -> None:
+    """Call ``observe`` with the name of each queue that the project tells the worker to consume."""
+    select_add = app.amqp.queues.select_add
+
+    def add_and_observe(*args: Any, **kwargs: Any) -> Any:
+        queue = select_add(*args, **kwargs)
+        observe(queue.name)
+        return queue
+
+    app.amqp.queues.select_add = add_and_observe
+
+
 def set_backend_alias(app: Celery, alias: str, path: str) -> None:
     """Use the backend at ``path`` when ``result_backend`` is ``alias``."""
     app.loader.override_backends = {**app.loader.override_backends, alias: path}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -68,6 +68,7 @@ class Bridge(Extension):
         self._import_error: Exception | None = None
         self._registered: set[str] = set()
         self._queues: dict[str, int] = {}
+        self._added_queues: set[str] = set()
         self._worker = Worker(self.app)
         self._beat: BeatHost | None = None
 
@@ -85,6 +86,9 @@ class Bridge(Extension):
     def get_queues(self) -> Mapping[str, int]:
         self.load()
         return self._queues
+
+    def get_added_queues(self) -> Collection[str]:
+        return self._added_queues
 
     def get_schedules(self, *, reads_database: bool) -> Mapping[str, HostedSchedule]:
         if not self.settings.beat:
@@ -128,7 +132,11 @@ class Bridge(Extension):
             raise ConfigurationError(
                 f"Cannot load the Celery tasks: {type(error).__name__}: {error}"
             ) from error
+        _compat.observe_added_queues(self.app, self._added_queues.add)
         self._worker.start()
+        for queue in list(self.app.amqp.queues.consume_from):  # Receivers of its signals can add queues.
+            self._serve(queue)
+        self._queues |= dict.fromkeys(self._added_queues, get_concurrency(self.app))
 
     def start_process(self) -> None:
         self._worker.start_process()

@@ -34,8 +34,14 @@ HONORED = (
     "beat_cron_starting_deadline", "beat_max_loop_interval", "beat_schedule", "beat_scheduler",
     "beat_sync_every", "broker_url", "broker_read_url",
     "broker_write_url", "worker_deduplicate_successful_tasks", "worker_disable_rate_limits",
+    "worker_redirect_stdouts", "worker_redirect_stdouts_level",
 )  # fmt: skip
 HONORED_BY_PROCESSES = ("worker_max_memory_per_child", "worker_max_tasks_per_child")
+#: A check cannot tell whether the project reads an option, so it never advises removing one.
+HARMLESS = (
+    "It does not affect tasks, but your own code and its broker connections may need it. "
+    "Silence this check once you have reviewed each of its warnings."
+)
 EQUIVALENTS = {
     "worker_concurrency": 'It limits each queue that is not in BELAY["QUEUES"] separately. '
     'To limit the total, set BELAY["CONCURRENCY"].',
@@ -45,7 +51,7 @@ EQUIVALENTS = {
     "worker_send_task_events": "Use the admin instead of Flower.",
     "worker_soft_shutdown_timeout": 'Use BELAY["SHUTDOWN_GRACE"].',
     "task_send_sent_event": "Use the admin instead of Flower.",
-    "task_protocol": "Remove it. Tasks cannot be sent with protocol 1.",
+    "task_protocol": "Set it to 2. Tasks cannot be sent with protocol 1.",
     "result_expires": 'Use BELAY["RETENTION"] and BELAY["SIGNAL_TTL"].',
 }
 UNSENT_SIGNALS = (
@@ -131,14 +137,14 @@ def _find_options(app: Celery) -> Iterator[tuple[str, str]]:
     for name in sorted(_compat.changed_options(app)):
         is_still_used = get_settings().is_partial and name.startswith(("broker_", "beat_", "control_"))
         if name.startswith(prefixes) and name not in honored and not is_still_used:
-            yield f"the setting {name}", EQUIVALENTS.get(name, "Remove it once no Celery worker needs it.")
+            yield f"the setting {name}", EQUIVALENTS.get(name, HARMLESS)
     for name, queue in sorted(app.amqp.queues.items()):
         if not is_bridged("", name):
             continue
         if isinstance(queue, Broadcast) or getattr(queue.exchange, "type", "direct") != "direct":
             yield f"the exchange of queue {name!r}", "Each task is sent to one queue. Route it by queue name."
         for argument in sorted(set(queue.queue_arguments or ()) - {"x-max-priority", "x-queue-type"}):
-            yield f"the argument {argument} of queue {name!r}", "Remove it once no Celery worker needs it."
+            yield f"the argument {argument} of queue {name!r}", HARMLESS
 
 
 def _find_task_options(app: Celery) -> Iterator[tuple[str, str]]:
@@ -150,7 +156,7 @@ def _find_task_options(app: Celery) -> Iterator[tuple[str, str]]:
             more = f" and {len(names) - MAX_TASKS_SHOWN} more" if len(names) > MAX_TASKS_SHOWN else ""
             yield (
                 f"the task option {attribute} of {', '.join(names[:MAX_TASKS_SHOWN])}{more}",
-                'Remove it, or use BELAY["CELERY"]["TASKS"] to leave these tasks on the broker.',
+                'If these tasks depend on it, use BELAY["CELERY"]["TASKS"] to leave them on the broker.',
             )
 
 

@@ -23,6 +23,9 @@ from django_belay.contrib.celery.current import call_with_usable_connection, fin
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import get_settings
 from django_belay.storage.base import Storage
+from django_belay.utils.log import get_logger
+
+logger = get_logger("django_belay.client")
 
 REVOKED = "revoked"
 REVOKE_COMMANDS = ("revoke", "terminate")
@@ -51,12 +54,18 @@ class ControlMixin:
         is_partial, is_revoke = get_settings().is_partial, command in REVOKE_COMMANDS
         if not is_revoke and command not in inspection.COMMANDS:
             # A Celery worker that empties the broker after the switch sends "hello" when it starts.
-            if is_partial or command == "hello":
+            if command == "hello" or (is_partial and reply):
                 return send(destination=destination, limit=limit)
-            raise NotImplementedError(
-                f"The Celery bridge does not support the remote control command {command!r}. "
-                "Use the admin, belay_stats or belay_queue instead."
+            if reply:
+                raise NotImplementedError(
+                    f"The Celery bridge does not support the remote control command {command!r}. "
+                    "Use the admin, belay_stats or belay_queue instead."
+                )
+            logger.warning(
+                "The remote control command %r was not delivered to belay_worker, which does not support it.",
+                command,
             )
+            return send(destination=destination, limit=limit) if is_partial else None
         values = {**(arguments or {}), **options}
         revoked = self._revoke(command, values) if is_revoke else None
         replies: list[dict[str, Any]] = []

@@ -19,7 +19,7 @@ from django.db import connections
 
 from django_belay import conf
 from django_belay.contract.job import JSON, Job
-from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery import _compat, output
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.monitor import Monitor
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
@@ -113,6 +113,7 @@ class Worker:
             variables = self._variables.copy()
             variables.run(_compat.set_up_process, self._app, may_wait_for_results=self._monitor is None)
             self._variables = variables
+            output.redirect(self._app, runs_only_tasks=self._monitor is not None)
             atexit.register(signals.worker_process_shutdown.send, sender=None, pid=os.getpid(), exitcode=0)
 
     def _is_within_process_limits(self) -> bool:

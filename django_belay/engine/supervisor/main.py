@@ -393,6 +393,7 @@ class Supervisor:
                     self._exit_code = 1
             case {"t": "ready", "incarnation": incarnation}:
                 member.kinds = message.get("kinds")
+                self._services.queues.include(message.get("queues", {}))
                 self._on_ready(member, incarnation)
 
     def _on_ready(self, member: PoolMember, incarnation: str) -> None:

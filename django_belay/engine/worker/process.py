@@ -162,7 +162,8 @@ class WorkerProcess:
                 Loop("idle", isolation.dismiss_idle, interval_s=STATUS_S).start()
         if not self._stop.is_set():
             kinds = [hash_kind(name) for one in self._services.registry for name in (one.kind, *one.aliases)]
-            self._send({"t": "ready", "incarnation": self.incarnation, "kinds": kinds})
+            queues = {name: queue.limit for name, queue in self._services.options.queues.items()}
+            self._send({"t": "ready", "incarnation": self.incarnation, "kinds": kinds, "queues": queues})
             for loop in self._claim_loops:
                 loop.start()
         while not self._stop.wait(1.0):

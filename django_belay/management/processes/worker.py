@@ -74,7 +74,8 @@ class Overrides:
             }
         if self.processes is not None:
             changes["processes"] = self.processes
-        return replace(options, **changes).with_queues(self.queues)
+        added = {name: None for extension in registry.extensions for name in extension.get_added_queues()}
+        return replace(options, **changes).with_queues(self.queues and {**added, **self.queues})
 
     def dumps(self) -> str:
         return json.dumps(asdict(self))
