@@ -37,12 +37,14 @@ T = TypeVar("T")
 
 
 @contextmanager
-def journal_site(directory: Path, durability: str, concurrency: int) -> Iterator[None]:
+def journal_site(
+    directory: Path, durability: str, concurrency: int, settings: str = "soak.bench.settings"
+) -> Iterator[None]:
     """Set up Django with a new journal, and stop the journal owner on exit."""
     options = {"directory": str(directory / "belay"), "durability": durability, "validated_filesystem": True}
     storage = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "db.sqlite3")}
-    os.environ["DJANGO_SETTINGS_MODULE"] = "soak.bench.settings"
+    os.environ["DJANGO_SETTINGS_MODULE"] = settings
     os.environ["BELAY_BENCH_DATABASE"] = json.dumps(database)
     os.environ["BELAY_BENCH_OPTIONS"] = json.dumps({"QUEUES": {QUEUE: concurrency}, "STORAGE": storage})
     import django

@@ -2,26 +2,33 @@
 
 If the server preloads pg_stat_statements, the costs are split by statement. Otherwise, they come from
 pg_stat_database, which counts transactions instead of statements and reports them up to ten seconds late.
+A journal's jobs are created on PostgreSQL too, and then imported.
 """
 
 from __future__ import annotations
 
 import argparse
+import multiprocessing
 import statistics
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import psycopg
+from django.core.management import call_command
 
+from soak.bench.served import OwnerProcess, journal_site
 from soak.bench.site import add_postgres_option, bench_site, start_worker
 from soak.bench.waiting_jobs import KINDS, fill
 
 OPTIONS = {"QUEUES": {"bench": 10}}
+SETTINGS = "soak.bench.admin_settings"
 REPEATS = 7
 #: Long enough for the first sweep to end, and for polling to slow to its idle rate.
 WARM_UP_S = 10
@@ -145,6 +152,65 @@ def report_postgres(meter: Meter, workers: int, seconds: float, top: int) -> Non
         print(f"{name}: {1000 * statistics.median(durations):.1f} ms{buffers}", flush=True)
 
 
+def report_journal(owner: OwnerProcess, workers: int, seconds: float) -> None:
+    before = owner.cpu_s()
+    time.sleep(seconds)
+    print(
+        f"workers: {workers}; owner: {1000 * (owner.cpu_s() - before) / seconds:.1f} ms of CPU per idle second, "
+        f"{owner.mib('VmRSS')} MiB"
+    )
+    for name, probe in get_probes().items():
+        before = owner.cpu_s() + time.process_time()
+        median = statistics.median(probe() for _ in range(REPEATS))
+        cpu_s = (owner.cpu_s() + time.process_time() - before) / REPEATS
+        print(f"{name}: {1000 * median:.1f} ms, CPU of client and owner {1000 * cpu_s:.0f} ms", flush=True)
+
+
+def get_name(args: argparse.Namespace) -> str:
+    return f"belay_bench_waiting_{args.kind or 'mixed'}_{args.jobs}{'_kept' if args.keep else ''}"
+
+
+@contextmanager
+def filled_site(args: argparse.Namespace) -> Iterator[str]:
+    with bench_site(get_name(args), OPTIONS, force=args.postgres, settings=SETTINGS, keep=args.keep) as dsn:
+        fill(dsn, [args.kind] if args.kind else KINDS, args.jobs)
+        yield dsn
+
+
+def measure_postgres(args: argparse.Namespace) -> None:
+    with filled_site(args) as dsn, psycopg.connect(dsn, autocommit=True) as connection:
+        meter = Meter(connection)
+        for workers in args.workers:
+            with idle_workers(workers):
+                report_postgres(meter, workers, args.seconds, args.top)
+
+
+def export_jobs(args: argparse.Namespace, path: Path) -> None:
+    with filled_site(args):
+        call_command("belay_journal", "export", str(path), verbosity=0)
+
+
+def measure_journal(args: argparse.Namespace, directory: Path) -> None:
+    directory.mkdir(exist_ok=True)
+    is_new, export = not (directory / "belay").exists(), directory / "jobs.jsonl"
+    if is_new:  # Django can be set up only once in a process.
+        exporter = multiprocessing.get_context("spawn").Process(target=export_jobs, args=(args, export))
+        exporter.start()
+        exporter.join()
+        assert exporter.exitcode == 0
+    with journal_site(directory, "sync", OPTIONS["QUEUES"]["bench"], SETTINGS):
+        if is_new:
+            call_command("migrate", verbosity=0)
+            call_command("belay_journal", "import", str(export), verbosity=0)
+        owner = OwnerProcess(directory / "belay")
+        with closing(owner.store):
+            print(f"opening: {owner.opened}", flush=True)
+            owner.await_index()
+            for workers in args.workers:
+                with idle_workers(workers):
+                    report_journal(owner, workers, args.seconds)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--jobs", type=int, default=20_000, help="the number of waiting jobs")
@@ -154,18 +220,20 @@ def main() -> None:
     )
     parser.add_argument("--seconds", type=float, default=60, help="how long to observe the idle workers")
     parser.add_argument("--top", type=int, default=5, help="how many statements to list")
-    parser.add_argument("--keep", action="store_true", help="keep the database, and reuse one that was kept")
+    parser.add_argument(
+        "--keep", action="store_true", help="keep the database or journal, and reuse one that was kept"
+    )
+    parser.add_argument("--storage", choices=("postgres", "journal"), default="postgres")
+    parser.add_argument("--dir", help="a directory on the disk for the journal")
     add_postgres_option(parser)
     args = parser.parse_args()
-    name = f"belay_bench_waiting_{args.kind or 'mixed'}_{args.jobs}{'_kept' if args.keep else ''}"
-    settings = "soak.bench.admin_settings"
-    with bench_site(name, OPTIONS, force=args.postgres, settings=settings, keep=args.keep) as dsn:
-        fill(dsn, [args.kind] if args.kind else KINDS, args.jobs)
-        with psycopg.connect(dsn, autocommit=True) as connection:
-            meter = Meter(connection)
-            for workers in args.workers:
-                with idle_workers(workers):
-                    report_postgres(meter, workers, args.seconds, args.top)
+    if args.storage == "postgres":
+        measure_postgres(args)
+    elif args.keep:
+        measure_journal(args, Path(args.dir or tempfile.gettempdir(), get_name(args)))
+    else:
+        with tempfile.TemporaryDirectory(prefix="belay-bench-", dir=args.dir) as directory:
+            measure_journal(args, Path(directory))
 
 
 if __name__ == "__main__":

@@ -12,7 +12,8 @@ from soak.bench.site import start_worker
 
 KINDS = ("first", "serial", "signal", "timeout", "message", "sleep", "parent", "workflow")
 
-# Each copy of the sample has its own IDs, keys and scopes. The copies were enqueued evenly over the last day.
+# Each copy of the sample has its own IDs, keys and scopes. The copies were enqueued evenly over the last
+# 20 days, so that most of their signals are older than SIGNAL_TTL.
 COPY_JOBS = """
 INSERT INTO belay_jobs (
   id, kind, queue, state, input, meta, ready_at, await_scope, await_name, workflow_id, wf_name, wf_deps,
@@ -47,7 +48,7 @@ SELECT moved.scope, s.name, replace(s.payload::text, s.scope, moved.scope)::json
 """
 COPIES = """
 CREATE TEMPORARY TABLE copies AS
-SELECT n * %(size)s::bigint AS shift, interval '1 day' * (1 - n / %(copies)s::float) AS age
+SELECT n * %(size)s::bigint AS shift, interval '20 days' * (1 - n / %(copies)s::float) AS age
   FROM generate_series(1, %(copies)s::int - 1) AS n
 """
 
@@ -93,6 +94,7 @@ def fill(dsn: str, kinds: Sequence[str], count: int) -> None:
             psycopg.ClientCursor(connection).execute(COPIES, {"size": size, "copies": copies})
             for statement in (COPY_JOBS, COPY_STEPS, COPY_SIGNALS):
                 connection.execute(statement)
+            connection.execute("DELETE FROM belay_x_nodes")  # An export would wait for them to expire.
             connection.execute("SELECT setval('belay_jobs_id_seq', max(id)) FROM belay_jobs")
         connection.execute("VACUUM ANALYZE")
         print(f"Created {size * copies:,} jobs in {time.perf_counter() - started:.0f} s.", flush=True)
