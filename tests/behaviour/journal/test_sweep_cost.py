@@ -1,21 +1,25 @@
 """A sweep blocks every other request, so its work must not grow with the number of waiting or failed jobs."""
 
-from datetime import UTC, datetime
+import sys
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from itertools import count
 from unittest import mock
 
 import pytest
 
 from django_belay.contract.job import NewJob
-from django_belay.contract.names import job_scope
+from django_belay.contract.names import CHILDREN_SIGNAL, job_scope
 from django_belay.contract.outcome import Awaiting, Failed
 from django_belay.engine.supervisor.cleanups import CleanupScanner
 from django_belay.records.compensations import DECLARED
+from django_belay.records.debounce import current_key, make_call
 from django_belay.records.messages import Inbox
 from django_belay.storage.base import NewStep
 from django_belay.storage.journal.state.projection import Table
 from django_belay.storage.journal.store import sweep_index
 from django_belay.storage.journal.store.store import JournalStore
-from tests.behaviour.operations import ack_job, add_running, get_states
+from tests.behaviour.operations import ack_job, add, add_running, add_serial, get_states, make_awaiting
 
 KEY = {"unique_key": "chat", "unique_mode": "incomplete"}
 FAILED = Failed(error={"error": "declined"})
@@ -25,6 +29,8 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 @pytest.fixture(autouse=True)
 def small_batch(monkeypatch):
     monkeypatch.setattr(sweep_index, "WAITS_PER_SWEEP", 5)
+    monkeypatch.setattr(sweep_index, "KEPT_JOBS_PER_SCAN", 5)
+    monkeypatch.setattr(sweep_index, "KEPT_SIGNALS_PER_SCAN", 5)
 
 
 def park(store, clock, count):
@@ -55,6 +61,67 @@ def test_sweep_reads_no_more_rows_in_a_larger_store(journal_store, clock):
         return get.call_count
 
     assert count_reads(20) == count_reads(80) > 0
+
+
+def add_waiting_jobs(store, clock, key):
+    """Add a job for each way to wait, and a finished job and a signal that they keep from being pruned."""
+    clock.advance(1)
+    racing, parent = add_running(store, clock, 2)
+    ack_job(store, clock, racing, replace(make_awaiting(racing), others=(make_awaiting(racing, "stop"),)))
+    [finished] = add_running(store, clock, parent_id=parent.id)
+    ack_job(store, clock, finished)
+    add(store, clock, parent_id=parent.id, ready_at=clock.now() + timedelta(days=30))
+    store.clear_signal(job_scope(parent.id), CHILDREN_SIGNAL)
+    ack_job(store, clock, parent, make_awaiting(parent, CHILDREN_SIGNAL))
+    later = {"ready_at": clock.now() + timedelta(days=30)}
+    add_serial(store, clock, key, 2, **later)
+    add(store, clock, workflow_id=key, wf_name="a", **later)
+    add(store, clock, workflow_id=key, wf_name="b", wf_deps=("a",), state="held")
+
+
+def count_lines(function):
+    """Return the number of lines of Python that a call runs."""
+    lines, previous = count(), sys.gettrace()
+
+    def trace(frame, event, arg):
+        next(lines)
+        return trace
+
+    sys.settrace(trace)
+    try:
+        function()
+    finally:
+        sys.settrace(previous)
+    return next(lines)
+
+
+def test_idle_work_does_not_grow_with_waiting_jobs(journal_store, clock, monkeypatch):
+    store = journal_store
+    monkeypatch.setattr("django_belay.storage.journal.store.finished.PAGE", 5)
+    names = ("resettle_parents", "resettle_signals", "resettle_workflows", "resettle_lines", "queue_stats")
+    tasks = {name: lambda name=name: getattr(store, name)(now=clock.now()) for name in names}
+    tasks["prune_signals"] = lambda: store.prune_signals(older_than=clock.now())
+    tasks["prune_jobs"] = lambda: store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now())
+
+    def measure(keys):
+        for key in keys:
+            add_waiting_jobs(store, clock, str(key))
+        for task in tasks.values():
+            task()
+        return {name: max(count_lines(task) for _ in range(3)) for name, task in tasks.items()}
+
+    few, many = measure(range(15)), measure(range(15, 60))
+    assert [name for name in tasks if many[name] > 1.3 * few[name]] == []
+
+
+def test_sweep_releases_the_next_job_once_the_current_one_has_lost_its_key(journal_store, clock):
+    store, call = journal_store, make_call(NewJob(kind="k"), "key", delay=0, max_delay=None)
+    [current] = add_running(store, clock, unique_key=current_key(call.unique_key), unique_mode="incomplete")
+    [waiting] = store.insert_jobs([call], now=clock.now())
+    assert store.resettle_lines(now=clock.now()) == 0
+    store._write("transfer", clock.now(), lambda txn: txn.edit(txn.get(current.id)).update(unique_key=None))
+    assert store.resettle_lines(now=clock.now()) == 1
+    assert get_states(store, [waiting.job_id]) == ["ready"]
 
 
 def test_successive_sweeps_find_every_missed_wake_up(journal_store, clock):

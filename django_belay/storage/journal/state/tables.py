@@ -91,11 +91,11 @@ class SignalTable(Table[str, dict[str, Any]]):
         """Return the keys of the signals in a scope, ordered by name."""
         return [key for key in self.scan(f"{scope}\0", f"{scope}\1") if key in self]
 
-    def oldest_first(self, *, until_ms: int) -> Iterator[str]:
-        """Yield the keys of the signals that were sent no later than ``until_ms``."""
-        after = (-(2**63), "")
+    def oldest_first(self, since_ms: int, *, until_ms: int) -> Iterator[tuple[int, str]]:
+        """Yield the time and key of each signal that was sent between two times."""
+        after = (since_ms, "")
         while rows := self._projection.query("oldest_signals", until_ms, *after, PAGE):
-            yield from (key for _, key in rows)
+            yield from rows
             after = rows[-1]
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from django_belay.contract.outcome import Cancelled, apply_outcome
 from django_belay.contract.state import TERMINAL
-from django_belay.records.debounce import current_key, get_due_time, is_debounced, is_next, next_key
+from django_belay.records.debounce import current_key, get_due_time, is_debounced, next_key
 from django_belay.records.lines import HAS_TURN, WAITS, get_serial_key
 from django_belay.records.reserved import ABORTED_SCOPE, DELAYS_KEY, FIRST_KEY
 
@@ -98,17 +98,18 @@ def find_turn_holder(txn: Transaction, job_id: int) -> int | None:
 
 def resettle(txn: Transaction) -> int:
     """Advance the lines that a cleanup, an import or an older journal owner has left behind."""
-    held = [row for row in txn.indexes.held.values() if is_next(row["unique_key"])]
-    for row in sorted(held, key=lambda row: row["id"]):
+    sweep_index = txn.memory.sweep_index
+    for row in [txn.indexes.held[job_id] for job_id in sorted(sweep_index.debounced)]:
         if row["unique_mode"] is None:
             if (job := merge_call(txn, txn.edit(row)))["id"] != row["id"]:
                 outcome = Cancelled(reason=f"merged into job {job['id']}")
                 transitions.change(txn, row, apply_outcome(outcome, now=txn.now, cancel_requested=False))
         elif not _find(txn, current_key(str(row["unique_key"]))):
             _release(txn, txn.edit(row))
-    for key, line in txn.indexes.lines.items():
-        if line[0][0] != HAS_TURN:
-            _advance_serial(txn, key)
+        else:
+            sweep_index.debounced.remove(row["id"])
+    for key in sorted(sweep_index.stalled_lines):
+        _advance_serial(txn, key)
     return len(txn.rows)
 
 

@@ -208,7 +208,7 @@ class Memory:
         if txn.tables:
             self._index_histories(txn.tables)
             self._index_rates(txn.tables.get("rate", {}))
-        self.sweep_index.update(txn.rows, txn.tables)
+        self.sweep_index.update(records.old_rows, txn.rows, txn.tables)
         for observer in self.observers:
             observer(sequence, txn.rows, txn.tables)
         return sequence

@@ -174,16 +174,14 @@ class ReadOperations(Operations):
         """Return job counts by state for each queue that has unfinished or failed jobs."""
         counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
         oldest: dict[str, int] = {}
-        for row in txn.indexes.open.values():
-            queue, ready_at = row["queue"], row["ready_at"]
-            status: str = row["state"]
-            if status in ("ready", "awaiting") and ready_at is not None:
-                if ready_at <= txn.now_ms:
-                    status = "ready"
+        for (queue, state), count in (+txn.indexes.counts).items():
+            counts[queue]["scheduled" if state == "ready" else state] = count
+        for queue, by_status in counts.items():
+            for row in txn.indexes.get_ready_queue(queue).list_due(txn.now_ms):
+                by_status["scheduled" if row["state"] == "ready" else "awaiting"] -= 1
+                by_status["ready"] += 1
+                if (ready_at := row["ready_at"]) is not None:
                     oldest[queue] = min(ready_at, oldest.get(queue, ready_at))
-                elif status == "ready":
-                    status = "scheduled"
-            counts[queue][status] += 1
         for queue, failed in txn.indexes.failed.items():
             if failed:
                 counts[queue]["failed"] = failed

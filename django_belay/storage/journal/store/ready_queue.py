@@ -55,6 +55,16 @@ class ReadyQueue:
         self._collect_due(now_ms)
         return self._peek(now_ms) is not None
 
+    def list_due(self, now_ms: int) -> list[Row]:
+        """Return the jobs that can be claimed now, without reading those that are due later."""
+        self._collect_due(now_ms)
+        rows = map(self._find, {entry[3] for heap in self._due.values() for entry in heap})
+        return [
+            row
+            for row in rows
+            if row and row["queue"] == self._queue and is_claimable(row) and make_entry(row)[1] <= now_ms
+        ]
+
     def take(
         self,
         count: int,

@@ -8,6 +8,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
+from functools import partial
+from itertools import islice
 
 from django_belay.contract.job import Job
 from django_belay.contract.state import TERMINAL, State, is_terminal
@@ -23,6 +25,7 @@ from .finished import FinishedJob
 from .inboxes import find_last_job
 from .indexes import RETRIABLE
 from .memory import Memory
+from .prune_cursor import PruneCursor
 from .row import Row, row_to_job
 from .timestamps import floor_ms, to_datetime
 from .transaction import Transaction
@@ -31,6 +34,7 @@ from .transaction import Transaction
 def prune_jobs(
     memory: Memory,
     retention: Mapping[State, timedelta | None],
+    cursors: Mapping[State, PruneCursor],
     *,
     now: datetime,
     limit: int,
@@ -46,20 +50,28 @@ def prune_jobs(
     Args:
         workflow_times: A cache of workflow insertion times. Only :func:`prune_on_startup` passes it.
     """
+
+    def read(state: State, until_ms: int, since_ms: int) -> Iterator[tuple[int, FinishedJob]]:
+        jobs = memory.finished.oldest_first(state, since_ms=since_ms, until_ms=until_ms)
+        return ((job.finished_at, job) for job in jobs)
+
+    def is_needed(period: timedelta, job: FinishedJob) -> bool:
+        is_id_reused = workflow_times is not None and _is_workflow_id_reused(
+            memory, job, job.finished_at + period // timedelta(milliseconds=1), workflow_times
+        )
+        return _is_needed(memory, job, now, is_id_reused=is_id_reused)
+
     pruned = 0
     # Prune succeeded jobs last, because some are only kept for a failed job that is pruned first.
     for state, period in sorted(retention.items(), key=lambda item: item[0] == "succeeded"):
         if period is None or not is_terminal(state):
             continue
-        period_ms = period // timedelta(milliseconds=1)
-        jobs = memory.finished.oldest_first(state, until_ms=floor_ms(now - period))
-        while pruned < limit and (job := next(jobs, None)) is not None:
-            is_id_reused = workflow_times is not None and _is_workflow_id_reused(
-                memory, job, job.finished_at + period_ms, workflow_times
-            )
-            if not _is_needed(memory, job, now, is_id_reused=is_id_reused):
-                memory.prune(job)
-                pruned += 1
+        jobs = cursors[state].find_unneeded(
+            partial(read, state, floor_ms(now - period)), partial(is_needed, period)
+        )
+        for job in islice(jobs, limit - pruned):
+            memory.prune(job)
+            pruned += 1
     return pruned
 
 
@@ -68,7 +80,8 @@ def prune_on_startup(memory: Memory, retention: Mapping[State, timedelta | None]
 
     If a workflow ID has been reused, the pruned jobs don't count as members of the new workflow.
     """
-    while prune_jobs(memory, retention, now=now, limit=sys.maxsize, workflow_times={}):
+    cursors = {state: PruneCursor(sys.maxsize) for state in retention}
+    while prune_jobs(memory, retention, cursors, now=now, limit=sys.maxsize, workflow_times={}):
         pass  # Pruning a job can make another one prunable.
 
 

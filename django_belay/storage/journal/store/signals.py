@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from django_belay.contract.job import JSON, Lease, RunStatus, Signal
-from django_belay.contract.names import CHILDREN_SIGNAL, job_scope, parse_job_scope, parse_workflow_scope
-from django_belay.contract.outcome import ANY_SIGNAL, Awaiting
+from django_belay.contract.names import job_scope, parse_job_scope, parse_workflow_scope
+from django_belay.contract.outcome import Awaiting
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 from django_belay.records.messages import has_continued
@@ -108,20 +109,21 @@ class SignalOperations(StepOperations):
         This backend signals and wakes atomically, but a store from another writer may contain missed wake-ups.
         Each call checks only some of the awaiting jobs.
         """
-        waiting = {job_id for job_ids in txn.indexes.waiting.values() for job_id in job_ids}
-        batch = txn.memory.sweep_index.take_next_waits(waiting)
-        return _wake_if(txn, batch, lambda row: transitions.is_wait_over(txn, row), limit)
+        rows = txn.memory.sweep_index.take_next_waits()
+        return _wake(txn, [row for row in rows if transitions.is_wait_over(txn, row)][:limit])
 
     @atomic("resettle")
     def resettle_parents(self, txn: Transaction, *, now: datetime, limit: int = 500) -> int:
-        indexes = txn.indexes
-        names = (CHILDREN_SIGNAL, ANY_SIGNAL)
-        waiting = {n for (_, name), ids in indexes.waiting.items() if name in names for n in ids}
-
-        def has_finished_children(row: Row) -> bool:
-            return transitions.awaits_children(txn, row) and bool(indexes.list_children(row["id"]))
-
-        return _wake_if(txn, waiting - indexes.open_children.keys(), has_finished_children, limit)
+        candidates, finished = txn.memory.sweep_index.parents, list[Row]()
+        for job_id in sorted(candidates):
+            if len(finished) >= limit:
+                break
+            row = txn.indexes.open[job_id]
+            if transitions.awaits_children(txn, row) and txn.indexes.list_children(job_id):
+                finished.append(row)  # It remains a candidate until the change is committed.
+            else:
+                candidates.remove(job_id)
+        return _wake(txn, finished)
 
     @atomic("prune_signals")
     def prune_signals(self, txn: Transaction, *, older_than: datetime, limit: int = 500) -> int:
@@ -129,15 +131,15 @@ class SignalOperations(StepOperations):
 
         Signals to unfinished jobs and workflows are kept, because they may not have been read yet.
         """
-        old = self.memory.state.signals.oldest_first(until_ms=floor_ms(older_than))
-        keys = list(islice((key for key in old if not _is_needed(txn, key)), limit))
+        read = partial(self.memory.state.signals.oldest_first, until_ms=floor_ms(older_than))
+        unneeded = self.memory.sweep_index.signal_cursor.find_unneeded(read, partial(_is_needed, txn))
+        keys = list(islice(unneeded, limit))
         for key in keys:
             txn.drop("signals", key)
         return len(keys)
 
 
-def _wake_if(txn: Transaction, job_ids: set[int], condition: Callable[[Row], bool], limit: int) -> int:
-    rows = list(islice(filter(condition, (txn.indexes.open[job_id] for job_id in sorted(job_ids))), limit))
+def _wake(txn: Transaction, rows: Sequence[Row]) -> int:
     for row in rows:
         transitions.change(txn, row, wake(txn.now))
     return len(rows)

@@ -106,15 +106,17 @@ class JournalOperations(
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
     ) -> int:
         with self.journal.lock:
-            return prune_jobs(self.memory, retention, now=now, limit=limit)
+            return prune_jobs(
+                self.memory, retention, self.memory.sweep_index.job_cursors, now=now, limit=limit
+            )
 
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
-        """Settle workflows that have held jobs. This is a safeguard, since acks settle them atomically."""
+        """Settle changed workflows that have held jobs. This is a safeguard, since acks settle them atomically."""
         with self.journal.lock:
-            held = {row["workflow_id"] for row in self.memory.indexes.held.values()}
+            workflow_ids = transitions.find_unsettled(Transaction(self.memory, "read", now))[:limit]
         return sum(
             self._write("resettle", now, partial(transitions.resettle, workflow_id=workflow_id))
-            for workflow_id in sorted(value for value in held if value is not None)[:limit]
+            for workflow_id in workflow_ids
         )
 
     def resettle_lines(self, *, now: datetime) -> int:

@@ -185,11 +185,27 @@ def _settle_changed(txn: Transaction) -> None:
 
 def settle_workflow(txn: Transaction, workflow_id: str) -> int:
     """Release or doom every eligible held job in a workflow, and return how many jobs changed."""
-    workflow = txn.indexes.load_workflow(workflow_id)
-    changed = (job_id for job_id, row in txn.rows.items() if row["workflow_id"] == workflow_id)
-    settlement = settle([_member(txn, workflow, job_id) for job_id in {*workflow.states, *changed}])
+    settlement = _get_settlement(txn, workflow_id)
     _apply(txn, settlement)
     return len(settlement.releases) + len(settlement.dooms)
+
+
+def _get_settlement(txn: Transaction, workflow_id: str) -> Settlement:
+    workflow = txn.indexes.load_workflow(workflow_id)
+    changed = (job_id for job_id, row in txn.rows.items() if row["workflow_id"] == workflow_id)
+    return settle([_member(txn, workflow, job_id) for job_id in {*workflow.states, *changed}])
+
+
+def find_unsettled(txn: Transaction) -> list[str]:
+    """Return the changed workflows that need to be settled, and forget the others."""
+    candidates, unsettled = txn.memory.sweep_index.workflows, list[str]()
+    for workflow_id in sorted(candidates):
+        has_held = not txn.indexes.held.keys().isdisjoint(txn.indexes.workflows[workflow_id].open)
+        if has_held and _get_settlement(txn, workflow_id) != Settlement():
+            unsettled.append(workflow_id)
+        else:
+            candidates.remove(workflow_id)
+    return unsettled
 
 
 def resettle(txn: Transaction, workflow_id: str) -> int:
