@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
-from django_belay import client, conf, queues, schedules
+from django_belay import conf, queues, schedules
 from django_belay._api.elixir import find_elixir_queues
 from django_belay._api.timezones import to_aware
 from django_belay.contract.job import JSON, Signal
@@ -27,6 +27,11 @@ from django_belay.records.reserved import CLEANUP, DIVERGED_SCOPE
 from django_belay.schedules import Schedule
 from django_belay.storage.base import CronRow, NodeRow, QueueStats, Storage
 
+if TYPE_CHECKING:
+    from django_belay.storage.postgres.store import PostgresStore
+
+#: The limit that all queues share for each count of jobs that are not due. No problem depends on these counts.
+WAITING_TOTAL: Final = 10_000
 #: A run that is overdue by this much counts as missed. The scheduler polls every CRON_INTERVAL seconds.
 LATE_AFTER: Final = timedelta(minutes=2)
 
@@ -128,7 +133,7 @@ def read_metrics() -> Metrics:
     listed, elixir_queues = schedules.list(), find_elixir_queues()
     return Metrics(
         now=now,
-        queues=read_queues(workers, client.stats(), now),
+        queues=read_queues(workers, _count_jobs(storage, now), now),
         workers=workers,
         schedules=listed,
         missed_runs=_missed_runs(storage, listed, now),
@@ -139,6 +144,12 @@ def read_metrics() -> Metrics:
         unknown_kinds=count_unknown_kinds(workers, elixir_queues, now),
         divergences=storage.list_signals(DIVERGED_SCOPE),
     )
+
+
+def _count_jobs(storage: Storage, now: datetime) -> list[QueueStats]:
+    if conf.get().backend == conf.POSTGRES:
+        return cast("PostgresStore", storage).queue_stats(now=now, waiting_total=WAITING_TOTAL)
+    return storage.queue_stats(now=now)  # The journal keeps these counts up to date.
 
 
 def _oldest_expired_lease(now: datetime) -> datetime | None:

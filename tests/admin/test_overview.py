@@ -15,7 +15,8 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from django.utils import timezone
 
-from django_belay import queues
+from django_belay import conf, queues
+from django_belay.client import stats
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.exceptions import Unavailable
@@ -87,6 +88,20 @@ def test_queue_counts_link_to_filtered_list(viewer: Client) -> None:
     listed = viewer.get(unescape(url)).content.decode()
     assert "belay_testapp.send_receipt</bdi>" in listed
     assert "belay_testapp.echo</bdi>" not in listed
+
+
+def test_only_jobs_that_are_not_due_share_the_lower_limit(
+    viewer: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("django_belay.problems.metrics.WAITING_TOTAL", 1_000)
+    now = timezone.now()
+    storage().insert_jobs(
+        [NewJob(kind="k", ready_at=now + timedelta(days=1)), NewJob(kind="k")] * 1_001, now=now
+    )
+    row = get_table(viewer, "queues")["default"]
+    counts = (row["Scheduled"].replace(",", ""), row["Ready"].replace(",", ""))
+    assert counts == (("1001", "1001") if conf.get().journal else ("1000+", "1001+"))
+    assert [(row.scheduled, row.ready, row.stopped_at) for row in stats()] == [(1_001, 1_001, None)]
 
 
 def test_failure_rate_is_shown(viewer: Client) -> None:

@@ -92,7 +92,8 @@ def _count(queue: QueueMetrics, state: str) -> DisplayCount:
     if state == "retrying":
         return DisplayCount(queue.retrying)
     count: int = getattr(queue.stats, state)
-    has_more = count == queue.stats.stopped_at and state != "running"
+    stopped_at = queue.stats.stopped_at
+    has_more = stopped_at is not None and count >= stopped_at and state != "running"
     return DisplayCount(max(count - queue.retrying, 0) if state == "scheduled" else count, has_more=has_more)
 
 

@@ -79,9 +79,11 @@ class ReadMixin(PinMixin):
         [(exists,)] = self.session.run("has_open_member", {"workflow_id": workflow_id})
         return bool(exists)
 
-    def queue_stats(self, *, now: datetime) -> list[QueueStats]:
-        rows = self.session.run("queue_stats", {"now": now, "cap": COUNT_CAP, "total": COUNT_TOTAL})
-        return [_check_cap(from_row(QueueStats, row)) for row in rows]
+    def queue_stats(self, *, now: datetime, waiting_total: int = COUNT_TOTAL) -> list[QueueStats]:
+        """Count jobs. ``waiting_total`` is the limit that all queues share for each state that is not due."""
+        params = {"now": now, "cap": COUNT_CAP, "total": COUNT_TOTAL, "waiting_total": waiting_total}
+        rows = self.session.run("queue_stats", params)
+        return [_check_caps(from_row(QueueStats, row[:-1]), waiting_cap=row[-1]) for row in rows]
 
 
 def read_job(session: Session | Transaction, job_id: int) -> Job:
@@ -95,7 +97,8 @@ def list_links(session: Session, job_id: int) -> list[int]:
     return [link_id for (link_id,) in session.run("list_links", {"job_id": job_id})]
 
 
-def _check_cap(stats: QueueStats) -> QueueStats:
-    """Clear ``stopped_at`` unless a count reached it. Running jobs are always counted in full."""
-    counts = (stats.ready, stats.scheduled, stats.awaiting, stats.held, stats.paused, stats.failed)
-    return stats if stats.stopped_at in counts else replace(stats, stopped_at=None)
+def _check_caps(stats: QueueStats, *, waiting_cap: int) -> QueueStats:
+    """Set ``stopped_at`` to the lowest limit that a count reached. Running jobs are always counted in full."""
+    if waiting_cap in (stats.scheduled, stats.awaiting, stats.held, stats.paused):
+        return replace(stats, stopped_at=waiting_cap)
+    return stats if stats.stopped_at in (stats.ready, stats.failed) else replace(stats, stopped_at=None)

@@ -16,6 +16,7 @@ from django_belay.utils.log import get_logger
 
 # Pages scanned per state and call. Jobs that must be kept should neither stop pruning nor cause a full scan.
 MAX_PAGES = 10
+SIGNALS_PER_PAGE = 500
 # After this many failed deletions (caused by a project's foreign key, for example), start a new page.
 MAX_DELETE_FAILURES = 10
 
@@ -25,7 +26,10 @@ logger = get_logger("django_belay.sweeper")
 class RetentionMixin(StoreMixin):
     #: The position of the last scan for each state, so that the next scan skips jobs that were kept.
     _prune_cursors: dict[State, tuple[datetime, int]]
-    _signal_prune_cursor: datetime | None = None
+    #: The same for signals. A page in which all are kept ends a scan, except in the first pass over them, so that
+    #: a short-lived process reaches them all.
+    _prune_signals_since: datetime | None = None
+    _has_seen_all_signals = False
 
     def prune_jobs(
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
@@ -47,12 +51,18 @@ class RetentionMixin(StoreMixin):
             "kept_while_unfinished": list(select(Place.SCOPE, Lifetime.UNFINISHED)),
             "kept_for_recipient": list(select(Place.SCOPE, Lifetime.RECIPIENT)),
         }
-        page = {"after": self._signal_prune_cursor or "-infinity", "page_size": limit * MAX_PAGES}
-        params = {**kept, **page, "older_than": older_than, "limit": limit}
-        [(deleted, page_end)] = self.session.run("prune_signals", params)
-        if deleted < limit:
-            self._signal_prune_cursor = page_end
-        return int(deleted)
+        params = {**kept, "older_than": older_than, "page": SIGNALS_PER_PAGE}
+        deleted = 0
+        while True:
+            page = {"since": self._prune_signals_since, "limit": limit - deleted}
+            [(count, next_page)] = self.session.run("prune_signals", {**params, **page})
+            deleted += count
+            if deleted >= limit:
+                return deleted
+            self._prune_signals_since = next_page
+            self._has_seen_all_signals |= next_page is None
+            if next_page is None or (not count and self._has_seen_all_signals):
+                return deleted
 
     def prune_rate(self, *, older_than: datetime) -> int:
         prefixes = list(select(Place.RATE, Lifetime.LIMIT))

@@ -167,7 +167,38 @@ def test_queue_stats_do_not_scan_waits_for_expired_ones(connection: psycopg.Conn
         {"now": NOW},
     )
     connection.execute("ANALYZE belay_jobs")
-    assert_reads_few_rows(explain(connection, "queue_stats", {"now": NOW, "cap": 100, "total": 100}))
+    params = {"now": NOW, "cap": 100, "total": 100, "waiting_total": 100}
+    assert_reads_few_rows(explain(connection, "queue_stats", params))
+
+
+def test_queue_stats_do_not_scan_jobs_that_are_not_due(connection: psycopg.Connection[Any]) -> None:
+    """Count buffers too, because a plan doesn't report the entries that an index scan passes over."""
+    connection.execute(
+        "INSERT INTO belay_jobs (kind, queue, state, priority, ready_at, inserted_at) "
+        "SELECT 'k', 'q', (ARRAY['ready', 'ready', 'ready', 'awaiting', 'held'])[1 + n %% 5], n %% 2,"
+        "       %(now)s::timestamptz + make_interval(secs => n - 10), %(now)s FROM generate_series(1, 40000) AS n",
+        {"now": NOW},
+    )
+    connection.execute("VACUUM ANALYZE belay_jobs")
+    params = {"now": NOW, "cap": 100_000, "total": 1_000_000, "waiting_total": 1_000}
+    plan = explain(connection, "queue_stats", params)
+    assert max(node["Actual Rows"] + node.get("Rows Removed by Filter", 0) for node in plan) < 1_100
+    assert plan[0]["Shared Hit Blocks"] + plan[0]["Shared Read Blocks"] < 130
+
+
+def test_prune_signals_reads_one_page_of_those_that_are_kept(connection: psycopg.Connection[Any]) -> None:
+    connection.execute(
+        "WITH job AS (INSERT INTO belay_jobs (kind, queue, state, inserted_at)"
+        "             SELECT 'k', 'q', 'awaiting', %(now)s FROM generate_series(1, 5000) RETURNING id) "
+        "INSERT INTO belay_signals SELECT 'job:' || id, 'go', '1', %(now)s::timestamptz - make_interval(secs => id)"
+        "  FROM job",
+        {"now": NOW},
+    )
+    connection.execute("ANALYZE belay_jobs, belay_signals")
+    params: dict[str, Any] = {"kept_with_job": [], "kept_while_unfinished": [], "kept_for_recipient": []}
+    params |= {"older_than": NOW, "page": 100, "limit": 500}
+    for since, get_plan in product((None, NOW - timedelta(hours=1)), (explain, explain_generic)):
+        assert_reads_few_rows(get_plan(connection, "prune_signals", {**params, "since": since}))
 
 
 def test_claim_does_not_scan_short_queues(connection: psycopg.Connection[Any]) -> None:

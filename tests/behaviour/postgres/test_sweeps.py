@@ -294,17 +294,6 @@ def test_sweeper_that_skips_still_reclaims(make_sweeper, postgres_store, clock):
     assert postgres_store.get_job(job.id).state == "ready"
 
 
-def test_pruning_passes_over_kept_signals_a_page_at_a_time(postgres_store, clock):
-    store = postgres_store
-    for job_id in add(store, clock, 25):
-        store.write_signal(f"job:{job_id}", "unread", 1, now=clock.advance(1))
-    for number in range(2):
-        store.write_signal("prices", str(number), 1, now=clock.advance(1))
-    assert [store.prune_signals(older_than=clock.now(), limit=1) for _ in range(5)] == [0, 0, 1, 1, 0]
-    store.write_signal("prices", "older", 1, now=clock.now() - timedelta(days=1))
-    assert store.prune_signals(older_than=clock.now(), limit=1) == 1
-
-
 def test_sweeper_that_skips_prunes_rarely_unless_it_finds_work(
     make_sweeper, postgres_store, clock, monkeypatch
 ):

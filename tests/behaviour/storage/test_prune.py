@@ -260,6 +260,28 @@ def test_expired_signals_are_pruned_in_batches(store: Storage, clock: SimClock) 
     assert [signal.name for signal in store.list_signals("s")] == ["new"]
 
 
+@pytest.fixture
+def short_scans(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_belay.storage.postgres.retention.SIGNALS_PER_PAGE", 3)
+    monkeypatch.setattr("django_belay.storage.journal.store.sweep_index.KEPT_SIGNALS_PER_SCAN", 3)
+
+
+@pytest.mark.parametrize("backend", ["postgres_store", "journal_store"])
+@pytest.mark.usefixtures("short_scans")
+def test_scans_resume_after_the_signals_that_are_kept(
+    backend: str, request: pytest.FixtureRequest, clock: SimClock
+) -> None:
+    store: Storage = request.getfixturevalue(backend)
+    [waiting] = add(store, clock)
+    for number in range(10):
+        store.put_signal(f"job:{waiting}", f"kept{number}", 1, now=clock.advance(1))
+    store.put_signal("s", "old", 1, now=clock.advance(1))
+    assert store.prune_signals(older_than=clock.now()) == 1  # The first pass is complete.
+    store.put_signal("s", "old", 1, now=clock.advance(1))
+    counts = [store.prune_signals(older_than=clock.now()) for _ in range(4)]
+    assert (counts[0], sum(counts)) == (0, 1)
+
+
 def test_signal_is_kept_until_its_job_or_workflow_finishes(store: Storage, clock: SimClock) -> None:
     """A queue can stay paused beyond the signal retention period, and its jobs still need their signals."""
     waiting, finished = add_running(store, clock, 2)

@@ -2,15 +2,16 @@
 -- Keep the signals of unfinished jobs and workflows, which may still need them.
 -- The kept_* parameters list the reserved records that have each lifetime in records/reserved.py.
 -- Scalar subqueries are used because a join might scan all jobs for a few signals.
--- Only a page of signals is examined. Returns the number deleted, and the page's last timestamp if it is full.
-WITH page_end AS MATERIALIZED (
+-- Examine one page of signals from "since" on. Return the number deleted, and the time at which the next page
+-- starts, which is null after the last page.
+WITH next_page AS MATERIALIZED (
   SELECT s.inserted_at FROM belay_signals AS s
-   WHERE s.inserted_at > %(after)s::timestamptz AND s.inserted_at <= %(older_than)s::timestamptz
-   ORDER BY s.inserted_at OFFSET %(page_size)s::int - 1 LIMIT 1
+   WHERE s.inserted_at > COALESCE(%(since)s::timestamptz, '-infinity') AND s.inserted_at <= %(older_than)s::timestamptz
+   ORDER BY s.inserted_at OFFSET %(page)s::int LIMIT 1
 ), old AS (
   SELECT s.scope, s.name FROM belay_signals AS s
-   WHERE s.inserted_at > %(after)s::timestamptz
-     AND s.inserted_at <= COALESCE((SELECT inserted_at FROM page_end), %(older_than)s::timestamptz)
+   WHERE s.inserted_at >= COALESCE(%(since)s::timestamptz, '-infinity')
+     AND s.inserted_at <= COALESCE((SELECT inserted_at FROM next_page), %(older_than)s::timestamptz)
      AND (SELECT 1 FROM belay_jobs AS j
            WHERE j.id = CASE WHEN s.scope ~ '^job:[1-9][0-9]{0,17}$' THEN substr(s.scope, 5)::bigint
                              WHEN s.scope ^@ ANY(%(kept_while_unfinished)s::text[]) THEN {subscriber} END
@@ -26,7 +27,6 @@ WITH page_end AS MATERIALIZED (
    LIMIT %(limit)s::int
      FOR UPDATE SKIP LOCKED
 ), deleted AS (
-  DELETE FROM belay_signals AS s USING old WHERE s.scope = old.scope AND s.name = old.name
-  RETURNING 1
+  DELETE FROM belay_signals AS s USING old WHERE s.scope = old.scope AND s.name = old.name RETURNING 1
 )
-SELECT (SELECT count(*) FROM deleted), (SELECT inserted_at FROM page_end)
+SELECT count(*), (SELECT inserted_at FROM next_page) FROM deleted

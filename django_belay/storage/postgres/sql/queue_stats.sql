@@ -3,9 +3,11 @@
 -- unprepared
 -- Loose scans of partial indexes find the queues. Each count stops at the cap or at the queue's share of the
 -- total, so neither succeeded jobs nor long backlogs are scanned.
+-- Jobs that are not due have their own total, "waiting_total". The index orders ready jobs by priority first, so
+-- they are counted per priority. Otherwise, counting the due jobs would pass over all the others.
 -- A wait past its deadline is claimable (§4), so it counts as ready. ORDER BY selects the index of deadlines.
--- The planner estimates the array of queues at ten rows. Without the array it would estimate hundreds and
--- spend seconds on JIT compilation.
+-- The planner estimates the array of queues at ten rows, and at one with a null LIMIT. Otherwise it would
+-- estimate hundreds and spend seconds on JIT compilation.
 WITH RECURSIVE ready_queue AS (
   (SELECT j.queue FROM belay_jobs AS j WHERE j.state = 'ready' ORDER BY j.queue LIMIT 1)
   UNION ALL
@@ -41,62 +43,72 @@ queue AS MATERIALIZED (
   SELECT found.queue FROM unnest(ARRAY(
     SELECT queue FROM ready_queue UNION SELECT queue FROM awaiting_queue UNION SELECT queue FROM parked_queue
     UNION SELECT queue FROM failed_queue UNION SELECT queue FROM live
-  )) AS found (queue)
+  )) AS found (queue) LIMIT (SELECT NULL::int)
 ),
 bound AS MATERIALIZED (
-  SELECT least(%(cap)s::bigint, greatest(%(total)s::bigint / greatest(count(*), 1), 1000)) AS cap
+  SELECT least(%(cap)s::bigint, greatest(%(total)s::bigint / greatest(count(*), 1), 1000)) AS cap,
+         least(%(cap)s::bigint, greatest(%(waiting_total)s::bigint / greatest(count(*), 1), 1000)) AS waiting_cap
     FROM queue AS q WHERE q.queue IS NOT NULL
 )
 SELECT q.queue,
        (SELECT count(*) FROM (
-          (SELECT FROM belay_jobs AS j
-            WHERE j.state = 'ready' AND j.queue = q.queue
-              AND (j.ready_at IS NULL OR j.ready_at <= %(now)s::timestamptz)
-            LIMIT (SELECT b.cap FROM bound AS b))
+          SELECT FROM unnest(p.priorities) AS w (priority), LATERAL (
+            (SELECT FROM belay_jobs AS j
+              WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority = w.priority AND j.ready_at IS NULL
+              ORDER BY j.ready_at NULLS FIRST, j.id LIMIT b.cap)
+            UNION ALL
+            (SELECT FROM belay_jobs AS j
+              WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority = w.priority
+                AND j.ready_at <= %(now)s::timestamptz
+              ORDER BY j.ready_at NULLS FIRST LIMIT b.cap)) AS due
           UNION ALL
           (SELECT FROM belay_jobs AS j
             WHERE j.state = 'awaiting' AND j.queue = q.queue AND j.ready_at <= %(now)s::timestamptz
-            ORDER BY j.ready_at LIMIT (SELECT b.cap FROM bound AS b))
-          LIMIT (SELECT b.cap FROM bound AS b)) AS c),
+            ORDER BY j.ready_at LIMIT b.cap)
+          LIMIT b.cap) AS c),
        (SELECT count(*) FROM (
-          SELECT FROM belay_jobs AS j
-           WHERE j.state = 'ready' AND j.queue = q.queue AND j.ready_at > %(now)s::timestamptz
-           LIMIT (SELECT b.cap FROM bound AS b)) AS c),
+          SELECT FROM unnest(p.priorities) AS w (priority), LATERAL (
+            SELECT FROM belay_jobs AS j
+             WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority = w.priority
+               AND j.ready_at > %(now)s::timestamptz
+             ORDER BY j.ready_at NULLS FIRST LIMIT b.waiting_cap) AS later
+           LIMIT b.waiting_cap) AS c),
        COALESCE((SELECT l.running FROM live AS l WHERE l.queue = q.queue), 0),
        (SELECT count(*) FROM (
           SELECT FROM belay_jobs AS j
            WHERE j.state = 'awaiting' AND j.queue = q.queue
              AND (j.ready_at IS NULL OR j.ready_at > %(now)s::timestamptz)
-           LIMIT (SELECT b.cap FROM bound AS b)) AS c),
+           ORDER BY j.priority, j.ready_at LIMIT b.waiting_cap) AS c),
        (SELECT count(*) FROM (
           SELECT FROM belay_jobs AS j
            WHERE j.state = 'held' AND j.state IN ('held', 'paused') AND j.queue = q.queue
-           LIMIT (SELECT b.cap FROM bound AS b)) AS c),
+           LIMIT b.waiting_cap) AS c),
        (SELECT count(*) FROM (
           SELECT FROM belay_jobs AS j
            WHERE j.state = 'paused' AND j.state IN ('held', 'paused') AND j.queue = q.queue
-           LIMIT (SELECT b.cap FROM bound AS b)) AS c),
+           LIMIT b.waiting_cap) AS c),
        (SELECT count(*) FROM (
-          SELECT FROM belay_jobs AS j WHERE j.state = 'failed' AND j.queue = q.queue
-           LIMIT (SELECT b.cap FROM bound AS b)) AS c),
-       (WITH RECURSIVE walk AS (
-          (SELECT j.priority FROM belay_jobs AS j
-            WHERE j.state = 'ready' AND j.queue = q.queue ORDER BY j.priority LIMIT 1)
-          UNION ALL
-          SELECT (SELECT j.priority FROM belay_jobs AS j
-                   WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority > w.priority
-                   ORDER BY j.priority LIMIT 1)
-            FROM walk AS w WHERE w.priority IS NOT NULL
-        )
-        SELECT least(min((SELECT j.ready_at FROM belay_jobs AS j
+          SELECT FROM belay_jobs AS j WHERE j.state = 'failed' AND j.queue = q.queue LIMIT b.cap) AS c),
+       (SELECT least(min((SELECT j.ready_at FROM belay_jobs AS j
                            WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority = w.priority
                              AND j.ready_at <= %(now)s::timestamptz
                            ORDER BY j.ready_at LIMIT 1)),
                      (SELECT j.ready_at FROM belay_jobs AS j
                        WHERE j.state = 'awaiting' AND j.queue = q.queue AND j.ready_at <= %(now)s::timestamptz
                        ORDER BY j.ready_at LIMIT 1))
-          FROM walk AS w WHERE w.priority IS NOT NULL),
-       (SELECT b.cap FROM bound AS b)
-  FROM queue AS q
+          FROM unnest(p.priorities) AS w (priority)),
+       b.cap, b.waiting_cap
+  FROM queue AS q CROSS JOIN bound AS b
+ CROSS JOIN LATERAL (
+   WITH RECURSIVE walk AS (
+     (SELECT j.priority FROM belay_jobs AS j
+       WHERE j.state = 'ready' AND j.queue = q.queue ORDER BY j.priority LIMIT 1)
+     UNION ALL
+     SELECT (SELECT j.priority FROM belay_jobs AS j
+              WHERE j.state = 'ready' AND j.queue = q.queue AND j.priority > w.priority
+              ORDER BY j.priority LIMIT 1)
+       FROM walk AS w WHERE w.priority IS NOT NULL
+   )
+   SELECT array_agg(w.priority) AS priorities FROM walk AS w WHERE w.priority IS NOT NULL) AS p
  WHERE q.queue IS NOT NULL
  ORDER BY q.queue
