@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from django.db.models import Count, F, Min
 from django.db.models.functions import Collate
@@ -19,7 +19,6 @@ from django_belay.failures import stored_jobs
 
 if TYPE_CHECKING:
     from django_belay.problems.metrics import Worker
-    from django_belay.storage.postgres.store import PostgresStore
 
 
 def count_unknown_kinds(workers: Sequence[Worker], shared: Collection[str], now: datetime) -> Counter[str]:
@@ -41,11 +40,9 @@ def count_unknown_kinds(workers: Sequence[Worker], shared: Collection[str], now:
     }
     jobs = stored_jobs().order_by().alias(**columns).exclude(state="running")
     jobs = jobs.filter(indexed_state__in=sorted(INCOMPLETE))
-    pairs = (
-        cast("PostgresStore", storage_for_client().storage).list_queue_kinds()
-        if is_postgres
-        else jobs.values_list("queue", "kind").distinct()
-    )
+    pairs = storage_for_client().storage.list_queue_kinds()
+    if not pairs and not is_postgres:  # The journal's owner may run an earlier release.
+        pairs = jobs.values_list("queue", "kind").distinct()
     unknown = {
         (queue, kind)
         for queue, kind in pairs

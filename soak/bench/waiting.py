@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
@@ -187,7 +188,7 @@ def measure_postgres(args: argparse.Namespace) -> None:
 
 def export_jobs(args: argparse.Namespace, path: Path) -> None:
     with filled_site(args):
-        call_command("belay_journal", "export", str(path), verbosity=0)
+        call_command("belay_journal", "export", str(path), stdout=StringIO())
 
 
 def measure_journal(args: argparse.Namespace, directory: Path) -> None:
@@ -201,7 +202,10 @@ def measure_journal(args: argparse.Namespace, directory: Path) -> None:
     with journal_site(directory, "sync", OPTIONS["QUEUES"]["bench"], SETTINGS):
         if is_new:
             call_command("migrate", verbosity=0)
-            call_command("belay_journal", "import", str(export), verbosity=0)
+            call_command("belay_journal", "import", str(export), stdout=StringIO())
+            call_command(
+                "belay_journal", "compact", stdout=StringIO()
+            )  # Otherwise the owner would not be idle.
         owner = OwnerProcess(directory / "belay")
         with closing(owner.store):
             print(f"opening: {owner.opened}", flush=True)

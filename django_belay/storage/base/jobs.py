@@ -181,6 +181,10 @@ class JobStorage(Protocol):
     @read()
     def queue_stats(self, *, now: datetime) -> list[QueueStats]: ...
 
+    @read()
+    def list_queue_kinds(self) -> list[tuple[str, str]]:
+        """Return the distinct queue and kind pairs of the unfinished jobs. A backend may add those of others."""
+
     @write(repeatable=True)
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
         """Request a notification when the job finishes."""

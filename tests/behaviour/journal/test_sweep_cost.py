@@ -100,6 +100,7 @@ def test_idle_work_does_not_grow_with_waiting_jobs(journal_store, clock, monkeyp
     monkeypatch.setattr("django_belay.storage.journal.store.finished.PAGE", 5)
     names = ("resettle_parents", "resettle_signals", "resettle_workflows", "resettle_lines", "queue_stats")
     tasks = {name: lambda name=name: getattr(store, name)(now=clock.now()) for name in names}
+    tasks["list_queue_kinds"] = store.list_queue_kinds
     tasks["prune_signals"] = lambda: store.prune_signals(older_than=clock.now())
     tasks["prune_jobs"] = lambda: store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now())
 

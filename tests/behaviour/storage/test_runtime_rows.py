@@ -326,6 +326,12 @@ def test_wait_past_its_deadline_counts_as_due(store: Storage, clock: SimClock) -
     assert store.queue_stats(now=now) == [replace(expected, ready=3)]
 
 
+def test_queue_kinds_are_distinct(store: Storage, clock: SimClock) -> None:
+    pairs = [("a", "k"), ("a", "other"), ("b", "k")]
+    store.insert_jobs([NewJob(kind=kind, queue=queue) for queue, kind in pairs * 2], now=clock.now())
+    assert sorted(store.list_queue_kinds()) == pairs
+
+
 def test_queue_stats_counts_are_capped(
     postgres_store: PostgresStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

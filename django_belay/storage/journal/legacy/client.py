@@ -84,6 +84,12 @@ class OlderOwnerFallbacks(JournalOperations):
         except UnknownOperation:
             return [key for key in keys if self.find_by_unique_key(key)]
 
+    def list_queue_kinds(self) -> list[tuple[str, str]]:
+        try:
+            return super().list_queue_kinds()
+        except UnknownOperation:
+            return []  # The caller reads the inspection index instead.
+
     def find_last_job(self, inbox: Inbox) -> Job | None:
         try:
             return super().find_last_job(inbox)

@@ -62,8 +62,8 @@ class Indexes:
     def __init__(self, finished: FinishedJobs) -> None:
         self.finished = finished
         self.open: dict[int, Row] = {}
-        #: The number of unfinished jobs by queue and state.
-        self.counts: Counter[tuple[str, State]] = Counter()
+        #: The number of unfinished jobs by queue, kind and state.
+        self.counts: Counter[tuple[str, str, State]] = Counter()
         self.ready_queues: dict[str, ReadyQueue] = {}
         self.running: defaultdict[str, set[int]] = defaultdict(set)
         self.held: dict[int, Row] = {}
@@ -111,7 +111,7 @@ class Indexes:
                 self.failed[row["queue"]] += 1
             return
         self.open[job_id] = row
-        self.counts[row["queue"], state] += 1
+        self.counts[row["queue"], row["kind"], state] += 1
         if is_claimable(row):
             self.get_ready_queue(row["queue"]).push(row)
         if state == "running":
@@ -138,7 +138,7 @@ class Indexes:
                 self.failed[row["queue"]] -= 1
             return
         self.open.pop(job_id, None)
-        self.counts[row["queue"], state] -= 1
+        self.counts[row["queue"], row["kind"], state] -= 1
         if state == "running":
             self.running[row["queue"]].discard(job_id)
         elif state == "awaiting":

@@ -174,8 +174,8 @@ class ReadOperations(Operations):
         """Return job counts by state for each queue that has unfinished or failed jobs."""
         counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
         oldest: dict[str, int] = {}
-        for (queue, state), count in (+txn.indexes.counts).items():
-            counts[queue]["scheduled" if state == "ready" else state] = count
+        for (queue, _, state), count in (+txn.indexes.counts).items():
+            counts[queue]["scheduled" if state == "ready" else state] += count
         for queue, by_status in counts.items():
             for row in txn.indexes.get_ready_queue(queue).list_due(txn.now_ms):
                 by_status["scheduled" if row["state"] == "ready" else "awaiting"] -= 1
@@ -189,6 +189,10 @@ class ReadOperations(Operations):
             QueueStats(queue=queue, **by_status, oldest_ready_at=to_datetime(oldest.get(queue)))
             for queue, by_status in sorted(counts.items())
         ]
+
+    @locked
+    def list_queue_kinds(self, txn: Transaction) -> list[tuple[str, str]]:
+        return sorted({(queue, kind) for queue, kind, _ in +txn.indexes.counts})
 
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
         self.notifier.register_waiter(job_id, until_ms=floor_ms(until), now_ms=floor_ms(now))
