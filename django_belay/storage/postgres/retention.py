@@ -56,7 +56,7 @@ class RetentionMixin(StoreMixin):
         while True:
             page = {"since": self._prune_signals_since, "limit": limit - deleted}
             [(count, next_page)] = self.session.run("prune_signals", {**params, **page})
-            deleted += count
+            deleted += int(count)
             if deleted >= limit:
                 return deleted
             self._prune_signals_since = next_page
