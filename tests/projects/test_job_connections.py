@@ -26,10 +26,13 @@ MESSY_JOBS = """
             query("SHOW TimeZone"),
             query("SHOW role"),
             query("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"),
+            query("SELECT count(*) FROM pg_listening_channels()"),
+            query("SELECT session_user = 'pg_monitor'"),
         ]
         query("CREATE TEMPORARY TABLE scratch (); DECLARE held CURSOR WITH HOLD FOR SELECT 1")
         query("SET shop.region = 'south'; SET lock_timeout = 5000; SET TIME ZONE 'UTC'; SET ROLE pg_monitor")
-        query("SELECT pg_advisory_lock(7)")
+        query("SELECT pg_advisory_lock(7); LISTEN news")
+        query("SET SESSION AUTHORIZATION pg_monitor; SET ROLE pg_read_all_stats")
         return state
 
     @job(max_attempts=1)
@@ -58,7 +61,9 @@ def test_jobs_reuse_a_connection_and_find_it_clean(project, settings):
     jobs = project.jobs()
     assert [job["errors"] for job in jobs] == [[]] * 12
     backend = jobs[0]["result"][0]
-    assert [job["result"] for job in jobs] == [[backend, "north", "0", "Asia/Tokyo", "none", 0]] * 12
+    assert [job["result"] for job in jobs] == [
+        [backend, "north", "0", "Asia/Tokyo", "none", 0, 0, False]
+    ] * 12
 
 
 @pytest.mark.full

@@ -45,11 +45,14 @@ COUNT_INTERVAL_S = 0.5
 
 # Makes the server cancel a query whose process was killed.
 _WATCH_CLIENT = sql.SQL("SET client_connection_check_interval = 500")
-# Like DISCARD ALL, but psycopg's prepared statements stay. Returns a row if the job ran PREPARE itself.
+# Like DISCARD ALL, but plans and psycopg's statements stay. Returns a row if the job ran PREPARE itself.
+# The block has one result. Reading each result releases the GIL, which costs a busy process a thread switch.
 _RESET = sql.SQL("""
-    CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP;
-    DISCARD SEQUENCES; {watch_client}; SET TIME ZONE {time_zone};
-    SELECT pg_advisory_unlock_all(); SELECT FROM pg_prepared_statement() WHERE from_sql
+    DO $reset$ BEGIN EXECUTE $$
+        CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP;
+        DISCARD SEQUENCES; {watch_client}; SET TIME ZONE {time_zone}; SELECT pg_advisory_unlock_all()
+    $$; END $reset$;
+    SELECT FROM pg_prepared_statement() WHERE from_sql
 """)
 
 
@@ -143,9 +146,9 @@ class Pool:
 
         A database that does not hold the jobs and has never been seen writable counts as a replica.
         """
-        status = connection.info.parameter_status
-        is_read_only = status("default_transaction_read_only") == "on"
-        if self.is_direct is False or not (is_read_only or status("in_hot_standby") == "on"):
+        status = connection.pgconn.parameter_status
+        is_read_only = status(b"default_transaction_read_only") == b"on"
+        if self.is_direct is False or not (is_read_only or status(b"in_hot_standby") == b"on"):
             self._expects_writes = True
             return False
         if self._expects_writes or not is_read_only:
@@ -247,11 +250,12 @@ def read_result(connection: psycopg.Connection[Any]) -> bool:
     """Read the result of a query, if one was sent. For a reset, return whether the session is clean and alive."""
     pgconn, last = connection.pgconn, None
     try:
+        pgconn.consume_input()
         while True:
             while pgconn.is_busy():
-                pgconn.consume_input()
-                if pgconn.is_busy() and not _wait_readable(pgconn.socket):
+                if not _wait_readable(pgconn.socket):
                     return False
+                pgconn.consume_input()
             if (result := pgconn.get_result()) is None:
                 break
             if result.status in (pq.ExecStatus.COPY_IN, pq.ExecStatus.COPY_OUT):  # It would repeat forever.

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.contrib.auth.models import Group
 from django.db import connection, connections, transaction
 
 from django_belay.db.job_connections import JobConnections
@@ -172,6 +175,36 @@ def test_job_takes_the_newest_session_that_was_reset_or_else_the_oldest(
         for session in sessions:
             session.connection.close()
         pool._idle.clear()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="psycopg can trace a connection only on Linux.")
+def test_job_that_reads_and_saves_a_row_adds_two_statements(
+    job_connections: JobConnections, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr("django_belay.db.job_connections.pool.IDLE_S", 600)
+    create = connections.create_connection
+    monkeypatch.setattr(connections, "create_connection", lambda alias: job_connections._bind(create(alias)))
+    Group.objects.create(name="row")
+
+    def run_job() -> Any:
+        job_connections.before_job()
+        Group.objects.get().save()
+        pgconn = connection.connection.pgconn
+        job_connections.after_job()
+        return pgconn
+
+    with ThreadPoolExecutor(1) as thread, (tmp_path / "trace").open("w") as trace:
+        pgconn = thread.submit(run_job).result()
+        pool = job_connections._pools["default"]
+        try:
+            pgconn.trace(trace.fileno())
+            assert all(thread.submit(run_job).result() is pgconn for _ in range(5))
+            pgconn.untrace()
+        finally:
+            pool._closer.stop()
+            pool._close_idle(0.0)
+    messages = (tmp_path / "trace").read_text()
+    assert (messages.count("\tQuery\t"), messages.count("\tCommandComplete\t")) == (5 * 3, 5 * 4)
 
 
 def test_next_job_closes_a_connection_that_was_not_released(job_connections: JobConnections) -> None:
