@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from types import SimpleNamespace
@@ -10,14 +11,17 @@ from typing import Any
 import pytest
 
 from django_belay.contract import envelope
-from django_belay.contract.job import Job
+from django_belay.contract.job import Job, Lease
 from django_belay.contract.names import spawn_key
+from django_belay.contract.outcome import Succeeded
+from django_belay.engine.durable.concurrency import polling
+from django_belay.engine.durable.concurrency.activity import JobActivity
 from django_belay.engine.durable.waits.child_waits import FEW_CHILDREN
 from django_belay.engine.execution.runner import Runner
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import SHARED_KEY
 from django_belay.registry import JobOptions
-from django_belay.storage.base import Storage
+from django_belay.storage.base import Ack, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench
 
@@ -103,6 +107,53 @@ def test_replayed_calls_share_one_query(bench: Workbench, run: Any, shares_budge
     parent, calls = runs[-1]
     assert envelope.decode(parent.result) == [0, 1, 2, 3, 4]
     assert calls == ["get_steps", "child_outcomes"] + ["get_run_status"] * shares_budget
+
+
+def test_concurrent_calls_clear_their_signal_once(bench: Workbench, run: Any) -> None:
+    async def parent(ctx: Any) -> None:
+        await asyncio.gather(*(ctx.call(as_function(bench, "child"), n) for n in range(5)))
+
+    bench.define(parent)
+    bench.add()
+    job, calls = run()
+    assert job.state == "awaiting"
+    assert calls.count("clear_signal_in_run") == 1
+
+
+def test_tasks_behind_a_semaphore_are_not_examined_while_children_finish(
+    bench: Workbench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Examining every task after each group of children would take quadratic time."""
+    monkeypatch.setattr(polling, "POLL_S", 600)
+    is_busy, examined, polled = JobActivity.is_busy, [], set()
+    monkeypatch.setattr(JobActivity, "is_busy", lambda self: examined.append(len(polled)) or is_busy(self))
+
+    def child_outcomes(self: Recorder, parent_id: int, ids: list[int]) -> Any:
+        """Finish each child just after the first query for it."""
+        outcomes = bench.storage.child_outcomes(parent_id, ids)
+        for job_id in sorted(set(ids) - polled):
+            polled.add(job_id)
+            child, _ = bench.claim()
+            bench.storage.ack(
+                Ack(Lease.from_job(child), Succeeded(envelope.encode(0))), now=bench.clock.now()
+            )
+        return outcomes
+
+    async def parent(ctx: Any) -> None:
+        slots = asyncio.Semaphore(2)
+
+        async def call(n: int) -> None:
+            async with slots:
+                await ctx.call(as_function(bench, "child"), n)
+
+        await asyncio.gather(*map(call, range(16)))
+
+    monkeypatch.setattr(Recorder, "child_outcomes", child_outcomes, raising=False)
+    bench.runner = Runner(replace(bench.services, storage=Recorder(bench.storage, [])))
+    bench.define(parent)
+    bench.add()
+    assert bench.run().state == "succeeded"
+    assert [count for count in examined if 2 < count < 14] == []
 
 
 def test_calls_inside_a_finished_step_are_not_read(

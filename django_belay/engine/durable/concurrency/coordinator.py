@@ -343,6 +343,9 @@ class Coordinator:
             or (self.activity.has_running_step() and not is_starving)
         ):
             return max(self._poller.delay_s, TICK_S) if is_live and self._waiting else POLL_S
+        if self._poller.has_progressed and 0 < 2 * len(turns) < len(self._attempt.root.live_tasks):
+            self._poller.reset()  # Polling a few waits costs less than proving that many tasks are blocked.
+            return 0
         if not is_starving and self.activity.is_busy():
             return self._get_tick()
         await self._park()

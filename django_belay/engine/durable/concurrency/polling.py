@@ -17,13 +17,18 @@ POLL_S = 0.5
 
 
 class Poller:
-    """Polls a new wait immediately, and then every ``POLL_S`` or at the earliest deadline."""
+    """Polls a new wait immediately, and then every ``POLL_S`` or at the earliest deadline.
+
+    Attributes:
+        has_progressed: Whether a wait has ended since all were last polled.
+    """
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
         self._run, self._clock, self._steps = run, services.clock, steps
         self._is_ready: dict[Wait[object], bool] = {}
         self._end_times: dict[Wait[object], datetime] = {}
         self._next_poll = 0.0
+        self.has_progressed = False
         self._current: Wait[object] | None = None
 
     @property
@@ -32,7 +37,7 @@ class Poller:
         return max(self._next_poll - monotonic(), 0.0)
 
     def reset(self) -> None:
-        self._next_poll = 0.0
+        self._next_poll, self.has_progressed = 0.0, False
 
     def has_work(self, waits: Collection[Wait[object]]) -> bool:
         return any(not self.delay_s or self._is_ready.get(wait, True) for wait in waits)
@@ -58,6 +63,7 @@ class Poller:
         self, waits: Collection[Wait[object]], has_unobserved: Callable[[], bool]
     ) -> Wait[object] | None:
         known, is_due = self._is_ready, not self.delay_s
+        self.has_progressed &= not is_due
         self._is_ready = {
             wait: known[wait] for wait in waits if known.get(wait) or (wait in known and not is_due)
         }
@@ -75,6 +81,7 @@ class Poller:
                 return None
             first.record()
         self._end_times.pop(first, None)
+        self.has_progressed = True
         return first
 
     def _poll(self, wait: Wait[object]) -> bool:

@@ -78,8 +78,11 @@ class Wait(ABC, Generic[T_co]):
         """Return or raise the outcome."""
 
     def prepare_to_park(self, *, is_alone: bool) -> bool:
-        """Clear a signal that only serves to wake the job, and return whether to poll again."""
+        """Record what a woken job needs, and return whether to call ``clear_wake_up()`` and poll again."""
         return False
+
+    def clear_wake_up(self) -> None:
+        """Clear ``signal`` if it only serves to wake the job. One call serves all waits for that signal."""
 
 
 class Blocked(Interrupt):
@@ -102,6 +105,8 @@ def prepare_to_park(waits: Sequence[Wait[object]]) -> bool:
     """Return whether the job can park. Clear before polling again, so that no wake-up is lost (§8.4)."""
     waits = [wait for wait in waits if not wait.is_cancelled] or waits
     cleared = [wait for wait in waits if wait.prepare_to_park(is_alone=len(waits) == 1)]
+    for wait in {wait.signal: wait for wait in cleared}.values():
+        wait.clear_wake_up()
     return not any(wait.poll() for wait in cleared)
 
 

@@ -142,10 +142,11 @@ class ChildrenWait(Wait[list[JSON]]):
             storage = attempt.services.storage
             attempt.write(cancel_deadlocked, storage, attempt.run.job, attempt.job.id, attempt.awaited_ids)
         is_new, self._is_new = self._is_new, False
-        if is_new and is_alone and self._is_first_spawn_fresh():
-            return False  # The park finds the signal of any child that has finished since the insert (§7).
+        # The park finds the signal of any child that has finished since a fresh insert (§7).
+        return not (is_new and is_alone and self._is_first_spawn_fresh())
+
+    def clear_wake_up(self) -> None:
         _clear_wake_up(self._attempt)
-        return True
 
     def _is_first_spawn_fresh(self) -> bool:
         """Return whether the job has only just got its first children, so that no earlier one left a signal."""
