@@ -182,7 +182,7 @@ def test_output_of_tasks_is_redirected(project, isolation, change, level):
     assert not any("belay.W019" in line for line in printed)
 
 
-@pytest.mark.parametrize("flags", [["--queue=celery"], pytest.param([], marks=pytest.mark.full)])
+@pytest.mark.parametrize("flags", [["--queue=celery"], pytest.param(["--preload"], marks=pytest.mark.full)])
 def test_queue_that_a_receiver_adds_is_served(project, flags):
     tasks = """
         @signals.celeryd_after_setup.connect
