@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import atexit
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
+
+from django_belay._compat.prometheus import rename_process
 
 
 def reuse_metric_files() -> None:
@@ -26,16 +27,9 @@ def reuse_metric_files() -> None:
     name = _ProcessName(directory)
     os.register_at_fork(after_in_child=name.forget)
     atexit.register(name.remove_gauges)
-    _rename_existing(values.ValueClass, name.get)
+    rename_process(values.ValueClass, name.get)  # A fork inherits metrics.
     values.ValueClass = values.MultiProcessValue(name.get)  # type: ignore[no-untyped-call]
     remove_dead_gauges()
-
-
-def _rename_existing(value_class: type, get_name: Callable[[], str]) -> None:
-    """Apply the name to the metrics that a fork has inherited. The library has no public way to do so."""
-    with suppress(AttributeError, ValueError):
-        check = value_class._MmapedValue__check_for_pid_change  # type: ignore[attr-defined]
-        check.__closure__[check.__code__.co_freevars.index("process_identifier")].cell_contents = get_name
 
 
 def remove_dead_gauges() -> None:

@@ -215,13 +215,17 @@ def test_unsupported_command_raises_only_if_it_needs_a_reply(project):
 
 
 @pytest.mark.full
-def test_slow_task_process_costs_no_attempt(project):
+def test_slow_fork_costs_no_attempt(project):
     tasks = """
         from django_belay import job
         from django_belay.engine.worker import isolated_executor
 
-        isolated_executor.START_S = 0.5
-        signals.worker_process_init.connect(lambda **_: time.sleep(2), weak=False)
+        isolated_executor.START_S = 4
+        signals.celeryd_after_setup.connect(lambda **_: os.register_at_fork(after_in_child=hold), weak=False)
+
+        def hold():
+            while Path("worker.log").read_text().count("is still starting") < 2:
+                time.sleep(0.05)
 
         @job(isolation="process", max_attempts=1)
         def plain() -> None:

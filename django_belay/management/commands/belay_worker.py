@@ -22,7 +22,6 @@ from django_belay.engine.supervisor.process_pool import Spawn
 from django_belay.management import arguments, startup
 from django_belay.management.output import command_errors
 from django_belay.management.processes.hooks import build_services, supervisor_hooks
-from django_belay.management.processes.template import Template
 from django_belay.management.processes.worker import Overrides, spawn_worker
 from django_belay.management.reloader import MANAGE, Reloader, Service
 from django_belay.management.worker_logging import configure_logging
@@ -207,6 +206,8 @@ def open_spawner(overrides: Overrides, *, preload: bool) -> Iterator[Spawn]:
     """Yield the function that starts a worker process. Enter this before starting any thread."""
     # An extension's tasks run in forks in any case, so they can share the load of the supervisor.
     if preload or (registry.extensions and not uses_gevent()):
+        from django_belay.management.processes.template import Template  # Other workers need not load psutil.
+
         with closing(Template(overrides, forks_workers=preload)) as template:
             yield template.start_worker
     else:

@@ -117,9 +117,9 @@ def load_project() -> None:
     """Import in a new interpreter what the command has imported, once Django is set up."""
     from django_belay._api import discovery
 
+    discovery.import_request_code()
     with exit_if_misconfigured():
         startup.require_same_project()
-    discovery.import_request_code()
 
 
 def prepare_for_jobs(overrides: Overrides) -> None:

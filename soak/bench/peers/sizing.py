@@ -44,7 +44,8 @@ def _processes(results: Results) -> Iterator[str]:
         slope, intercept = statistics.linear_regression(list(memory), list(memory.values()))
         yield (
             f"**Memory.** Allow {intercept:.0f} MiB per worker plus {slope:.0f} MiB per worker process, "
-            "and add your project's own memory use to each."
+            "and add your project's own memory use to each, or once with "
+            "[`--preload`](workers.md#load-the-project-once)."
         )
     if connections := _by_processes(results, "scaling", "connections"):
         count = max(connections)
