@@ -153,6 +153,27 @@ def report_postgres(meter: Meter, workers: int, seconds: float, top: int) -> Non
         print(f"{name}: {1000 * statistics.median(durations):.1f} ms{buffers}", flush=True)
 
 
+def report_rotation(meter: Meter, jobs: int, top: int) -> None:
+    """Report the mean cost of a sweep. A sweep examines neighboring jobs, so a short observation sees few kinds."""
+    from django_belay import conf, db
+    from django_belay._api.run_signals import signal_hooks
+    from django_belay.engine.supervisor.sweeper import Sweeper
+    from django_belay.management.processes.hooks import build_services
+    from django_belay.storage.postgres.sweeps import PAGE_SIZE
+
+    count = max(jobs // PAGE_SIZE, 500)
+    with closing(db.storage_for_worker()) as storage, meter.measure() as costs:
+        sweeper = Sweeper(build_services(storage, conf.worker_options(), signal_hooks()))
+        for _ in range(count):
+            sweeper.reconcile(complete=False)
+    print(
+        f"mean of {count} sweeps: {costs.buffers.total() / count:.0f} buffers, "
+        f"{costs.calls.total() / count:.1f} statements, {costs.ms.total() / count:.1f} ms"
+        f"{costs.describe(top, count)}",
+        flush=True,
+    )
+
+
 def report_journal(owner: OwnerProcess, workers: int, seconds: float) -> None:
     before = owner.cpu_s()
     time.sleep(seconds)
@@ -184,6 +205,7 @@ def measure_postgres(args: argparse.Namespace) -> None:
         for workers in args.workers:
             with idle_workers(workers):
                 report_postgres(meter, workers, args.seconds, args.top)
+        report_rotation(meter, args.jobs, args.top)
 
 
 def export_jobs(args: argparse.Namespace, path: Path) -> None:
