@@ -28,8 +28,6 @@ from django_belay.records.reserved import (
 
 #: The result of a job that called ``continue_as_new()``.
 CONTINUED: Final = b'{"%b":true}' % CONTINUED_MARKER.encode()
-#: The length of ``Inbox.prefix``.
-PREFIX_LENGTH: Final = 33
 
 _START_COLUMNS: Final = (
     "kind", "queue", "input", "meta", "priority", "max_attempts", "partition_key", "unique_key", "unique_mode",
@@ -98,6 +96,13 @@ def find_continuation(error: BaseException) -> Continuation | None:
     if isinstance(error, BaseExceptionGroup) and all(map(find_continuation, error.exceptions)):
         return find_continuation(error.exceptions[0])
     return error.get_result() if isinstance(error, Continue) else None
+
+
+def get_inbox_prefix(scope: str, name: str) -> str | None:
+    """Return the ``Inbox.prefix`` of the address that a signal is a message or a wake-up for, if it is either."""
+    if scope == INBOX_SCOPE:
+        return f"{name.partition(':')[0]}:"
+    return f"{scope.partition(':')[2]}:" if scope.startswith(f"{INBOX_SCOPE}:") else None
 
 
 def digest(text: str) -> str:

@@ -91,6 +91,19 @@ def test_tasks_share_the_load_of_the_command(project, options, loads):
     assert project.notes() == ["load"] * loads + [str(not options)]
 
 
+def test_replacement_process_runs_the_tasks_that_it_has_loaded(project):
+    create(project, "@app.task\ndef first():\n    note('first')\n")
+    project.start_worker("-v2", "--processes=1", "--max-jobs=1")
+    project.until(lambda: "is ready" in project.log())
+    with (project.path / "shop/tasks.py").open("a") as file:
+        file.write("\n@app.task\ndef second():\n    note('second')\n")
+    call(project, "first.delay()")
+    project.until(lambda: project.log().count("is ready") == 2)
+    call(project, "second.delay()")
+    project.until(lambda: "second" in project.notes() or "ProcessDied" in project.log())
+    assert project.notes() == ["first", "second"]
+
+
 def test_idle_processes_exit_except_one(project):
     tasks = """
         from django_belay.engine.worker import isolated_executor

@@ -24,7 +24,7 @@ from django_belay.problems.alerts import watch_problems
 class Command(output.PrintingCommand):
     help = (
         "Reclaims jobs with expired leases, repairs missed wake-ups and prunes old jobs. Without --loop, "
-        "it runs once and examines every waiting job. Every worker also sweeps, and it is safe to run several "
+        "it runs once and, on PostgreSQL, examines every waiting job. Every worker also sweeps, and it is safe to run several "
         "sweepers at once."
     )
     requires_system_checks = ["belay"]

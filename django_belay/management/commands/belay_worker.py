@@ -208,7 +208,8 @@ def open_spawner(overrides: Overrides, *, preload: bool) -> Iterator[Spawn]:
     if preload or (registry.extensions and not uses_gevent()):
         from django_belay.management.processes.template import Template  # Other workers need not load psutil.
 
-        with closing(Template(overrides, forks_workers=preload)) as template:
+        processes = overrides.apply(conf.worker_options()).processes
+        with closing(Template(overrides, forks_workers=preload, processes=processes)) as template:
             yield template.start_worker
     else:
         yield partial(spawn_worker, overrides)

@@ -7,6 +7,7 @@ forks become the fork servers of worker processes and, with ``--preload``, the w
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 import socket
@@ -40,9 +41,14 @@ _PID: Final = struct.Struct("!I")
 
 
 class Template:
-    """The supervisor's side of the template process. Creating it forks the calling process."""
+    """The supervisor's side of the template process. Creating it forks the calling process.
 
-    def __init__(self, overrides: Overrides, *, forks_workers: bool) -> None:
+    Unless it forks the worker processes, it serves only the first ``processes`` of them. A later one may load
+    newer code, and needs a fork server with the same code.
+    """
+
+    def __init__(self, overrides: Overrides, *, forks_workers: bool, processes: int) -> None:
+        self._remaining_starts = math.inf if forks_workers else processes
         self._overrides = replace(overrides, receives_fork_server=True)
         self._forks_workers = forks_workers
         self._fork_servers: list[ForkedProcess] = []
@@ -62,7 +68,8 @@ class Template:
 
     def start_worker(self) -> tuple[Process, Channel]:
         """Start a worker process, and send it the socket of a new fork server."""
-        if self._client.is_gone:
+        self._remaining_starts -= 1
+        if self._remaining_starts < 0 or self._client.is_gone:
             return worker.spawn_worker(replace(self._overrides, receives_fork_server=False))
         process: Process
         if self._forks_workers:

@@ -64,6 +64,7 @@ class LineMixin(StoreMixin):
             for batch in self.sweep.lines()
             for (line,) in self.session.run("find_stalled_lines", _key_params(batch))
         }
+        self.sweep.check_again("lines", lines)
         advance(self.session, lines, poke=self.poke, now=now)
         return len(lines)
 

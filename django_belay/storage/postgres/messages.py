@@ -94,6 +94,7 @@ class MessageMixin(SignalMixin, LineMixin):
             for prefixes in (self.sweep.inboxes() if address is None else [[Inbox(address).prefix]])
             for found, name, start in self.session.run("find_stranded_messages", {"prefixes": list(prefixes)})
         }
+        self.sweep.check_again("inboxes", (Inbox(found).prefix for found in stranded))
         for found, (name, start) in stranded.items():
             inbox = Inbox(found)
             with suppress(Contended):  # The next sweep tries again.

@@ -18,13 +18,13 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.names import parse_job_scope
 from django_belay.records.lines import get_line, get_serial_key
-from django_belay.records.messages import PREFIX_LENGTH, Inbox
-from django_belay.records.reserved import DEBOUNCE_NEXT, INBOX_SCOPE
+from django_belay.records.messages import Inbox, get_inbox_prefix
+from django_belay.records.reserved import DEBOUNCE_NEXT
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.session import Rows, Run
 
@@ -33,7 +33,7 @@ T = TypeVar("T")
 #: The rows of each rotation that a periodic sweep reads.
 PAGE_SIZE = 200
 #: The rows of each kind of recent change that a periodic sweep reads. The next sweep reads the rest.
-MAX_CHANGES = 10_000
+MAX_CHANGES = 50_000
 #: The candidates that one statement checks.
 BATCH_SIZE = 2_000
 #: How long after its timestamp, which comes from its writer's clock, a change is expected to be committed.
@@ -42,6 +42,8 @@ MARGIN = timedelta(seconds=10)
 CANCELLATION_MARGIN = timedelta(minutes=1)
 #: How far back the first sweep of a database reads changes. This covers the downtime of a deployment.
 FIRST_WINDOW = timedelta(minutes=10)
+
+_TICK = timedelta(microseconds=1)
 
 
 class Rotation(NamedTuple):
@@ -111,6 +113,9 @@ class CompleteSweep:
     def find_needing_cleanup(self, since: datetime, limit: int) -> list[Job]:
         return [Job(*row) for row in self._run("find_needing_cleanup", {"since": since, "limit": limit})]
 
+    def check_again(self, kind: Literal["inboxes", "lines"], keys: Iterable[str]) -> None:
+        """Make the next sweep examine what this one is repairing, because a lock can prevent a repair."""
+
     def _read_pages(self, rotation: Rotation) -> Iterator[Rows]:
         cursor = None
         while True:
@@ -157,9 +162,9 @@ class PartialSweep(CompleteSweep):
     def inboxes(self) -> Iterator[Sequence[str]]:
         yield from super().inboxes()
         if self._has_other_pages(INBOXES):
-            written_to = [name[:PREFIX_LENGTH] for scope, name in self._new_signals if scope == INBOX_SCOPE]
+            written_to = [get_inbox_prefix(scope, name) for scope, name in self._new_signals]
             vacated = [Inbox(key).prefix for key in self._finished_jobs.unique_keys]
-            yield from _batch([*written_to, *vacated])
+            yield from _batch([*written_to, *vacated, *self._cursors.get("inboxes", ())])
 
     def lines(self) -> Iterator[Sequence[str]]:
         yield from super().lines()
@@ -170,7 +175,7 @@ class PartialSweep(CompleteSweep):
             lines += [get_line(None, key) for key in finished.serial_keys]
             # A line waits until the sweeper has dealt with the cleanup of its previous job.
             lines += [get_line(None, get_serial_key(job.meta)) for job in self._cleaned_up]
-            yield from _batch(lines)
+            yield from _batch([*lines, *self._cursors.get("lines", ())])
 
     def find_needing_cleanup(self, since: datetime, limit: int) -> list[Job]:
         jobs = super().find_needing_cleanup(max(since, self._get_time("find_needing_cleanup")), limit)
@@ -181,6 +186,9 @@ class PartialSweep(CompleteSweep):
             jobs += [Job(*row) for row in self._run("find_cleanups_among", {"ids": ids})]
         self._cleaned_up = jobs
         return jobs
+
+    def check_again(self, kind: Literal["inboxes", "lines"], keys: Iterable[str]) -> None:
+        self.next_cursors[kind] = list(keys)[:PAGE_SIZE]
 
     def _read_pages(self, rotation: Rotation) -> Iterator[Rows]:
         name = rotation.statement
@@ -227,8 +235,12 @@ class PartialSweep(CompleteSweep):
         return datetime.fromisoformat(cursor) if cursor else self._now - FIRST_WINDOW
 
     def _set_time(self, statement: str, last_read: datetime | None, margin: timedelta) -> None:
-        """Resume after ``last_read`` if changes remain, but read those within the margin again."""
-        self.next_cursors[statement] = min(last_read or self._now, self._now - margin).isoformat()
+        """Resume at ``last_read`` if changes remain, and in any case read those within the margin again."""
+        cursor = self._now - margin
+        if last_read is not None:
+            # Other changes may share the last timestamp. They are passed over only if they fill a whole page.
+            cursor = min(cursor, max(last_read - _TICK, self._get_time(statement) + _TICK))
+        self.next_cursors[statement] = cursor.isoformat()
 
 
 def _batch(candidates: Iterable[T | None]) -> list[Sequence[T]]:

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_belay.contract.job import NewJob
+from django_belay.contract.names import scope_lock
 from django_belay.contract.outcome import Awaiting
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.records.compensations import DECLARED
@@ -196,9 +197,14 @@ def sweeper(postgres_store, clock, connection, make_sweeper, monkeypatch):
     return sweeper
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-def test_next_sweep_repairs_a_recent_change(sweeper, faults, monkeypatch, fault):
+@pytest.fixture
+def no_rotations(sweeper, monkeypatch):
+    """Stop the rotations, so that only the recent changes can lead to a repair."""
     monkeypatch.setattr(sweeps.Rotation, "read", lambda self, run, cursor, limit: ([], cursor))
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_next_sweep_repairs_a_recent_change(sweeper, faults, no_rotations, fault):
     faults.age = 8
     is_repaired = getattr(faults, fault)()
     assert not is_repaired()
@@ -225,7 +231,7 @@ def test_complete_sweep_repairs_everything(sweeper, faults, monkeypatch, fault):
     assert is_repaired()
 
 
-def test_changes_are_not_lost_while_no_sweeper_runs(sweeper, make_sweeper, faults, clock):
+def test_changes_are_not_lost_while_no_sweeper_runs(sweeper, make_sweeper, faults, clock, no_rotations):
     repairs = [faults.signal_to_job(), faults.finished_serial_job(), faults.new_debounced_call()]
     repairs.append(faults.cancellation())
     clock.advance(3600)
@@ -233,28 +239,65 @@ def test_changes_are_not_lost_while_no_sweeper_runs(sweeper, make_sweeper, fault
     assert [is_repaired() for is_repaired in repairs] == [True] * 4
 
 
-def test_later_sweeps_read_the_changes_that_exceed_the_limit(sweeper, faults, clock, monkeypatch):
-    monkeypatch.setattr(sweeps, "MAX_CHANGES", 2)
+def test_later_sweeps_read_the_changes_that_exceed_the_limit(
+    sweeper, faults, clock, monkeypatch, no_rotations
+):
+    monkeypatch.setattr(sweeps, "MAX_CHANGES", 4)
     repairs = []
-    for _ in range(5):
-        repairs.append(faults.signal_to_job())
+    for _ in range(3):
+        repairs += [faults.signal_to_job(), faults.signal_to_job()]  # They share a timestamp.
         clock.advance(1)
     clock.advance(60)
     counts = []
-    for _ in range(3):
+    for _ in range(2):
         sweeper.run_once()
         counts.append(sum(is_repaired() for is_repaired in repairs))
-    assert counts == [1, 3, 5]  # The first signal is the sweep's own record.
+    assert counts == [3, 6]  # The first signal is the sweep's own record.
 
 
-def test_signal_of_a_long_transaction_wakes_its_job_at_once(sweeper, faults, postgres_store, clock):
+def test_message_of_a_long_transaction_starts_its_job_at_once(
+    sweeper, faults, postgres_store, clock, no_rotations
+):
+    faults.age = 1800
+    is_repaired = faults.message_that_starts_a_job()
+    postgres_store.put_signal(Inbox("chat").scope, MESSAGE_SIGNAL, None, now=clock.now())  # After the commit.
+    sweeper.run_once()
+    assert is_repaired()
+
+
+@pytest.mark.parametrize(
+    ("fault", "lock"),
+    [
+        ("finished_serial_job", "SELECT FROM belay_jobs WHERE state = 'held' FOR UPDATE"),
+        ("message_that_starts_a_job", "SELECT pg_advisory_xact_lock(hashtext(%(lock)s))"),
+    ],
+)
+def test_repair_that_a_lock_prevents_is_tried_again(
+    sweeper, faults, connection, clock, no_rotations, fault, lock
+):
+    is_repaired = getattr(faults, fault)()
+    with connection.transaction():
+        connection.execute(lock, {"lock": scope_lock(Inbox("chat").scope)})
+        for _ in range(2):
+            clock.advance(60)
+            sweeper.run_once()
+        assert not is_repaired()
+    sweeper.run_once()
+    assert is_repaired()
+
+
+def test_signal_of_a_long_transaction_wakes_its_job_at_once(
+    sweeper, faults, postgres_store, clock, no_rotations
+):
     job_id = faults._park(None)
     postgres_store.write_signal(f"job:{job_id}", "wake", 1, to_job=True, now=clock.now() - timedelta(hours=1))
     sweeper.run_once()
     assert postgres_store.get_job(job_id).state == "ready"
 
 
-def test_line_advances_once_its_cleanup_turns_out_to_be_unnecessary(sweeper, faults, postgres_store, clock):
+def test_line_advances_once_its_cleanup_turns_out_to_be_unnecessary(
+    sweeper, faults, postgres_store, clock, no_rotations
+):
     store, faults.age = postgres_store, 30
     first, second = add_serial(store, clock, "z", 2, queue="z")
     sweeper.run_once()
