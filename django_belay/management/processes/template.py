@@ -32,6 +32,7 @@ from django_belay.engine.worker import forkserver
 from django_belay.engine.worker.forkserver_client import ForkServerClient
 from django_belay.management.processes import isolated, worker
 from django_belay.management.processes.worker import Overrides
+from django_belay.management.worker_logging import report_unread_log_queue
 
 Role = Literal["worker", "fork server"]
 
@@ -180,6 +181,7 @@ def _run_fork(sock: socket.socket, overrides: Overrides) -> int:
     if role == "fork server" and not _await_request(sock):
         os._exit(0)
     reuse_metric_files()
+    report_unread_log_queue()
     return worker.run(sock, overrides) if role == "worker" else isolated.run(sock, overrides)
 
 
