@@ -54,13 +54,14 @@ def configure_logging(verbosity: int) -> None:
 
 
 def report_unread_log_queue() -> None:
-    """In a new fork, report that log records go to a queue that no thread is left to read."""
+    """In a forked worker process, report that log records go to a queue that no thread is left to read."""
+    # A subclass of the handler may start a listener itself.
     loggers = [logging.root, *(one for one in list_loggers().values() if isinstance(one, logging.Logger))]
-    queues = [one.queue for logger in loggers for one in logger.handlers if isinstance(one, QueueHandler)]
+    queues = [one.queue for logger in loggers for one in logger.handlers if type(one) is QueueHandler]
     if threading.active_count() == 1 and any(isinstance(queue, Queue | SimpleQueue) for queue in queues):
         sys.stderr.write(
             "The records of a QueueHandler are lost in forked processes, where its QueueListener has no thread. "
-            "Start a listener in each fork with os.register_at_fork(after_in_child=...).\n"
+            "Create a new queue and listener in each fork with os.register_at_fork(after_in_child=...).\n"
         )
 
 

@@ -181,8 +181,10 @@ def _run_fork(sock: socket.socket, overrides: Overrides) -> int:
     if role == "fork server" and not _await_request(sock):
         os._exit(0)
     reuse_metric_files()
+    if role == "fork server":
+        return isolated.run(sock, overrides)
     report_unread_log_queue()
-    return worker.run(sock, overrides) if role == "worker" else isolated.run(sock, overrides)
+    return worker.run(sock, overrides)
 
 
 def _await_request(control: socket.socket) -> bool:

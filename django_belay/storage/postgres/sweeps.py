@@ -218,8 +218,11 @@ class PartialSweep(CompleteSweep):
         return [*map(parse_job_scope, scopes), *waiters]
 
     def _read_changes(self, statement: str) -> list[Any]:
-        params = {"after": self._get_time(statement), "limit": MAX_CHANGES}
-        [(last_read, *columns)] = self._run(statement, params)
+        after = self._get_time(statement)
+        [(last_read, *columns)] = self._run(statement, {"after": after, "limit": MAX_CHANGES})
+        if last_read is not None:
+            # Other changes may share the last timestamp. They are passed over only if they fill a whole page.
+            last_read = max(last_read - _TICK, after + _TICK)
         self._set_time(statement, last_read, MARGIN)
         return columns
 
@@ -236,11 +239,7 @@ class PartialSweep(CompleteSweep):
 
     def _set_time(self, statement: str, last_read: datetime | None, margin: timedelta) -> None:
         """Resume at ``last_read`` if changes remain, and in any case read those within the margin again."""
-        cursor = self._now - margin
-        if last_read is not None:
-            # Other changes may share the last timestamp. They are passed over only if they fill a whole page.
-            cursor = min(cursor, max(last_read - _TICK, self._get_time(statement) + _TICK))
-        self.next_cursors[statement] = cursor.isoformat()
+        self.next_cursors[statement] = min(last_read or self._now, self._now - margin).isoformat()
 
 
 def _batch(candidates: Iterable[T | None]) -> list[Sequence[T]]:

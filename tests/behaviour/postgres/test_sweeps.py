@@ -7,6 +7,7 @@ import pytest
 from django_belay.contract.job import NewJob
 from django_belay.contract.names import scope_lock
 from django_belay.contract.outcome import Awaiting
+from django_belay.engine.supervisor import cleanups
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.records.compensations import DECLARED
 from django_belay.records.debounce import make_call
@@ -253,6 +254,15 @@ def test_later_sweeps_read_the_changes_that_exceed_the_limit(
         sweeper.run_once()
         counts.append(sum(is_repaired() for is_repaired in repairs))
     assert counts == [3, 6]  # The first signal is the sweep's own record.
+
+
+def test_cleanups_of_one_cancellation_are_enqueued_in_batches(
+    sweeper, postgres_store, clock, monkeypatch, no_rotations
+):
+    monkeypatch.setattr(cleanups, "BATCH", 2)
+    cancel(postgres_store, clock, *(add_parked(postgres_store, clock) for _ in range(7)))
+    clock.advance(600)
+    assert [sweeper.reconcile(complete=False) for _ in range(5)] == [2, 2, 2, 1, 0]
 
 
 def test_message_of_a_long_transaction_starts_its_job_at_once(
