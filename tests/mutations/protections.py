@@ -29,7 +29,7 @@ _SQL: Final = "storage/postgres/sql"
 PROTECTIONS: Final = (
     Protection(
         "attempt fence (§7)",
-        f"{_SQL}/apply_changes.sql",
+        f"{_SQL}/changes/apply_changes.sql",
         "j.id = a.id AND j.attempt = a.attempt AND",
         "j.id = a.id AND",
         "tests/behaviour/storage/test_ack.py::test_ack_with_wrong_attempt_is_stale",
@@ -50,21 +50,21 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "job identity after a failover",
-        f"{_SQL}/put_steps.sql",
+        f"{_SQL}/steps/put_steps.sql",
         " AND j.inserted_at = COALESCE(g.pinned_at, j.inserted_at)\n                     FOR NO KEY",
         " FOR NO KEY",
         "tests/behaviour/postgres/test_reissued_ids.py::test_lost_run_stops_without_reaching_the_new_job[cost]",
     ),
     Protection(
         "scope locks (§7)",
-        f"{_SQL}/lock_advisory.sql",
+        f"{_SQL}/shared/lock_advisory.sql",
         "count(pg_advisory_xact_lock(k.hash))",
         "count(k.hash)",
         "tests/behaviour/postgres/test_locks_taken.py::test_park_locks_every_read_scope_and_sees_new_signal",
     ),
     Protection(
         "lock order",
-        f"{_SQL}/lock_rows.sql",
+        f"{_SQL}/changes/lock_rows.sql",
         "ORDER BY j.id FOR NO KEY UPDATE",
         "ORDER BY j.id DESC FOR NO KEY UPDATE",
         "tests/behaviour/postgres/test_locks_taken.py::test_rows_are_locked_in_id_order",
@@ -85,7 +85,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "prune guard",
-        f"{_SQL}/find_prunable.sql",
+        f"{_SQL}/retention/find_prunable.sql",
         "WHERE p.id = page.parent_id",
         "WHERE false AND p.id = page.parent_id",
         "tests/behaviour/storage/test_prune.py::test_child_is_kept_until_parent_finishes[postgres]",

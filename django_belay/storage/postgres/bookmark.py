@@ -122,7 +122,7 @@ class BookmarkMixin(StoreMixin):
 
 
 def mark_params(bookmarks: Mapping[str, Bookmark]) -> dict[str, Any]:
-    """Return the parameters of ``sql/_marks.sql`` for the bookmarks of these queues."""
+    """Return the parameters of ``_marks.sql`` for the bookmarks of these queues."""
     marks = [
         (queue, priority, *position)
         for queue, bookmark in bookmarks.items()

@@ -237,7 +237,7 @@ class _LimitedClaim:
 
 
 def _limit_params(wanted: LimitedDemand, now: datetime) -> dict[str, Any]:
-    """Return the parameters of ``sql/_admit.sql`` or its sliced variant, and those that describe a partition."""
+    """Return the parameters of ``_admit.sql`` or its sliced variant, and those that describe a partition."""
     queue, limits = wanted.demand.queue, wanted.limits
     params: dict[str, Any] = dict.fromkeys(("bucket", "window", "previous", "overlap", "allowed", "estimate"))
     params |= {"queue": queue, "global_limit": limits.global_limit}

@@ -19,7 +19,7 @@ ADVISORY_WAIT_FACTOR = 2
 MAX_IDLE_MS = 60_000
 
 _WORKFLOW, _SCOPE, _ALL_SCOPES = 1, 2, 3
-# This SDK shares this lock whenever it sends a signal. See ``sql/lock_scope.sql``.
+# This SDK shares this lock whenever it sends a signal. See ``lock_scope.sql``.
 _ALL_SCOPES_LOCK = "belay_x_all_scopes"
 
 

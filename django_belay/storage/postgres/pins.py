@@ -25,7 +25,7 @@ class Pin(NamedTuple):
 
     @property
     def params(self) -> dict[str, Any]:
-        """The parameters of ``sql/_same_job.sql``."""
+        """The parameters of ``_same_job.sql``."""
         return {"job_id": self.job_id, "pinned_at": self.pinned_at}
 
 

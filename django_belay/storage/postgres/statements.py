@@ -1,7 +1,11 @@
 """Load and cache the SQL statements in ``sql/``, one per file.
 
+Each folder is named after the module that runs its statements. ``connections/`` has the statements about the state of
+a connection or transaction, and ``shared/`` has what several folders use. Names are unique across folders, so callers
+give only the name.
+
 The header of each file gives its name, the wire contract sections it implements and the indexes it uses.
-Files that start with an underscore are shared fragments. Two idioms control the query planner:
+Files that start with an underscore are fragments, which statements include. Two idioms control the query planner:
 
 - ``(SELECT parameter)`` hides a value from the planner, so a prepared statement reuses its generic plan.
 - ``column || ''`` prevents the planner from using an index for that condition.
@@ -13,6 +17,7 @@ import re
 from dataclasses import fields
 from functools import cache
 from importlib.resources import files
+from importlib.resources.abc import Traversable
 
 from django_belay.contract.job import Job
 
@@ -22,14 +27,14 @@ JOB_COLUMNS = tuple(field.name for field in fields(Job))
 # depends on the table's column order (§1).
 _JOB = "{job}"
 _JOB_COLUMNS_SQL = ", ".join(f"j.{name}" for name in JOB_COLUMNS)
-# ``{errors}`` expands to the fragment in ``sql/_errors.sql``, and so on.
+# ``{errors}`` expands to the fragment in ``_errors.sql``, and so on.
 _INCLUDE = re.compile(r"(?<!')\{([a-z_]+)\}")
 _PARAMETER = re.compile(r"%\((\w+)\)s")
 
 
 @cache
 def statement(name: str) -> str:
-    """Return the text of ``sql/<name>.sql`` with its placeholders expanded."""
+    """Return the text of ``<name>.sql`` with its placeholders expanded."""
     text = _read(name).replace(_JOB, _JOB_COLUMNS_SQL)
     return _INCLUDE.sub(lambda match: _read_fragment(f"_{match[1]}"), text)
 
@@ -68,4 +73,12 @@ def is_generic(name: str) -> bool:
 
 
 def _read(name: str) -> str:
-    return files("django_belay.storage.postgres").joinpath("sql", f"{name}.sql").read_text(encoding="utf-8")
+    return _find_files()[f"{name}.sql"].read_text(encoding="utf-8")
+
+
+@cache
+def _find_files() -> dict[str, Traversable]:
+    """Return the files in the folders of ``sql/``, by file name."""
+    root = files("django_belay.storage.postgres") / "sql"
+    folders = [entry for entry in root.iterdir() if entry.is_dir()]
+    return {file.name: file for folder in folders for file in folder.iterdir()}

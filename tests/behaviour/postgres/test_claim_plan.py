@@ -480,7 +480,7 @@ def test_sweep_does_not_read_ready_or_finished_jobs(connection: psycopg.Connecti
 def _planned_statements() -> list[str]:
     """Return the names of the statements that EXPLAIN accepts."""
     directory = Path(statements.__file__).parent / "sql"
-    names = sorted(path.stem for path in directory.glob("[!_]*.sql"))
+    names = sorted(path.stem for path in directory.glob("*/[!_]*.sql"))
     return [
         name for name in names if re.search(r"^(WITH|SELECT|INSERT|UPDATE|DELETE)\b", statement(name), re.M)
     ]
