@@ -70,8 +70,8 @@ nav:
       - explanation/choosing.md
       - explanation/comparison.md
       - explanation/postgresql-or-journal.md
-      - explanation/failure-modes.md
-      - explanation/architecture.md
+      - internals/failure-modes.md
+      - internals/architecture.md
   - Reference:
       - Python API:
           - reference/api/jobs.md
@@ -116,12 +116,12 @@ nav:
       - reference/checks.md
       - reference/problems.md
       - reference/platforms.md
-      - reference/records.md
-      - reference/store-v2.md
-      - reference/conformance.md
-      - reference/performance.md
-      - reference/benchmarks.md
-      - reference/soak.md
+      - internals/records.md
+      - internals/store-v2.md
+      - internals/conformance.md
+      - internals/performance.md
+      - internals/benchmarks.md
+      - internals/soak.md
       - reference/glossary.md
 
 markdown_extensions:

@@ -47,7 +47,7 @@ FAILURE_MODES_HEAD = f"""# Failure modes
 
 This page lists situations that commonly cause trouble in job queues, and how django_belay handles them.
 `tests/failure_modes.toml` names the tests that reproduce each one. Entries about database servers, tables
-and locks apply only to the PostgreSQL backend. For the remaining risks, see [Guarantees](guarantees.md).
+and locks apply only to the PostgreSQL backend. For the remaining risks, see [Guarantees](../explanation/guarantees.md).
 """
 
 RECORDS_HEAD = f"""# Stored records
@@ -238,10 +238,10 @@ def records_page() -> str:
 
 
 PAGES = {
-    "explanation/failure-modes.md": failure_modes_page,
+    "internals/failure-modes.md": failure_modes_page,
     "reference/commands.md": commands_page,
     "reference/errors.md": errors_page,
-    "reference/records.md": records_page,
+    "internals/records.md": records_page,
 }
 
 

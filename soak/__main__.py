@@ -1,7 +1,7 @@
 """Run jobs while killing workers and disrupting the storage, then check the stored data.
 
 Set SOAK_WORKER to test another worker command, and DATABASE_URL to use an existing PostgreSQL server.
-The exit status is 1 if a check fails. See docs/reference/soak.md.
+The exit status is 1 if a check fails. See docs/internals/soak.md.
 """
 
 from __future__ import annotations

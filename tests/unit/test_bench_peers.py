@@ -149,7 +149,7 @@ def test_no_workload_is_drained_by_two_scenarios() -> None:
 
 def test_published_page_matches_the_saved_results() -> None:
     """If this fails, run ``python -m soak.bench.peers --render``."""
-    results, path = Results.load(RESULTS), ROOT / "docs/reference/performance.md"
+    results, path = Results.load(RESULTS), ROOT / "docs/internals/performance.md"
     assert path.read_text(encoding="utf-8") == page.render(results)
     assert path.with_suffix(".svg").read_text(encoding="utf-8") == chart.render(results)
     text = readme.PATH.read_text(encoding="utf-8")

@@ -37,7 +37,7 @@ def enabled_tests(path):
 
 
 def test_every_contract_requirement_names_enabled_tests():
-    lines = (ROOT / "docs/reference/conformance.md").read_text(encoding="utf-8").splitlines()
+    lines = (ROOT / "docs/internals/conformance.md").read_text(encoding="utf-8").splitlines()
     rows = [line for line in lines if line.startswith("| ") and not line.endswith("| Tests |")]
     assert rows
     for row in rows:
@@ -58,7 +58,7 @@ def test_every_threat_names_existing_tests():
 
 
 def test_architecture_page_names_existing_files():
-    page = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
     paths = set(re.findall(r"`([\w/]+(?:\.py|\.sql|/))`", page)) - {"django_belay/"}
     assert paths
     assert [path for path in paths if not (ROOT / "django_belay" / path).exists()] == []
@@ -67,7 +67,7 @@ def test_architecture_page_names_existing_files():
 def test_architecture_page_lists_the_layers_of_the_import_contract():
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     [layers] = [contract["layers"] for contract in contracts if contract["name"] == "Package layers"]
-    page = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
     table = page.partition("| Layer |")[2].partition("\n\n")[0]
     assert re.findall(r"`(\w+)(?:\.py|/)`", table) == re.findall(r"\w+", " ".join(layers))
 

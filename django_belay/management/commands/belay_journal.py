@@ -48,7 +48,7 @@ EXIT_USAGE = 2
 
 _SUMMARY_FIELDS = ("store_id", "segments", "records", "bytes", "retention", "extension_records")
 # Replaces the usual advice to preserve the directory, which does not apply to "decode".
-_DECODE_ADVICE = "Check KIND and the bytes. See docs/reference/store-v2.md for the expected format."
+_DECODE_ADVICE = "Check KIND and the bytes. See docs/internals/store-v2.md for the expected format."
 _HOUR = timedelta(hours=1)
 _STDIN_CHUNK = 1 << 20
 

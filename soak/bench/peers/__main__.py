@@ -1,4 +1,4 @@
-"""Compare django_belay with other job queues and generate docs/reference/performance.md."""
+"""Compare django_belay with other job queues and generate docs/internals/performance.md."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from soak.bench.peers.scenarios import SCENARIOS, with_baselines
 from soak.bench.peers.systems import CELERY
 from soak.bench.site import ROOT
 
-PAGES = ROOT / "docs/reference"
+PAGES = ROOT / "docs/internals"
 IS_SUPPORTED = "import sys; print(sys.version_info >= (3, 12))"
 
 

@@ -45,14 +45,14 @@ def _processes(results: Results) -> Iterator[str]:
         yield (
             f"**Memory.** Allow {intercept:.0f} MiB per worker plus {slope:.0f} MiB per worker process, "
             "and add your project's own memory use to each, or once with "
-            "[`--preload`](workers.md#load-the-project-once)."
+            "[`--preload`](../reference/workers.md#load-the-project-once)."
         )
     if connections := _by_processes(results, "scaling", "connections"):
         count = max(connections)
         yield (
             f"**Connections.** A worker running no-op jobs with `--processes {count}` held {connections[count]:.0f} connections, "
             f"or {connections[count] / count:.1f} per process. Other workloads use more, so set "
-            "`max_connections` from the [upper limits](postgresql.md#connections)."
+            "`max_connections` from the [upper limits](../reference/postgresql.md#connections)."
         )
 
 

@@ -11,10 +11,14 @@ import inspect
 import re
 import shlex
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import dataclass, field
+from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import django
@@ -43,6 +47,21 @@ PUBLIC = {
 HANDLES = (django_belay.JobHandle, WorkflowHandle, BatchHandle)
 CONTEXTS = (django_belay.JobContext, django_belay.AsyncJobContext, django_belay.ChunkContext)
 JOB_OPTIONS = {*JobOptions.__slots__, "kind", "aliases"}
+#: The only assignment to ``BELAY`` in the manual. Every other example adds to it.
+RECOMMENDED = {
+    "QUEUES": {"default": 10},
+    "STRICT_REPLAY": True,
+    "STEP_DEFAULTS": {"max_attempts": 3, "wait_in_place": 5},
+}
+#: The settings to which several pages add entries.
+EARLIER = {
+    "QUEUES": {"default": 10, "earlier": 1},
+    "CRONS": {"earlier": {}},
+    "CELERY": {"earlier": True},
+    "META": ["earlier"],
+    "IDENTITY_META": ["earlier"],
+    "MIDDLEWARE": ["earlier"],
+}
 
 _BLOCK = re.compile(r"^```(\w+)[^\n]*\n(.*?)^```$", re.M | re.S)
 
@@ -72,6 +91,14 @@ def find_errors(page: Path) -> list[str]:
     return [f"{page.name}:{line}: {error}" for line, error in sorted(checker.all_errors())]
 
 
+def _paste(code: str, settings: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of ``settings`` after a statement has changed it."""
+    environment = SimpleNamespace(environ=defaultdict(lambda: "00" * 32))
+    names = {"BELAY": deepcopy(settings), "BASE_DIR": Path("/srv"), "os": environment, "timedelta": timedelta}
+    exec(code, names)
+    return names["BELAY"]
+
+
 @dataclass(slots=True)
 class PageChecker:
     """Collects the imports, names and errors in a page's code blocks."""
@@ -79,6 +106,7 @@ class PageChecker:
     imported: dict[str, Any] = field(default_factory=dict)
     used: dict[str, int] = field(default_factory=dict)
     errors: list[tuple[int, str]] = field(default_factory=list)
+    settings: dict[str, Any] = field(default_factory=RECOMMENDED.copy)
 
     def all_errors(self) -> list[tuple[int, str]]:
         missing = [
@@ -114,8 +142,9 @@ class PageChecker:
                 self._check_attribute(node)
             elif isinstance(node, ast.Call):
                 self._check_call(node)
-            elif isinstance(node, ast.Assign):
-                self._check_settings(node)
+        for statement in tree.body:
+            if ast.unparse(statement).startswith("BELAY"):
+                self._check_settings(statement)
 
     def _read_import(self, node: ast.AST) -> None:
         if isinstance(node, ast.Import):
@@ -188,15 +217,22 @@ class PageChecker:
                 return
         self.errors.append((node.lineno, f"{ast.unparse(node)[:80]}: {message}"))
 
-    def _check_settings(self, node: ast.Assign) -> None:
-        if [ast.unparse(target) for target in node.targets] != ["BELAY"]:
+    def _check_settings(self, node: ast.stmt) -> None:
+        """Paste a statement after the recommended settings, and after those of a project that has more."""
+        code = ast.unparse(node)
+        if code == f"BELAY = {RECOMMENDED!r}":
             return
         try:
-            value = ast.literal_eval(node.value)
-        except ValueError:
-            return  # The value isn't a literal.
-        for problem in conf.read(value)[1]:
+            self.settings = _paste(code, self.settings)
+            after = _paste(code, EARLIER)
+        except KeyError as error:
+            self.errors.append((node.lineno, f"BELAY: {error} is not in the recommended settings"))
+            return
+        for problem in conf.read(self.settings)[1]:
             self.errors.append((node.lineno, f"BELAY: {problem}"))
+        lost = [key for key in EARLIER if "earlier" not in repr(after.get(key))]
+        if lost:
+            self.errors.append((node.lineno, f"BELAY: discards earlier values of {', '.join(lost)}"))
 
     def read_commands(self, block: Block) -> None:
         joined = re.sub(r"\\\n\s*", " ", block.text)

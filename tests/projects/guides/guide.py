@@ -1,10 +1,11 @@
 """Follows a how-to guide in a temporary project, with a real worker.
 
-- A block with a ``title`` is appended to that file. In ``settings.py``, ``BELAY`` keeps its earlier keys.
+- A block with a ``title`` is appended to that file.
 - Other ``python`` blocks and ``sh`` blocks run in order, in one shell process that has the names of ``shop/jobs.py``.
 - ``console`` blocks show commands that run forever or need another program. ``test_docs.py`` checks their syntax.
 
-The project's ``shop`` app stands for the reader's code: a test writes the models and services that its page uses.
+The project has the recommended settings. Its ``shop`` app stands for the reader's code: a test writes the models and
+services that its page uses.
 """
 
 import os
@@ -13,6 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.integration.repository.examples import RECOMMENDED
 from tests.integration.repository.tutorial import blocks
 from tests.prerequisites import ROOT
 from tests.projects.shell import Shell
@@ -50,7 +52,7 @@ class Guide:
     def open(self, page, *, files=None, jobs="", settings="", worker=True):
         """Write the project. ``files``, ``jobs`` and ``settings`` come before the page's own code."""
         project = self.project
-        project.create(jobs, settings, migrate=False, IDLE_POLL=0.05)
+        project.create(jobs, settings, migrate=False, IDLE_POLL=0.05, **RECOMMENDED)
         for name, text in (files or {}).items():
             project.write(name, text)
         for block in blocks(GUIDES / page):
@@ -90,8 +92,6 @@ class Guide:
             self._shell.close()
 
     def _append(self, name, text):
-        if name == "settings.py":
-            text = f"EARLIER = BELAY\n{text}\nBELAY = EARLIER | BELAY\n"
         path = self.project.path / name
         assert path.resolve().is_relative_to(self.project.path.resolve()), f"{name} is outside the project."
         path.parent.mkdir(parents=True, exist_ok=True)
