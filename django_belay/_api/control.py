@@ -19,11 +19,7 @@ from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reser
 from django_belay.contract.validation import check_number
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
-from django_belay.engine.durable.attempt import current_attempt
-from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt
-from django_belay.engine.durable.concurrency.pools import join_submitter
-from django_belay.engine.durable.history.fingerprints import fingerprint
-from django_belay.engine.durable.waits.messages import send_once
+from django_belay.engine.durable.running_job import find_running_job
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput
 from django_belay.records.messages import read_inherited_value
 from django_belay.records.reserved import (
@@ -167,13 +163,13 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
     _check_key("name", name)
     payload = check_payload(payload)
     write = writes.PutSignal(target, name, payload)
-    attempt = current_attempt.get() or join_submitter()
-    if attempt is None or not attempt.accepts_calls or is_handling_interrupt():
+    job = find_running_job()
+    if job is None or not job.accepts_calls or job.is_handling_interrupt():
         return _write_signal(write, join=join)
-    return send_once(
-        attempt,
+    return job.send_once(
+        "signal",
         f"a call of signal() for {name!r}",
-        [f"signal-{fingerprint([scope, name, payload])[:12]}"],
+        [[scope, name, payload]],
         lambda _key: _write_signal(write, join=join),
         lambda _key: [] if join else after_commit(list[int], description=f"skipping signal {name!r}"),
     )

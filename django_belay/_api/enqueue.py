@@ -20,10 +20,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import to_jsonb
 from django_belay.db import Insertion, after_insert_hooks, storage_for_client
 from django_belay.deferred import JoiningDeferred
-from django_belay.engine.durable.attempt import Attempt, current_attempt
-from django_belay.engine.durable.calls import enqueues
-from django_belay.engine.durable.concurrency.pools import join_submitter
-from django_belay.engine.durable.concurrency.tasks import find_frame
+from django_belay.engine.durable.running_job import EnqueueCall, find_running_job
 from django_belay.engine.keys import Decode, get_identity, keep_former_keys, qualify
 from django_belay.engine.legacy.in_place import ignore_queries
 from django_belay.engine.rows import RowBuilder, collect_meta, wrap_insert
@@ -114,65 +111,59 @@ def insert_many(
     With ``is_random_id``, a workflow that differs only in its ID also matches. The result then has that ID.
     """
     insert: Callable[..., Insertion] = partial(insert_rows, now=now, **options)
-    attempt = current_attempt.get() or join_submitter()
-    if attempt is None or not jobs or (effects := enqueues.get_effects(attempt)) is None:
+    caller = find_running_job()
+    if caller is None or not jobs:
         return insert(jobs)
-    workflow_id = jobs[0].workflow_id
-    random_id = workflow_id if is_random_id else None
-    names, found = effects.find_any(enqueues.list_identities(attempt, jobs, random_id))
-    description, saved = f"an enqueue of {jobs[0].kind}", saved_models.get_fingerprint(attempt)
-    remember = effects.begin(names[0], is_send=True, saved=saved)
+    call = caller.begin_enqueue(jobs, jobs[0].workflow_id if is_random_id else None)
+    if call is None:
+        return insert(jobs)
+    if call.is_recorded:
+        return _replay_enqueue(call, insert, jobs)
+    return _make_new_enqueue(call, insert, jobs)
 
-    def repeat() -> None:
-        insert(jobs)
-        remember(found)
-        effects.record_latest()
 
-    if len(found) == len(jobs):
-        # The job may have changed its data again, so calls of a debounced job are repeated.
-        if calls := [job for job in jobs if is_next(job.unique_key)]:
-            insert(calls)
-        elif saved and effects.saved.get(names[0]) not in (None, saved):
-            saved_models.hold(attempt, names[0], description, repeat)
-        results = [Inserted(job_id=pk, state=state, duplicate=duplicate) for pk, state, duplicate, _ in found]
-        if attempt.run.job.errors:  # A run that was killed did not list them.
-            effects.note_enqueued([one.job_id for one in results])
-        return Insertion(results, workflow_id=found[0][3])
+def _replay_enqueue(call: EnqueueCall, insert: Callable[..., Insertion], jobs: Sequence[NewJob]) -> Insertion:
+    """Return the results that an earlier run got. See ``saved_models`` for a call that follows a save."""
+    debounced = [job for job in jobs if is_next(job.unique_key)]
+    if debounced:  # The job may have changed its data again, so these calls are repeated.
+        insert(debounced)
+    elif call.follows_different_save:
+        if saved_models.is_in_save():
+            call.repeat_if_path_changes(partial(insert, jobs))
+        else:
+            call.report_if_path_changes()
+    results, workflow_id = call.replay()
+    return Insertion(results, workflow_id=workflow_id)
 
+
+def _make_new_enqueue(
+    call: EnqueueCall, insert: Callable[..., Insertion], jobs: Sequence[NewJob]
+) -> Insertion:
+    """Insert the rows of an enqueue that has no record, and remember the results once they are committed."""
     client = storage_for_client()
     in_transaction = client.session.is_in_callers_transaction()
-    effects.check_new(description, in_transaction=in_transaction and not attempt.steps.is_read_only)
+    call.check_new(in_transaction=in_transaction)
+
     # A duplicate would invalidate a workflow, or the IDs that the journal reserves without an outbox.
     can_merge = client.storage.capabilities.transactional_enqueue or client.outbox or not in_transaction
-    if workflow_id is None and can_merge and (prefix := _get_key_prefix(attempt, jobs, names)):
-        insertion = _insert_with_keys(insert, jobs, prefix)
-    else:
-        insertion = insert(jobs)
+    prefix = None
+    if jobs[0].workflow_id is None and can_merge:
+        prefix = call.find_key_prefix(_hide, lambda key: storage_for_client().storage.find_by_unique_key(key))
+    insertion = _insert_with_keys(insert, jobs, prefix) if prefix else insert(jobs)
 
     def committed() -> None:
         results, deferred = insertion.results, insertion.deferred
-        if not (deferred and deferred.is_done and results[0].duplicate is None):  # The insert failed.
-            remember([[one.job_id, one.state, bool(one.duplicate), workflow_id] for one in results])
-            effects.note_enqueued([one.job_id for one in results])
+        has_failed = deferred and deferred.is_done and results[0].duplicate is None
+        if not has_failed:
+            call.remember(results)
 
     if not in_transaction:
         committed()
-    elif (connection := client.session.connection).in_atomic_block:
+        return insertion
+    connection = client.session.connection
+    if connection.in_atomic_block:
         JoiningDeferred.until_commit(committed, using=connection.alias, description="noting an enqueue")
     return insertion
-
-
-def _get_key_prefix(attempt: Attempt, jobs: Sequence[NewJob], names: Sequence[str]) -> str | None:
-    """Return the start of the rows' unique keys. A run that crashed here may have used a former identity."""
-    effects, place = attempt.effects, (find_frame(attempt.calls.frame).path, jobs[0].kind)
-    prefixes = [_hide(f"{point}:{name}") for point in effects.list_restart_points() for name in names]
-    index = next((index for index, job in enumerate(jobs) if not job.unique_key), None)
-    if index is not None and place not in effects.searched:
-        for prefix in prefixes[1:]:
-            if storage_for_client().storage.find_by_unique_key(f"{prefix}{index}"):
-                return prefix
-        effects.searched.add(place)
-    return next(iter(prefixes), None)
 
 
 def _hide(point: str) -> str:

@@ -13,7 +13,6 @@ from django_belay.contract.names import spawn_step
 from django_belay.contract.state import is_terminal
 from django_belay.contract.validation import check_budget, check_text
 from django_belay.db import Insertion, storage_for_client
-from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.durable.waits.child_waits import encode_outcome
 from django_belay.exceptions import InvalidInput
 from django_belay.records.erasure import check_input_not_erased, check_result_not_erased
@@ -22,6 +21,7 @@ from django_belay.records.lines import join_line
 from django_belay.records.reserved import CHILD, CLEANUP, ORIGIN_KEY, SHARED_KEY, Place, Trait, select
 from django_belay.records.shared_budget import get_ancestors, shares_budget
 from django_belay.records.shared_compensations import find_trailing
+from django_belay.records.step_history import find_foreign_step
 from django_belay.storage.base import NewStep
 from django_belay.utils.log import get_logger
 

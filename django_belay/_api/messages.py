@@ -19,10 +19,7 @@ from django_belay.contract.state import is_terminal
 from django_belay.contract.validation import check_text
 from django_belay.db import after_insert_hooks, storage_for_client
 from django_belay.db.pooling import releasing_connections
-from django_belay.engine.durable.attempt import current_attempt
-from django_belay.engine.durable.concurrency.pools import join_submitter
-from django_belay.engine.durable.history.fingerprints import fingerprint
-from django_belay.engine.durable.waits.messages import send_once
+from django_belay.engine.durable.running_job import find_running_job
 from django_belay.engine.keys import keep_former_keys, list_versions
 from django_belay.exceptions import ConfigurationError, NoRecipient
 from django_belay.records.messages import Inbox, digest
@@ -142,19 +139,19 @@ def send_message(to: Recipient, payload: JSON, key: str | None) -> Receipt:
     payload = control.check_payload(payload)
     if key is not None:
         key = check_text("key", key)
-    attempt = current_attempt.get() or join_submitter()
-    if attempt is None or not attempt.accepts_calls:
+    sender = find_running_job()
+    if sender is None or not sender.accepts_calls:
         return _send(to, payload, key)
-    job = attempt.job
+    job = sender.row
     addresses = list_versions(to.unique_key or "") if isinstance(to, NewJob) else [to()]
 
     def get_key(call: str) -> str:
         return f"{job.id}:{job.inserted_at.timestamp()}:{call}" if key is None else key
 
-    return send_once(
-        attempt,
+    return sender.send_once(
+        "send",
         "a call of send()",
-        [f"send-{fingerprint([one, payload, key])[:12]}" for one in addresses],
+        [[address, payload, key] for address in addresses],
         lambda call: _send(to, payload, get_key(call)),
         lambda call: _skip(_build(to, payload, get_key(call))),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from django_belay import signals
 from django_belay._api.enqueue import send_job_enqueued
@@ -16,10 +17,12 @@ from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.db.instances import describe_instance, load_instance
 from django_belay.db.step_transactions import connections_need_reset, watch_block, watch_transactions
-from django_belay.engine.durable.context.sync_context import JobContext
 from django_belay.engine.telemetry import Hooks, StoredOutcome, call_hook, outcome_name
 from django_belay.registry import registry
 from django_belay.storage.base import JobFilter, Storage
+
+if TYPE_CHECKING:
+    from django_belay.engine.durable.context.sync_context import JobContext
 
 #: The tasks backend's callbacks by kind, called with the job, its stored state and its encoded result.
 #: A receiver of ``job_finished`` would make the jobs of every kind wait for their acks.

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Step
+from django_belay.contract.names import is_reserved
 from django_belay.records.reserved import (
     AWAIT,
     CLEAR,
@@ -34,6 +35,8 @@ DURATION_BYTES: Final = 32
 _MAX_PATH_LENGTH: Final = 255
 #: The version of the matching rules. The headers of version 1 do not state it.
 VERSION: Final = 2
+#: The most divergences that are kept for one job.
+MAX_DIVERGENCES: Final = 10
 
 
 @dataclass(slots=True, kw_only=True)  # Freezing it would slow down every step.
@@ -172,3 +175,18 @@ def join_path(parent: str, name: str) -> str:
     if len(path) <= _MAX_PATH_LENGTH:
         return path
     return f"{hashlib.sha256(path.encode()).hexdigest()[:16]}/{name[-200:]}"
+
+
+def find_foreign_step(steps: Iterable[Step]) -> Step | None:
+    """Return the first reserved step that the Elixir SDK recorded. Its value must not be interpreted (§2)."""
+    return next(
+        (step for step in steps if is_reserved(step.name) and envelope.is_etf(step.value or b"")), None
+    )
+
+
+def read_divergences(payload: JSON) -> list[str]:
+    """Return the reports of runs that left their step history, oldest first, from a job's ``DIVERGED`` signal.
+
+    They are stored in a signal so that they never affect a replay.
+    """
+    return [str(text) for text in payload] if isinstance(payload, list) else []

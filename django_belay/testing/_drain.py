@@ -20,7 +20,6 @@ from django_belay.contract.outcome import Failed, Outcome, Retried, Snoozed
 from django_belay.contract.state import State
 from django_belay.db import after_insert_hooks, storage_for_drain
 from django_belay.engine.clock import Clock
-from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
 from django_belay.engine.run import Run
@@ -30,6 +29,7 @@ from django_belay.engine.telemetry import StoredOutcome, outcome_name
 from django_belay.engine.worker.process import new_incarnation
 from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, StepMismatch, Unavailable
 from django_belay.queues import QueueInfo
+from django_belay.records.step_history import find_foreign_step
 from django_belay.registry import registry
 from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand, JobFilter, Storage
 from django_belay.testing._interruptions import Interruptions

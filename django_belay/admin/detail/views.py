@@ -33,7 +33,6 @@ from django_belay.contract.names import job_scope
 from django_belay.db import describe_absent_owner
 from django_belay.exceptions import BelayError, Unavailable
 from django_belay.models import Job, Signal, retrying_condition
-from django_belay.records.divergences import read_divergences
 from django_belay.records.erasure import ERASED
 from django_belay.records.messages import CONTINUED
 from django_belay.records.reserved import (
@@ -45,6 +44,7 @@ from django_belay.records.reserved import (
     Trait,
     select,
 )
+from django_belay.records.step_history import read_divergences
 
 from .buttons import JobButtons
 from .limits import describe_obstacle

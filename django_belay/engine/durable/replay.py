@@ -17,7 +17,6 @@ from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.index import History
-from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.durable.history.steps import RecordedValue, Steps
 from django_belay.engine.durable.waits.timers import Sleep
 from django_belay.engine.run import Run
@@ -33,7 +32,7 @@ from django_belay.exceptions import (
     Snooze,
 )
 from django_belay.records.reserved import ATTEMPT_STEP, CLEANUP, CLEAR, HIDDEN_STEPS, PATCH, SPAWN
-from django_belay.records.step_history import read_header
+from django_belay.records.step_history import find_foreign_step, read_header
 from django_belay.storage.base import NewStep, Storage
 from django_belay.utils.masking import mask_secrets
 

@@ -11,7 +11,6 @@ from django_belay.contract.job import Job, NewJob
 from django_belay.contract.names import job_scope, spawn_key_prefix, spawn_step
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.history.step_records import find_foreign_step
 from django_belay.engine.keys import CallKeys, list_versions
 from django_belay.engine.rows import RowBuilder
 from django_belay.exceptions import ConfigurationError
@@ -20,6 +19,7 @@ from django_belay.records.lines import digest_key
 from django_belay.records.messages import Continuation, Continue, Inbox
 from django_belay.records.reserved import ENQUEUED, FIRST_KEY, ORIGIN_KEY, SERIAL_KEY, SPAWN, STATE_SIGNAL
 from django_belay.records.shared_budget import shares_budget
+from django_belay.records.step_history import find_foreign_step
 from django_belay.registry import JobOptions
 from django_belay.storage.base import Storage
 

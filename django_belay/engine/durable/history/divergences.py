@@ -11,8 +11,8 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ReplayDiverged
-from django_belay.records.divergences import MAX_DIVERGENCES, read_divergences
 from django_belay.records.reserved import DIVERGED, DIVERGED_SCOPE
+from django_belay.records.step_history import MAX_DIVERGENCES, read_divergences
 from django_belay.storage.base import Storage
 
 

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
 from django_belay.contract.job import RunStatus, Step
-from django_belay.contract.names import is_reserved
 from django_belay.engine.durable.history import budgets
 from django_belay.engine.durable.history.divergences import Divergences
 from django_belay.engine.durable.history.index import History
@@ -20,7 +19,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, JobNotFound, LeaseLost, Snooze, StepReused
 from django_belay.records.shared_budget import get_ancestors
-from django_belay.records.step_history import Header, read_header
+from django_belay.records.step_history import Header, find_foreign_step, read_header
 from django_belay.storage.base import NewStep, StepWritten, Storage
 
 T = TypeVar("T")
@@ -226,10 +225,3 @@ class StepRecords:
             inserted_at=None,
         )
         self.history.add(recorded, header or read_header(recorded))
-
-
-def find_foreign_step(steps: Iterable[Step]) -> Step | None:
-    """Return the first reserved step that the Elixir SDK recorded. Its value must not be interpreted (§2)."""
-    return next(
-        (step for step in steps if is_reserved(step.name) and envelope.is_etf(step.value or b"")), None
-    )

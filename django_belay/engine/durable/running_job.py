@@ -1,0 +1,205 @@
+"""The API's view of the job that is calling it.
+
+``enqueue()``, ``signal()`` and ``send()`` work in any code. Inside a job they must also skip the calls that an
+earlier run made, because a resumed job runs its function from the start. ``_api/`` does that through this module,
+and imports nothing else from ``engine/durable/`` that concerns a run in progress.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.engine.durable.attempt import Attempt, current_attempt
+from django_belay.engine.durable.calls import enqueues, path_checks
+from django_belay.engine.durable.calls.frames import current_frame
+from django_belay.engine.durable.calls.side_effects import SideEffects
+from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt
+from django_belay.engine.durable.concurrency.pools import join_submitter
+from django_belay.engine.durable.concurrency.tasks import find_frame
+from django_belay.engine.durable.history import arguments
+from django_belay.engine.durable.history.fingerprints import fingerprint
+from django_belay.engine.durable.waits.messages import send_once
+from django_belay.storage.base import Inserted
+
+T = TypeVar("T")
+
+
+def find_running_job() -> RunningJob | None:
+    """Return the job whose code is the caller, or that submitted the caller to a thread pool."""
+    attempt = current_attempt.get() or join_submitter()
+    return None if attempt is None else RunningJob(attempt)
+
+
+class RunningJob:
+    """One run of a job, as the calls that enqueue jobs or send signals and messages need it."""
+
+    __slots__ = ("_attempt",)
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+
+    @property
+    def row(self) -> Job:
+        return self._attempt.job
+
+    @property
+    def accepts_calls(self) -> bool:
+        """Whether calls still belong to the job. A task or thread can outlive the job's function."""
+        return self._attempt.accepts_calls
+
+    def is_handling_interrupt(self) -> bool:
+        """Return whether the caller is cleaning up after a timeout, a shutdown or a lost lease."""
+        return is_handling_interrupt()
+
+    def send_once(
+        self,
+        verb: str,
+        description: str,
+        identities: Sequence[JSON],
+        send: Callable[[str], T],
+        skip: Callable[[str], T],
+    ) -> T:
+        """Call ``send``, or ``skip`` if an earlier run has recorded this call. Both receive an idempotency key.
+
+        Args:
+            verb: ``"signal"`` or ``"send"``. It is part of the call's stored name.
+            description: The call, as a report of a divergence names it.
+            identities: The data that identifies the call, followed by any former versions of that data.
+        """
+        names = [f"{verb}-{fingerprint(identity)[:12]}" for identity in identities]
+        return send_once(self._attempt, description, names, send, skip)
+
+    def begin_enqueue(self, jobs: Sequence[NewJob], random_id: str | None) -> EnqueueCall | None:
+        """Count an enqueue. Return ``None`` if it must insert its rows whatever earlier runs did.
+
+        ``random_id`` is a workflow ID that differs in each run, and so does not identify the call.
+        """
+        effects = enqueues.get_effects(self._attempt)
+        return None if effects is None else EnqueueCall(self._attempt, effects, jobs, random_id)
+
+
+class EnqueueCall:
+    """One enqueue by a running job, with the results that an earlier run recorded for it, if any."""
+
+    def __init__(
+        self, attempt: Attempt, effects: SideEffects, jobs: Sequence[NewJob], random_id: str | None
+    ) -> None:
+        self._attempt = attempt
+        self._effects = effects
+        self._jobs = jobs
+        self._description = f"an enqueue of {jobs[0].kind}"
+        # Each recorded result is [job ID, state, whether it was a duplicate, workflow ID].
+        self._names, self._recorded = effects.find_any(enqueues.list_identities(attempt, jobs, random_id))
+        self._saved_data = _get_saved_data(attempt)
+        self._remember = effects.begin(self._names[0], is_send=True, saved=self._saved_data)
+
+    @property
+    def is_recorded(self) -> bool:
+        return len(self._recorded) == len(self._jobs)
+
+    @property
+    def follows_different_save(self) -> bool:
+        """Whether the job saved a model before this call in both runs, but with different data."""
+        recorded_data = self._effects.saved.get(self._names[0])
+        return bool(self._saved_data) and recorded_data not in (None, self._saved_data)
+
+    def replay(self) -> tuple[list[Inserted], str | None]:
+        """Return the recorded results and their workflow ID."""
+        results = [
+            Inserted(job_id=job_id, state=state, duplicate=duplicate)
+            for job_id, state, duplicate, _ in self._recorded
+        ]
+        if self._attempt.run.job.errors:  # A run that was killed did not list them for the admin.
+            self._effects.note_enqueued([result.job_id for result in results])
+        return results, self._recorded[0][3]
+
+    def repeat_if_path_changes(self, insert: Callable[[], object]) -> None:
+        """Make the skipped call later, unless the run goes on to the call that followed its record."""
+
+        def repeat() -> None:
+            insert()
+            self._remember(self._recorded)
+            self._effects.record_latest()
+
+        self._effects.hold(self._names[0], self._names[0], repeat)
+
+    def report_if_path_changes(self) -> None:
+        """Report the skipped call later, unless the run goes on to the call that followed its record."""
+        report = partial(
+            self._attempt.calls.diverge,
+            f"It saved different data and took another path, but skipped {self._description} that an earlier "
+            "run made.",
+            "Move the save and the enqueue into a step.",
+        )
+        self._effects.hold(self._names[0], self._names[0], report)
+
+    def check_new(self, *, in_transaction: bool) -> None:
+        """Report this call, which has no record, if an earlier run did something else here."""
+        # A read-only replay has a transaction of its own, which explains nothing about earlier runs.
+        in_own_transaction = in_transaction and not self._attempt.steps.is_read_only
+        self._effects.check_new(self._description, in_transaction=in_own_transaction)
+
+    def find_key_prefix(
+        self, make_prefix: Callable[[str], str], find_job: Callable[[str], object]
+    ) -> str | None:
+        """Return the start of unique keys by which the run after a crash finds the rows, if they need keys.
+
+        A row's key is the prefix followed by the row's index. A run that crashed here may have identified the call
+        as an earlier release did, or by a kind's former name. If its rows exist, its prefix is returned.
+        """
+        place = (find_frame(self._attempt.calls.frame).path, self._jobs[0].kind)
+        points = self._effects.list_restart_points()
+        prefixes = [make_prefix(f"{point}:{name}") for point in points for name in self._names]
+        first_keyless = next((index for index, job in enumerate(self._jobs) if not job.unique_key), None)
+        if first_keyless is not None and place not in self._effects.searched:
+            for former_prefix in prefixes[1:]:
+                if find_job(f"{former_prefix}{first_keyless}"):
+                    return former_prefix
+            self._effects.searched.add(place)
+        return prefixes[0] if prefixes else None
+
+    def remember(self, results: Sequence[Inserted]) -> None:
+        """Note that the rows have been committed. They are recorded with the job's next durable call."""
+        workflow_id = self._jobs[0].workflow_id
+        self._remember([[one.job_id, one.state, bool(one.duplicate), workflow_id] for one in results])
+        self._effects.note_enqueued([one.job_id for one in results])
+
+
+def is_outside_steps() -> bool:
+    """Return whether the caller is a job's code that is not in a step, and so runs again in each replay."""
+    frame = current_frame.get()
+    return current_attempt.get() is not None and frame is not None and not frame.parents
+
+
+def note_data_to_save(values: object) -> None:
+    """Note the field values of a model that the job is about to save outside its steps."""
+    attempt = current_attempt.get()
+    assert attempt is not None
+    calls_so_far = attempt.calls.begun if attempt.has_calls else 0
+    attempt.saved = calls_so_far, values
+
+
+def _get_saved_data(attempt: Attempt) -> str | None:
+    """Identify the data that the job last saved outside its steps, if it has made no durable call since."""
+    if attempt.saved is None:
+        return None
+    calls_before_save, values = attempt.saved
+    return fingerprint(values) if calls_before_save == attempt.calls.begun else None
+
+
+def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] | None) -> None:
+    """Note that the caller has saved a model instance. This does nothing outside a job."""
+    attempt = current_attempt.get()
+    frame = current_frame.get()
+    if attempt is None or frame is None:
+        return
+    if frame.parents:
+        arguments.note_save(instance, update_fields)
+    elif created and not attempt.run.is_first:
+        list_transactions = attempt.services.hooks.watch_transactions
+        # In a transaction, the row may be new after all: an earlier run may have rolled it back.
+        if list_transactions and not list_transactions():
+            path_checks.note_insert(attempt.calls, attempt.run.job, instance._meta.label)
