@@ -189,7 +189,7 @@ class _Request:
         if form is not None or initial:
             _check_form(form)
         self.attempt, self._call = require_attempt(), current_step().name
-        self._frame = self.attempt.calls.frame
+        self._sequence = self.attempt.calls.sequence
         self._deadline: datetime | None = None
         self.answer: JSON = None
 
@@ -224,8 +224,8 @@ class _Request:
 
     def _record(self, prefix: str, value: JSON) -> JSON:
         with self.attempt.run.engine():
-            self.attempt.calls.record_started(self._frame)
-            header = Header(parents=self._frame.parents)
+            self.attempt.calls.record_started(self._sequence)
+            header = Header(parents=self._sequence.parents)
             return unwrap(self.attempt.steps.record(prefix + self._call, header.wrap(value)))
 
 

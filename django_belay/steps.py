@@ -17,7 +17,7 @@ from django_belay._compat import django_values
 from django_belay._options import merge_options
 from django_belay.contract.money import Cost
 from django_belay.engine.durable.attempt import Attempt, current_attempt
-from django_belay.engine.durable.calls.frames import Frame, RunningStep, StepInfo, current_frame
+from django_belay.engine.durable.calls.sequences import CallSequence, RunningStep, StepInfo, current_sequence
 from django_belay.engine.durable.calls.step_call import StepCall, StepDefinition
 from django_belay.engine.durable.cleanup.compensations import register_step
 from django_belay.engine.durable.concurrency.pools import join_submitter
@@ -145,8 +145,8 @@ def _decorate(
             if is_worker and current_run.get() is None:
                 _report_unknown_thread(name, has_cost=cost is not None)
             random_key = f"belay-{uuid.uuid4().hex}"
-            frame = Frame(step=RunningStep(name, 1, lambda: random_key))
-            return _await_in(frame, body) if is_async else frame.call(body)
+            sequence = CallSequence(step=RunningStep(name, 1, lambda: random_key))
+            return _await_in(sequence, body) if is_async else sequence.call(body)
         try:
             if is_simple and not kwargs and len(args) == len(parameters):  # bind() is slow.
                 arguments = dict(zip(parameters, args, strict=True))
@@ -195,17 +195,19 @@ def _warn_once(message: str) -> None:
     worker_log.warning("%s", message)
 
 
-async def _await_in(frame: Frame, function: Callable[[], Any]) -> Any:
-    with frame.entered():
+async def _await_in(sequence: CallSequence, function: Callable[[], Any]) -> Any:
+    with sequence.entered():
         return await function()
 
 
 def current_step() -> StepInfo:
     """Return the innermost running ``@step`` call. Raise ``ConfigurationError`` if there is none."""
-    frame = current_frame.get()
-    if frame is None or frame.step is None:
+    sequence = current_sequence.get()
+    if sequence is None or sequence.step is None:
         raise ConfigurationError("current_step() must be called from a @step function.")
-    return StepInfo(name=frame.step.name, attempt=frame.step.attempt, idempotency_key=frame.step.get_key())
+    return StepInfo(
+        name=sequence.step.name, attempt=sequence.step.attempt, idempotency_key=sequence.step.get_key()
+    )
 
 
 def current_context() -> JobContext:

@@ -12,7 +12,7 @@ from django_belay import conf
 from django_belay._api import legacy, parking
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
 from django_belay._api.timezones import to_aware
-from django_belay.contract import payloads
+from django_belay.contract import validation
 from django_belay.contract.actions import Action, Cancel, Erase
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
@@ -196,7 +196,7 @@ def can_join() -> bool:
 
 
 def check_payload(payload: JSON) -> JSON:
-    return payloads.check_payload(payload, conf.get())
+    return validation.check_payload(payload, conf.get())
 
 
 def submit(write: writes.BaseWrite[R], then: Callable[[R], T], *, join: bool = False) -> T | Deferred[T]:

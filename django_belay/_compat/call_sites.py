@@ -25,7 +25,7 @@ _VARIABLES = ("LOAD_FAST", "STORE_FAST_LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", 
 _COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>")
 
 
-class Caller(NamedTuple):
+class FrameSnapshot(NamedTuple):
     """A snapshot of a stack frame."""
 
     code: CodeType
@@ -47,9 +47,9 @@ class CallSite(NamedTuple):
     totals: Mapping[str, int]
 
 
-def list_call_sites(stack: Sequence[Caller]) -> list[CallSite]:
+def list_call_sites(stack: Sequence[FrameSnapshot]) -> list[CallSite]:
     """Return the call that each function is making. Both lists start with the outermost."""
-    functions: list[list[Caller]] = []
+    functions: list[list[FrameSnapshot]] = []
     for caller in stack:
         if functions and caller.code.co_name in _COMPREHENSIONS:
             functions[-1].append(caller)

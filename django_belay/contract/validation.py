@@ -1,16 +1,19 @@
-"""Checks for the names, texts and numbers that callers pass to the public API."""
+"""Checks for the names, texts, numbers and payloads that callers pass to the public API."""
 
 from __future__ import annotations
 
 import re
 import reprlib
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
+import orjson
+
+from django_belay.contract.job import JSON
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.lazy import is_lazy, resolve_lazy
 from django_belay.contract.money import Budget
-from django_belay.exceptions import ConfigurationError, InvalidInput
+from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 
 MAX_NAME_LENGTH: Final = 255
 MAX_TEXT: Final = 1_000
@@ -57,3 +60,15 @@ def check_budget(budget: Budget) -> None:
     """Raise ``InvalidInput`` unless ``budget`` is a ``Budget`` with at least one limit."""
     if not isinstance(budget, Budget) or budget == Budget():
         raise InvalidInput(f"must be a Budget with usd or tokens, got {budget!r:.60}.", path="budget")
+
+
+def check_payload(payload: JSON, limits: Any, what: str = "payload") -> JSON:
+    """Return a copy, as it is stored, of the payload of a signal, message, reply, event or published value.
+
+    ``limits`` has ``max_depth`` and ``max_signal_bytes``.
+    """
+    data = dump_jsonb(payload, path="payload", max_depth=limits.max_depth)
+    limit = limits.max_signal_bytes
+    if len(data) > limit:
+        raise PayloadTooLarge(what, size=len(data), limit=limit, setting='BELAY["MAX_SIGNAL_BYTES"]')
+    return orjson.loads(data)

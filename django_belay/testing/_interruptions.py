@@ -114,7 +114,7 @@ class Interruptions:
         key = model, context["connection"].alias
         if key not in self._tables:
             self._tables[key] = _read_rows(*key)
-        if attempt.calls.frame.parents:
+        if attempt.calls.sequence.parents:
             return execute(sql, params, many, context)
         before, result, after = _read_rows(*key), execute(sql, params, many, context), _read_rows(*key)
         for pk in before | after:
@@ -133,7 +133,7 @@ class Interruptions:
 
 def _list_project_frames(attempt: Attempt) -> list[FrameType]:
     package = get_package(attempt.run.definition.function)
-    callers = dict.fromkeys(list_callers(attempt.calls.frame))
+    callers = dict.fromkeys(list_callers(attempt.calls.sequence))
     return [caller for caller in callers if is_project(caller.f_globals.get("__name__", ""), package)]
 
 

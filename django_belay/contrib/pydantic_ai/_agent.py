@@ -19,7 +19,7 @@ from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blo
 from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound
 from django_belay.contrib.pydantic_ai._tools import ToolSteps
 from django_belay.engine.durable.attempt import current_attempt
-from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.exceptions import ConfigurationError
 from django_belay.steps import current_step, require_attempt, step
 
@@ -87,12 +87,12 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
 
     def _add_capabilities(self, options: dict[str, Any], name: str) -> None:
         calls = require_attempt().calls
-        outer = calls.frame
-        frame = Frame(outer=outer, path=name, parents=outer.parents, step=outer.step)
+        outer = calls.sequence
+        sequence = CallSequence(outer=outer, path=name, parents=outer.parents, step=outer.step)
         options["capabilities"] = [
             *(options.get("capabilities") or ()),
-            self._model_steps(frame),
-            ToolSteps(self._approval_timeout, ToolRound(calls.history, frame)),
+            self._model_steps(sequence),
+            ToolSteps(self._approval_timeout, ToolRound(calls.history, sequence)),
             UseThreadExecutor(JobThreadExecutor()),
         ]
 

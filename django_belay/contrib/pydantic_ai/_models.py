@@ -25,7 +25,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from django_belay.contract.job import JSON
 from django_belay.contrib.pydantic_ai import _costs
 from django_belay.contrib.pydantic_ai._text import TextEvents
-from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.waits.timers import Timer
 from django_belay.exceptions import Cancel
 from django_belay.steps import require_attempt, step
@@ -42,7 +42,7 @@ _NEXT_AT = "_belay_next_at"
 class ModelSteps(AbstractCapability[Any]):
     """Records the model requests of one agent run."""
 
-    frame: Frame
+    sequence: CallSequence
     price: _costs.Price | None
     max_attempts: int
     emit_text: bool
@@ -73,7 +73,7 @@ class ModelSteps(AbstractCapability[Any]):
         """Free the job's slot as a step's backoff does. Unlike a sleep, that is allowed under a timeout."""
         attempt, until = require_attempt(), datetime.fromisoformat(timestamp)
         if until > attempt.services.clock.now():
-            with self.frame.entered():
+            with self.sequence.entered():
                 await attempt.wait_async(partial(Timer, attempt, until))
 
     def find_retry_delay(self, error: Exception) -> float | None:
@@ -99,7 +99,7 @@ class _RecordedModel(WrapperModel):
     def __init__(self, wrapped: Model, steps: ModelSteps) -> None:
         super().__init__(wrapped)
         self._steps = steps
-        self._text = TextEvents(f"{steps.frame.path}/{steps.turn}") if steps.emit_text else None
+        self._text = TextEvents(f"{steps.sequence.path}/{steps.turn}") if steps.emit_text else None
         self._polls = 0
         self._next_at: str | None = None
         self._may_resume = False
@@ -154,7 +154,7 @@ class _RecordedModel(WrapperModel):
             try:
                 if self._next_at:
                     await steps.wait_until(self._next_at)
-                with steps.frame.entered():
+                with steps.sequence.entered():
                     data = await request()
                 break
             except BaseException as error:

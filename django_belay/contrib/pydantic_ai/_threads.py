@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from asgiref.sync import SyncToAsync, async_to_sync
 
-from django_belay.engine.durable.calls.frames import get_caller
+from django_belay.engine.durable.calls.sequences import get_caller
 from django_belay.engine.durable.concurrency.blocking import call_sync
 from django_belay.engine.run import Resource
 from django_belay.steps import require_attempt
@@ -26,17 +26,17 @@ class JobThreadExecutor(Executor):
     """Runs functions in the thread of the job's ORM calls, whose connections the worker manages."""
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        frame, task = require_attempt().calls.frame, get_caller()
+        sequence, task = require_attempt().calls.sequence, get_caller()
 
         def call() -> T:
-            if frame.owner is not task:
+            if sequence.owner is not task:
                 return fn(*args, **kwargs)
             # The task is waiting, so the function continues its sequence of steps.
-            frame.owner = get_caller()
+            sequence.owner = get_caller()
             try:
                 return fn(*args, **kwargs)
             finally:
-                frame.owner = task
+                sequence.owner = task
 
         return asyncio.run_coroutine_threadsafe(call_sync(call), asyncio.get_running_loop())
 

@@ -9,7 +9,7 @@ from itertools import count
 
 from pydantic_ai import ToolCallPart
 
-from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.history.fingerprints import fingerprint_argument
 from django_belay.engine.durable.history.index import History
 from django_belay.exceptions import ConfigurationError
@@ -26,16 +26,16 @@ class ToolRound:
     """The records between the latest model response of an agent run and its next request.
 
     Attributes:
-        frame: The frame of the agent run.
+        sequence: The sequence of the agent run.
         calls: The response's tool calls by ID.
         missing: The names of the tools that an earlier run called and that the agent no longer has.
         running: The names of the steps that this run has started for the calls.
         is_over: Whether an earlier run made the next request, so that no further tool call may start.
     """
 
-    def __init__(self, history: History, frame: Frame) -> None:
-        self._history, self.frame = history, frame
-        self._call_frames: dict[str, Frame] = {}
+    def __init__(self, history: History, sequence: CallSequence) -> None:
+        self._history, self.sequence = history, sequence
+        self._call_sequences: dict[str, CallSequence] = {}
         self.start([])
 
     def start(self, calls: list[ToolCallPart]) -> None:
@@ -44,19 +44,19 @@ class ToolRound:
         self.running: list[str] = []
         self.is_over, self._end = False, math.inf
         self._approvals: dict[str, float] = {}
-        for number in count(self.frame.steps + 1):
-            if not calls or (header := self._history.calls.get(f"{self.frame.path}#{number}")) is None:
+        for number in count(self.sequence.steps + 1):
+            if not calls or (header := self._history.calls.get(f"{self.sequence.path}#{number}")) is None:
                 break
             if (prompt := (header.arguments or {}).get("prompt")) is None:
                 self.is_over, self._end = True, self._get_order(header.call)
                 break
             self._approvals.setdefault(prompt, self._get_order(header.call))
 
-    def get_frame(self, call_id: str) -> Frame:
-        """Return a call's frame. Parallel calls start in any order, but their IDs are recorded."""
-        outer, path = self.frame, join_path(self.frame.path, call_id)
-        frame = replace(outer, outer=outer, path=path, steps=0, counts={}, tasks=set())
-        return self._call_frames.setdefault(path, frame)
+    def get_sequence(self, call_id: str) -> CallSequence:
+        """Return a call's sequence. Parallel calls start in any order, but their IDs are recorded."""
+        outer, path = self.sequence, join_path(self.sequence.path, call_id)
+        sequence = replace(outer, outer=outer, path=path, steps=0, counts={}, tasks=set())
+        return self._call_sequences.setdefault(path, sequence)
 
     def was_accepted(self, call: ToolCallPart) -> bool:
         return self.has_started(call) or self.needed_approval(call)
@@ -80,8 +80,8 @@ class ToolRound:
             )
 
     def _get_name(self, call: ToolCallPart) -> str:
-        frame = self.get_frame(call.tool_call_id)
-        return join_path(frame.path, f"{call.tool_name}#{frame.steps + 1}")
+        sequence = self.get_sequence(call.tool_call_id)
+        return join_path(sequence.path, f"{call.tool_name}#{sequence.steps + 1}")
 
     def _get_order(self, step: str) -> float:
         names = [name for name in (step, FAILED + step, STARTED + step) if name in self._history.steps]

@@ -102,7 +102,7 @@ class ToolSteps(AbstractCapability[Any]):
             if not tool_round.needed_approval(call) and (tool_round.has_started(call) or tool_round.is_over):
                 results.approvals[call.tool_call_id] = tool_round.has_started(call)  # The requirement is new.
                 continue
-            with tool_round.frame.entered():
+            with tool_round.sequence.entered():
                 decision = await approvals.arequest(get_prompt(call), timeout=self.approval_timeout)
             reason = "The approval request timed out." if decision.timed_out else decision.comment
             denial = ToolDenied(f"The tool call was denied. {reason}".strip())
@@ -141,7 +141,7 @@ class _RecordedToolset(WrapperToolset[Any]):
             if is_closed and not tool_round.has_started(part):
                 raise ToolFailed("The tool call was rejected and did not run.")
         try:
-            with tool_round.get_frame(str(ctx.tool_call_id)).entered():
+            with tool_round.get_sequence(str(ctx.tool_call_id)).entered():
                 if not is_durable:
                     return await self.wrapped.call_tool(name, tool_args, ctx, tool)
                 data = await call()
@@ -151,7 +151,7 @@ class _RecordedToolset(WrapperToolset[Any]):
             if not isinstance(error, ModelRetry | ToolFailed | ApprovalRequired):
                 # Pydantic AI is about to cancel the parallel calls, so let them be recorded first.
                 await require_attempt().coordinator.wait_for_steps(
-                    (f"{tool_round.frame.path}/", *tool_round.running)
+                    (f"{tool_round.sequence.path}/", *tool_round.running)
                 )
             raise
         ctx.usage.incr(_USAGE.validate_python(data.get(_DELEGATED, {})))

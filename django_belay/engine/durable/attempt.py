@@ -16,13 +16,13 @@ from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import Job
 from django_belay.engine.debits import Debits
 from django_belay.engine.durable.calls.blocks import block
-from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
 from django_belay.engine.durable.calls.matching import Calls, called_from_task
+from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.cancellation import CancelWait, TaskCancel
 from django_belay.engine.durable.concurrency.blocking import Caller, call_sync
 from django_belay.engine.durable.concurrency.coordinator import Coordinator
-from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller, track_tasks
+from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller, track_tasks
 from django_belay.engine.durable.history.steps import Steps, StepSpec
 from django_belay.engine.durable.history.stored_exceptions import encode_exception
 from django_belay.engine.durable.waits import in_place
@@ -50,7 +50,7 @@ class Attempt:
     """One run of a job. Most jobs make no durable calls, so its parts are created on first use.
 
     Attributes:
-        root: The frame of the job's function.
+        root: The sequence of the job's function.
         started: The monotonic time at which the job's function was called.
         has_returned: Whether the function has returned or raised. Tasks that it started may still be running.
         contexts: The job's ``ctx`` objects by class, while it runs.
@@ -76,7 +76,7 @@ class Attempt:
         self.run = run
         self.caller = caller
         self.variables: Context | None = None
-        self.root = Frame()
+        self.root = CallSequence()
         self.started: float | None = None
         self.has_returned = False
         self.contexts: dict[type, Any] = {}
@@ -189,11 +189,11 @@ class Attempt:
     def __enter__(self) -> None:
         self.started, self.has_returned, self.root.owner = monotonic(), False, get_caller()
         self.root.is_legacy = self.has_calls and not self.calls.stop and self.steps.history.version == 1
-        self._tokens = current_attempt.set(self), current_frame.set(self.root)
+        self._tokens = current_attempt.set(self), current_sequence.set(self.root)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         self.has_returned = True
-        current_frame.reset(self._tokens[1])
+        current_sequence.reset(self._tokens[1])
         current_attempt.reset(self._tokens[0])
         del self._tokens
         self._continuation = None if error is None else find_continuation(error)
@@ -229,7 +229,7 @@ class Attempt:
         return self.steps.retry(call)
 
     def run_step(self, name: str, body: Callable[[], T]) -> T:
-        """Call ``body``, which runs or replays a step, and return when it is the step's turn."""
+        """Call ``body``, which runs or replays a step, and return once the job may observe its outcome."""
         coordinator = self._find_thread_coordinator()
         return body() if coordinator is None else coordinator.run_step_in_thread(name, body)
 
@@ -255,46 +255,46 @@ class Attempt:
         )
 
     @block
-    def in_step(self, frame: Frame) -> Generator[None, None, None]:
-        """Enter the frame of a step's function."""
+    def in_step(self, sequence: CallSequence) -> Generator[None, None, None]:
+        """Enter the sequence of a step's function."""
         try:
-            self.run.running_steps[frame.path] = None
-            with frame.entered():
+            self.run.running_steps[sequence.path] = None
+            with sequence.entered():
                 yield
         except BaseException as error:
-            note_step(error, frame.parents)
-            if frame.header is None and isinstance(error, Exception):
-                note_unrecorded_error(self.run, frame.path)
-            self.steps.untrack_name(frame.path)
-            if isinstance(error, Exception) and self.steps.defers_cancel and frame.header is None:
-                self._keep_error(frame, error)
+            note_step(error, sequence.parents)
+            if sequence.header is None and isinstance(error, Exception):
+                note_unrecorded_error(self.run, sequence.path)
+            self.steps.untrack_name(sequence.path)
+            if isinstance(error, Exception) and self.steps.defers_cancel and sequence.header is None:
+                self._keep_error(sequence, error)
             raise
         finally:
-            self.run.running_steps.pop(frame.path, None)
-            self.calls.drop_deferred(frame.path)
+            self.run.running_steps.pop(sequence.path, None)
+            self.calls.drop_deferred(sequence.path)
         self.calls.simulate_crash()
 
-    def _keep_error(self, frame: Frame, error: Exception) -> None:
+    def _keep_error(self, sequence: CallSequence, error: Exception) -> None:
         """Keep the exception of a ``ctx.step()`` call, so that a cleanup job can get past the call."""
-        if ERROR + frame.path not in self.steps.history.steps:
-            header = Header(parents=frame.parents[:-1])
-            self.calls.defer_record(ERROR + frame.path, header, encode_exception(error))
+        if ERROR + sequence.path not in self.steps.history.steps:
+            header = Header(parents=sequence.parents[:-1])
+            self.calls.defer_record(ERROR + sequence.path, header, encode_exception(error))
 
     def admit(self, function: Callable[..., Any]) -> None:
         """Raise ``Cancel`` in a step that has just been entered, unless its function may run."""
         if self.calls.cleanup.marks_progress:
-            self.calls.cleanup.mark_step(self.calls.frame)
+            self.calls.cleanup.mark_step(self.calls.sequence)
         if self.calls.cleanup.is_requested:
             if self._is_cancelled(function):
                 self.wait(self._create_cancel_wait)
             self.calls.cleanup.start()
         if self._must_settle():
             self.effects.settle()
-        self.calls.simulate_crash(self.calls.frame.path)
+        self.calls.simulate_crash(self.calls.sequence.path)
 
     async def admit_async(self, function: Callable[..., Any]) -> None:
         if self.calls.cleanup.marks_progress:
-            await self.coordinator.call(partial(self.calls.cleanup.mark_step, self.calls.frame))
+            await self.coordinator.call(partial(self.calls.cleanup.mark_step, self.calls.sequence))
         if self.calls.cleanup.is_requested:
             if self._is_cancelled(function):
                 await self.wait_async(self._create_cancel_wait)
@@ -302,26 +302,26 @@ class Attempt:
         if self._must_settle():
             async with self.coordinator.in_order():
                 await self.coordinator.call(self.effects.settle)
-        self.calls.simulate_crash(self.calls.frame.path)
+        self.calls.simulate_crash(self.calls.sequence.path)
 
     def _must_settle(self) -> bool:
         """Return whether a call is undecided, and the step that has just been entered has nothing to replay."""
         calls = self.calls
         return bool(calls.effects and calls.effects.is_unsettled) and not calls.history.nested_in(
-            calls.frame.path
+            calls.sequence.path
         )
 
     def _is_cancelled(self, function: Callable[..., Any]) -> bool:
-        cleanup, frame = self.calls.cleanup, self.calls.frame
+        cleanup, sequence = self.calls.cleanup, self.calls.sequence
         cleanup.begin_call()  # The step's own status check may have found the request.
-        cleanup.replay_error(frame.path)
-        if cleanup.is_caller(frame) or cleanup.holds_cleanup(frame.path, function):
+        cleanup.replay_error(sequence.path)
+        if cleanup.is_caller(sequence) or cleanup.holds_cleanup(sequence.path, function):
             return False
-        self.steps.skip(frame.path)
+        self.steps.skip(sequence.path)
         return True
 
     def _create_cancel_wait(self) -> CancelWait:
-        return CancelWait(self.calls.cleanup, self.calls.frame)
+        return CancelWait(self.calls.cleanup, self.calls.sequence)
 
     def wait(self, create: Callable[[], Wait[T]]) -> T:
         """Return the result of a wait in synchronous code, or suspend the job."""
@@ -344,7 +344,7 @@ class Attempt:
         except asyncio.CancelledError:
             cleanup = self.calls.cleanup
             is_running = self.calls.stop is None and not (self.run.is_interrupted or self.has_returned)
-            if is_running and cleanup.is_delivered and not cleanup.is_caller(self.calls.frame):
+            if is_running and cleanup.is_delivered and not cleanup.is_caller(self.calls.sequence):
                 raise TaskCancel(cleanup.reason) from None
             raise
 
@@ -372,8 +372,8 @@ class Attempt:
             wait.is_recorded = wait.has_ended()
             if wait.is_recorded or wait.is_cancelled:
                 return wait
-            if is_requested and not (cleanup.is_past(wait, self.calls.frame) and wait.poll()):
-                if not cleanup.is_caller(self.calls.frame):
+            if is_requested and not (cleanup.is_past(wait, self.calls.sequence) and wait.poll()):
+                if not cleanup.is_caller(self.calls.sequence):
                     return self._create_cancel_wait()
                 cleanup.start()
             # A cleanup job must be able to tell whether the job got past this wait.
@@ -407,8 +407,8 @@ class Attempt:
             return coordinator.wait_in_thread(lambda: waits)
         while (first := self._try_to_end(waits)) is None:
             with self.run.engine():
-                frame = find_frame(self.calls.frame)
-                if frame.is_task or not is_caller(frame) or not in_place.wait(self, waits):
+                sequence = find_sequence(self.calls.sequence)
+                if sequence.is_task or not is_caller(sequence) or not in_place.wait(self, waits):
                     if get_caller() is not self.root.owner:
                         self.calls.has_stopped_threads = True
                     raise self.park_on(waits)

@@ -14,11 +14,11 @@ from typing import Any, TypeVar
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls import enqueues, path_checks
-from django_belay.engine.durable.calls.frames import current_frame
+from django_belay.engine.durable.calls.sequences import current_sequence
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt
 from django_belay.engine.durable.concurrency.pools import join_submitter
-from django_belay.engine.durable.concurrency.tasks import find_frame
+from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.durable.history import arguments
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.waits.messages import send_once
@@ -150,7 +150,7 @@ class EnqueueCall:
         A row's key is the prefix followed by the row's index. A run that crashed here may have identified the call
         as an earlier release did, or by a kind's former name. If its rows exist, its prefix is returned.
         """
-        place = (find_frame(self._attempt.calls.frame).path, self._jobs[0].kind)
+        place = (find_sequence(self._attempt.calls.sequence).path, self._jobs[0].kind)
         points = self._effects.list_restart_points()
         prefixes = [make_prefix(f"{point}:{name}") for point in points for name in self._names]
         first_keyless = next((index for index, job in enumerate(self._jobs) if not job.unique_key), None)
@@ -170,8 +170,8 @@ class EnqueueCall:
 
 def is_outside_steps() -> bool:
     """Return whether the caller is a job's code that is not in a step, and so runs again in each replay."""
-    frame = current_frame.get()
-    return current_attempt.get() is not None and frame is not None and not frame.parents
+    sequence = current_sequence.get()
+    return current_attempt.get() is not None and sequence is not None and not sequence.parents
 
 
 def note_data_to_save(values: object) -> None:
@@ -193,10 +193,10 @@ def _get_saved_data(attempt: Attempt) -> str | None:
 def note_saved(instance: Any, *, created: bool, update_fields: Collection[str] | None) -> None:
     """Note that the caller has saved a model instance. This does nothing outside a job."""
     attempt = current_attempt.get()
-    frame = current_frame.get()
-    if attempt is None or frame is None:
+    sequence = current_sequence.get()
+    if attempt is None or sequence is None:
         return
-    if frame.parents:
+    if sequence.parents:
         arguments.note_save(instance, update_fields)
     elif created and not attempt.run.is_first:
         list_transactions = attempt.services.hooks.watch_transactions

@@ -5,15 +5,15 @@ from __future__ import annotations
 from itertools import takewhile
 
 from django_belay.contract.job import Step
-from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.history.index import History
 from django_belay.records.reserved import AWAIT
 from django_belay.records.step_history import read_value, without_until
 
 
-def may_own_unlinked_records(frame: Frame) -> bool:
-    """Return whether a frame is inside ``ctx.step()`` calls only, which predate links."""
-    return not any(outer.header for outer in frame.chain())
+def may_own_unlinked_records(sequence: CallSequence) -> bool:
+    """Return whether a sequence is inside ``ctx.step()`` calls only, which predate links."""
+    return not any(outer.header for outer in sequence.chain())
 
 
 def infer_nesting(history: History, parent: str) -> None:

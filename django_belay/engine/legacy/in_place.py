@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import ParamSpec, TypeVar
 
-from django_belay.engine.durable.calls.frames import current_frame
+from django_belay.engine.durable.calls.sequences import current_sequence
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.run import Run, current_run
 from django_belay.records.reserved import SLEEP
@@ -32,8 +32,8 @@ _is_ignored: ContextVar[bool] = ContextVar("belay_is_ignored", default=False)
 def note_query(run: Run) -> None:
     """Note that the job has used a database. Until the step finishes, a new run would repeat the query."""
     if run.parks_until is not None and not _is_ignored.get():
-        frame = current_frame.get()
-        run.parks_until.add(frame.parents[-1] if frame and frame.parents else "")
+        sequence = current_sequence.get()
+        run.parks_until.add(sequence.parents[-1] if sequence and sequence.parents else "")
 
 
 def note_unrecorded_error(run: Run, step: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
-from django_belay._compat.call_sites import Caller, Origin
+from django_belay._compat.call_sites import FrameSnapshot, Origin
 from django_belay.contract.job import JSON
 from django_belay.engine.durable.history.fingerprints import fingerprint
 
@@ -13,7 +13,7 @@ from django_belay.engine.durable.history.fingerprints import fingerprint
 REQUIRED_FIELDS: dict[str, JSON] = {"location": []}
 
 
-def find_origin(recorded: JSON, stack: Sequence[Caller]) -> Origin:
+def find_origin(recorded: JSON, stack: Sequence[FrameSnapshot]) -> Origin:
     """Return which call made a record."""
     for (old_code, old_position), (code, offset, line) in zip(recorded["location"], stack, strict=False):
         if old_code != fingerprint([code.co_code, code.co_linetable]):

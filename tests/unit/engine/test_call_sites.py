@@ -7,7 +7,7 @@ from traceback import walk_stack
 
 import pytest
 
-from django_belay._compat.call_sites import Caller, list_call_sites
+from django_belay._compat.call_sites import FrameSnapshot, list_call_sites
 
 
 class Clock:
@@ -16,7 +16,9 @@ class Clock:
 
     def now(self, *args, **kwargs):
         frames = [one for one in walk_stack(inspect.currentframe()) if "is_example" in one[0].f_globals]
-        [site] = list_call_sites([Caller(frame.f_code, frame.f_lasti, line) for frame, line in frames[::-1]])
+        [site] = list_call_sites(
+            [FrameSnapshot(frame.f_code, frame.f_lasti, line) for frame, line in frames[::-1]]
+        )
         text = f"{site.name} {site.number}/{site.totals[site.name]}" if site.name else "unknown"
         self.seen.append(text)
         return len(self.seen)

@@ -42,7 +42,7 @@ class ChildCall:
 
     def _take_name(self) -> str:
         calls, job = self._attempt.calls, self._job
-        step, kinds = calls.frame.step, (job.definition.kind, *job.definition.aliases)
+        step, kinds = calls.sequence.step, (job.definition.kind, *job.definition.aliases)
         names = [calls.local_name(kind[-100:].lstrip("$")) for kind in kinds]
         names = [name.removeprefix(f"{step.name}/") if step else name for name in names]  # A spawn adds that.
         recorded = (name for name in names if CALLED + calls.qualify(name) in calls.history.steps)
@@ -68,7 +68,7 @@ class ChildCall:
                 path_checks.check_new_call(calls, f"a call of {self._job.definition.kind}")
                 value = {"step": SPAWN + name, "number": 1, "input": digests[0]}
                 record = attempt.steps.record_step(
-                    CALLED + name, Header(parents=calls.frame.parents).wrap(value)
+                    CALLED + name, Header(parents=calls.sequence.parents).wrap(value)
                 )
             if read_value(record)["input"] not in digests:
                 calls.stop = StepMismatch(

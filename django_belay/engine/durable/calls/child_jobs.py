@@ -106,7 +106,7 @@ class ChildJobs:
         history = self._steps.history
         if history.steps.keys().isdisjoint((CALLED + name, SPAWN_INPUT + name)):
             value = {"step": SPAWN + name, "number": 1, "input": identity}
-            self._steps.record(SPAWN_INPUT + name, Header(parents=self._calls.frame.parents).wrap(value))
+            self._steps.record(SPAWN_INPUT + name, Header(parents=self._calls.sequence.parents).wrap(value))
         elif CALLED + name not in history.steps or history.is_loaded(CALLED + name):
             self._steps.check_boundary()  # Otherwise, ctx.call() has just checked by writing that record.
         self._calls.check_cancel()

@@ -10,32 +10,34 @@ import sys
 from collections.abc import Mapping
 
 from django_belay.contract.job import Job
-from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.reserved import SPAWN
 from django_belay.records.step_history import join_path
 
 
-def number_step(history: History, frame: Frame, name: str, arguments: Mapping[str, str]) -> int:
+def number_step(history: History, sequence: CallSequence, name: str, arguments: Mapping[str, str]) -> int:
     """Count a ``@step`` call and return its number."""
     if not history.bypassed:
-        frame.steps += 1
-        return frame.steps
+        sequence.steps += 1
+        return sequence.steps
 
     def is_same(number: int) -> bool:
-        recorded = history.calls[f"{frame.path}#{number}"]
-        return recorded.call == join_path(frame.path, f"{name}#{number}") and recorded.arguments == arguments
+        recorded = history.calls[f"{sequence.path}#{number}"]
+        return (
+            recorded.call == join_path(sequence.path, f"{name}#{number}") and recorded.arguments == arguments
+        )
 
-    while frame.position in history.calls and history.calls[frame.position].call in history.bypassed:
-        frame.steps += 1
-        frame.bypassed += (frame.steps,)
-    for number in frame.bypassed if sys.exception() else ():
+    while sequence.position in history.calls and history.calls[sequence.position].call in history.bypassed:
+        sequence.steps += 1
+        sequence.bypassed += (sequence.steps,)
+    for number in sequence.bypassed if sys.exception() else ():
         if is_same(number):
-            frame.bypassed = tuple(other for other in frame.bypassed if other != number)
+            sequence.bypassed = tuple(other for other in sequence.bypassed if other != number)
             return number
-    frame.steps += 1
-    return frame.steps
+    sequence.steps += 1
+    return sequence.steps
 
 
 def warn_if_skipped(history: History, job: Job, call: str) -> None:

@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any, Literal
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.calls.argument_checks import LostChange
 from django_belay.engine.durable.calls.blocks import block
-from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
+from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.calls.side_effects import SideEffects
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.cleanup.cancellation import Cleanup
-from django_belay.engine.durable.concurrency.tasks import find_frame, get_path, is_caller
+from django_belay.engine.durable.concurrency.tasks import find_sequence, get_path, is_caller
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.durable.history.streams import SkippedStreams
-from django_belay.engine.durable.waits.base import Blocked
+from django_belay.engine.durable.waits.base import BranchBlocked
 from django_belay.engine.legacy.histories import infer_nesting, may_own_unlinked_records
 from django_belay.engine.outcomes import RECORDED_FAILURE
 from django_belay.engine.run import Run
@@ -44,38 +44,38 @@ called_from_task: ContextVar[bool] = ContextVar("belay_called_from_task", defaul
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class DeferredRecord:
-    """An outcome, usually an ``error``, that code in ``frame`` observed while ``other_tasks`` were running."""
+    """An outcome, usually an ``error``, that code in ``sequence`` observed while ``other_tasks`` were running."""
 
     name: str
     error: BaseException | None
     header: Header
     value: Any
-    frame: Frame
+    sequence: CallSequence
     other_tasks: Collection[object]
     observed_at: float = field(default_factory=monotonic)
 
-    def precedes(self, frame: Frame) -> bool:
-        """Return whether the caller, in ``frame``, continues from the outcome instead of running beside it."""
-        if not is_caller(frame) and get_caller() in self.other_tasks:
+    def precedes(self, sequence: CallSequence) -> bool:
+        """Return whether the caller, in ``sequence``, continues from the outcome instead of running beside it."""
+        if not is_caller(sequence) and get_caller() in self.other_tasks:
             return False
-        for outer in frame.chain():
-            if outer in self.frame.chain():
+        for outer in sequence.chain():
+            if outer in self.sequence.chain():
                 return True
             if not outer.is_task or outer.owner in self.other_tasks or self._is_in_batch(outer):
                 break
         return False
 
-    def _is_in_batch(self, frame: Frame) -> bool:
+    def _is_in_batch(self, sequence: CallSequence) -> bool:
         """Return whether a call in a thread pool was submitted before the outcome, or by the same loop."""
-        if frame.submitted_at is None:
+        if sequence.submitted_at is None:
             return False
-        prefix = frame.path.rpartition("[")[0]
-        return frame.submitted_at < self.observed_at or self.frame.path.startswith(f"{prefix}[")
+        prefix = sequence.path.rpartition("[")[0]
+        return sequence.submitted_at < self.observed_at or self.sequence.path.startswith(f"{prefix}[")
 
     def get_task_outcome(self) -> Literal["running", "handled", "raised"]:
         """Return whether the observing task has ended, and if so, whether it has dealt with the outcome."""
-        task = self.frame.owner
-        if not (self.frame.is_task and isinstance(task, asyncio.Task) and task.done()):
+        task = self.sequence.owner
+        if not (self.sequence.is_task and isinstance(task, asyncio.Task) and task.done()):
             return "running"
         return "raised" if task.cancelled() or task.exception() else "handled"
 
@@ -106,14 +106,14 @@ class Calls:
         is_polling: Whether the job's own code has snoozed it.
     """
 
-    def __init__(self, run: Run, services: Services, steps: Steps, root: Frame) -> None:
+    def __init__(self, run: Run, services: Services, steps: Steps, root: CallSequence) -> None:
         self._run, self._services = run, services
         self.steps = steps
         self.cleanup = Cleanup(run, services, steps)
         self._lock = threading.RLock()
         self.spawn_of_child: dict[int, str] = {}
         self._deferred: dict[DeferredRecord, None] = {}
-        self.named_frames: dict[str, Frame] = {}
+        self.named_sequences: dict[str, CallSequence] = {}
         self._highest: dict[str, int] = {}
         self.numbering_lock = threading.Lock()
         self.root = root
@@ -139,16 +139,16 @@ class Calls:
         return self.steps.history
 
     @property
-    def frame(self) -> Frame:
-        """The frame of the calling code, or the one that it inherited from the code that started it."""
-        inherited, caller = current_frame.get() or self.root, get_caller()
+    def sequence(self) -> CallSequence:
+        """The sequence of the calling code, or the one that it inherited from the code that started it."""
+        inherited, caller = current_sequence.get() or self.root, get_caller()
         if inherited.owner is caller:
             return inherited
-        # async_to_sync() copies the frame of its finished task back to the caller.
-        for frame in inherited.chain():
-            if frame.owner is caller:
-                return frame
-            if not frame.is_task:
+        # async_to_sync() copies the sequence of its finished task back to the caller.
+        for sequence in inherited.chain():
+            if sequence.owner is caller:
+                return sequence
+            if not sequence.is_task:
                 break
         return inherited
 
@@ -237,10 +237,10 @@ class Calls:
         self.record_caught()
         try:
             yield
-        except (Park, Snooze, Blocked) as suspension:
+        except (Park, Snooze, BranchBlocked) as suspension:
             if is_direct:
                 self.stop = self.stop or suspension
-            if not isinstance(suspension, Blocked | SimulatedCrash):
+            if not isinstance(suspension, BranchBlocked | SimulatedCrash):
                 path_checks.check_transaction(self)
             raise
         self.simulate_crash()
@@ -265,8 +265,8 @@ class Calls:
 
     def check_suspended(self) -> None:
         """Like ``check_stop()``, but remember that a cleanup job must make the call if the job is cancelled."""
-        if isinstance(self.stop, Park | Snooze | Blocked):
-            self.cleanup.note_refusal(self.frame)
+        if isinstance(self.stop, Park | Snooze | BranchBlocked):
+            self.cleanup.note_refusal(self.sequence)
         self.check_stop()
 
     def begin_call(self) -> None:
@@ -275,23 +275,23 @@ class Calls:
         self.begun += 1
         path_checks.check_insert(self)
         self.cleanup.begin_call()
-        for name in self.cleanup.find_markers(self.frame):
+        for name in self.cleanup.find_markers(self.sequence):
             marker = DeferredRecord(
-                name=name, error=None, header=Header(), value=None, frame=self.root, other_tasks=()
+                name=name, error=None, header=Header(), value=None, sequence=self.root, other_tasks=()
             )
             self.caught.append(marker)
         if not self._deferred:
             return
-        frame = find_frame(self.frame)
+        sequence = find_sequence(self.sequence)
         for record in list(self._deferred):
             is_handling = record.error is not None and record.error is sys.exception()
-            if is_handling or record.precedes(frame) or record.get_task_outcome() == "handled":
+            if is_handling or record.precedes(sequence) or record.get_task_outcome() == "handled":
                 self._mark_caught(record)
 
     def check_cancel(self) -> None:
         """Raise ``Cancel`` before a short call that has no record, unless it is cleanup. This blocks."""
         if self.cleanup.is_requested:
-            if not self.cleanup.is_caller(self.frame):
+            if not self.cleanup.is_caller(self.sequence):
                 self.cleanup.deliver()
             self.cleanup.start()
 
@@ -307,16 +307,16 @@ class Calls:
         header: Header,
         value: Any,
         error: BaseException | None = None,
-        frame: Frame | None = None,
+        sequence: CallSequence | None = None,
     ) -> DeferredRecord:
         """Hold a record until the job moves past it. If the job fails first, its retry makes the call again."""
-        frame = frame or find_frame(self.frame)
+        sequence = sequence or find_sequence(self.sequence)
         if self.root.live_tasks:
             header = replace(header, observed=self.history.locate_outcome())
-        others = {self.root.owner, *self.root.live_tasks} - {get_caller(), frame.owner}
-        tasks = others if isinstance(frame.owner, asyncio.Task) else ()
+        others = {self.root.owner, *self.root.live_tasks} - {get_caller(), sequence.owner}
+        tasks = others if isinstance(sequence.owner, asyncio.Task) else ()
         record = DeferredRecord(
-            name=name, error=error, header=header, value=value, frame=frame, other_tasks=tasks
+            name=name, error=error, header=header, value=value, sequence=sequence, other_tasks=tasks
         )
         if not isinstance(error, Cancel):  # A replay gets this at the same call without a record.
             self._deferred[record] = None
@@ -331,7 +331,7 @@ class Calls:
     def drop_deferred(self, parent: str) -> None:
         """Discard the deferred records inside a step whose function has ended."""
         for record in list(self._deferred):
-            if parent in record.frame.parents:
+            if parent in record.sequence.parents:
                 self._deferred.pop(record, None)
 
     def mark_caught_before_parking(self) -> None:
@@ -368,77 +368,77 @@ class Calls:
         """Return whether an exception is, contains or stands for one that the job has moved past."""
         return bool(handlers.find_sources(self, error, [*self.recorded_errors, *self.final_errors]))
 
-    def record_started(self, frame: Frame) -> None:
-        """Record the unfinished calls around a frame, so that a different call cannot reuse their records."""
-        for outer in reversed(list(frame.chain())):
+    def record_started(self, sequence: CallSequence) -> None:
+        """Record the unfinished calls around a sequence, so that a different call cannot reuse their records."""
+        for outer in reversed(list(sequence.chain())):
             if outer.header and not self.steps.find(STARTED + outer.path):
                 self.steps.record(STARTED + outer.path, outer.header.wrap(None))
 
     def qualify(self, name: str) -> str:
         """Return the stored name of a named step or spawn, which is local to the enclosing ``@step`` call."""
-        step = self.frame.step
+        step = self.sequence.step
         return name if step is None else join_path(step.name, name)
 
     def local_name(self, kind: str) -> str:
         """Count a call of this kind in the calling task or step, and return its name, such as ``emit#2``."""
-        frame = find_frame(self.frame)
+        sequence = find_sequence(self.sequence)
         with self.numbering_lock:
-            return join_path(frame.path, f"{kind}#{frame.count(kind)}")
+            return join_path(sequence.path, f"{kind}#{sequence.count(kind)}")
 
     def restart(self, parent: str) -> None:
         """Prepare to call a step's function again in this run, so that it repeats its calls."""
         self.drop_deferred(parent)
         for name in self.history.nested_in(parent):
             self.steps.untrack_name(name)
-            self.named_frames.pop(name, None)
+            self.named_sequences.pop(name, None)
 
-    def named_frame(self, name: str) -> Frame:
-        """Return the frame of a ``ctx.step()`` call. A failed step that is repeated continues to count."""
+    def named_sequence(self, name: str) -> CallSequence:
+        """Return the sequence of a ``ctx.step()`` call. A failed step that is repeated continues to count."""
         check_step_name(name)
-        outer, name = self.frame, self.qualify(name)
+        outer, name = self.sequence, self.qualify(name)
         handlers.note_call(self, name, is_named=True)
         self.note_reached(name)
-        frame = Frame(outer=outer, path=name, parents=(*outer.parents, name), step=outer.step)
-        return self.named_frames.setdefault(name, frame)
+        sequence = CallSequence(outer=outer, path=name, parents=(*outer.parents, name), step=outer.step)
+        return self.named_sequences.setdefault(name, sequence)
 
-    def look_up(self, frame: Frame) -> RecordedValue | None:
+    def look_up(self, sequence: CallSequence) -> RecordedValue | None:
         """Return the recorded value of a ``ctx.step()`` call, if any."""
         with self.durable(), self._run.engine():
-            self.link(frame.path)
-            is_recorded = frame.path in self.history.steps
-            if is_recorded and not (caller := find_frame(self.frame)).is_task and is_caller(caller):
-                infer_nesting(self.history, frame.path)
-            return self.steps.look_up(frame.path)
+            self.link(sequence.path)
+            is_recorded = sequence.path in self.history.steps
+            if is_recorded and not (caller := find_sequence(self.sequence)).is_task and is_caller(caller):
+                infer_nesting(self.history, sequence.path)
+            return self.steps.look_up(sequence.path)
 
     def link(self, step: str) -> None:
         """Record which steps a named step or spawn is nested in, if any."""
-        frame = self.frame
-        if frame.parents and not self.steps.find(link := NESTED + join_path(frame.path, step)):
-            self._record_link(link, frame, step, 1)
+        sequence = self.sequence
+        if sequence.parents and not self.steps.find(link := NESTED + join_path(sequence.path, step)):
+            self._record_link(link, sequence, step, 1)
 
     def number(self, step_name: Callable[[int], str]) -> int:
         """Return the number of a wait, sleep or clear. ``step_name`` gives the record's name for a number.
 
-        Calls with the same name share one sequence per job. A nested call records the number that it takes,
+        Calls with the same name share one counter per job. A nested call records the number that it takes,
         and the job's own function uses the remaining numbers in order.
         """
-        frame, key, history = self.frame, step_name(1), self.history
+        sequence, key, history = self.sequence, step_name(1), self.history
         with self._lock:
-            number = frame.count(key)
-            if frame is self.root:
+            number = sequence.count(key)
+            if sequence is self.root:
                 while step_name(number) in history.linked:
-                    number = frame.count(key)
-            elif recorded := self.steps.find(link := NESTED + join_path(frame.path, step_name(number))):
+                    number = sequence.count(key)
+            elif recorded := self.steps.find(link := NESTED + join_path(sequence.path, step_name(number))):
                 number = read_value(recorded)["number"]
             else:
-                number = self._find_free_number(frame, step_name)
-                number = self._record_link(link, frame, step_name(number), number)
+                number = self._find_free_number(sequence, step_name)
+                number = self._record_link(link, sequence, step_name(number), number)
             self._highest[key] = max(number, self._highest.get(key, 0))
             return number
 
-    def _find_free_number(self, frame: Frame, step_name: Callable[[int], str]) -> int:
+    def _find_free_number(self, sequence: CallSequence, step_name: Callable[[int], str]) -> int:
         history, number = self.history, self._highest.get(step_name(1), 0)
-        may_reuse = may_own_unlinked_records(frame)
+        may_reuse = may_own_unlinked_records(sequence)
         while True:
             number += 1
             name = step_name(number)
@@ -446,14 +446,14 @@ class Calls:
             if name not in history.linked and (may_reuse or not is_recorded):
                 return number
 
-    def _record_link(self, link: str, frame: Frame, step: str, number: int) -> int:
-        self.record_started(frame)
-        value = Header(parents=frame.parents).wrap({"step": step, "number": number})
+    def _record_link(self, link: str, sequence: CallSequence, step: str, number: int) -> int:
+        self.record_started(sequence)
+        value = Header(parents=sequence.parents).wrap({"step": step, "number": number})
         return int(unwrap(self.steps.record(link, value))["number"])
 
     def patched(self, name: str) -> bool:
         """Record and return whether to run the new code."""
-        parents = self.frame.parents
+        parents = self.sequence.parents
         parent = parents[-1] if parents else None
         step = PATCH + join_path(parent or "", name)
         with self.durable(), self._run.engine():

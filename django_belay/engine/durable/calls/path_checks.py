@@ -24,12 +24,12 @@ class RetryInNewRun(Snooze):
 
 def is_concurrent(calls: Calls) -> bool:
     """Return whether the next record may belong to another task or branch than the caller's."""
-    return bool(calls.root.live_tasks) or calls.frame.is_task or in_branch.get()
+    return bool(calls.root.live_tasks) or calls.sequence.is_task or in_branch.get()
 
 
 def check_new_call(calls: Calls, call: str) -> None:
     """Report a call that has no record, although an earlier run got past this point."""
-    parents = calls.frame.parents
+    parents = calls.sequence.parents
     if not is_concurrent(calls) and (later := calls.history.find_unreached(parents[-1] if parents else None)):
         calls.diverge(f"It made {call} that its earlier runs did not make before {later!r}.", CURE)
 

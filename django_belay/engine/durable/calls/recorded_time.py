@@ -7,11 +7,11 @@ from inspect import currentframe
 from itertools import islice
 from traceback import walk_stack
 
-from django_belay._compat.call_sites import Caller, CallSite, Origin, list_call_sites
+from django_belay._compat.call_sites import CallSite, FrameSnapshot, Origin, list_call_sites
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import iso
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.concurrency.tasks import find_frame
+from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.legacy import recorded_time as legacy
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.records.reserved import NOW
@@ -24,17 +24,17 @@ _CALLERS = ("django_belay.", "asyncio.", "asgiref.", "concurrent.", "threading")
 _warned_kinds: set[str] = set()
 
 
-def locate_call() -> list[Caller]:
+def locate_call() -> list[FrameSnapshot]:
     """Return the frames of the job's code that have led to ``ctx.now()``, outermost first."""
-    stack: list[Caller] = []
+    stack: list[FrameSnapshot] = []
     for frame, line in islice(walk_stack(currentframe()), 2, None):
         if frame.f_globals.get("__name__", "").startswith(_CALLERS):
             break
-        stack.insert(0, Caller(frame.f_code, frame.f_lasti, line))
+        stack.insert(0, FrameSnapshot(frame.f_code, frame.f_lasti, line))
     return stack
 
 
-def now(attempt: Attempt, stack: list[Caller]) -> datetime:
+def now(attempt: Attempt, stack: list[FrameSnapshot]) -> datetime:
     """Return the time at which the job first made this call.
 
     A polling loop can end without replaying its calls. A later call must not get their times, so it passes over
@@ -43,11 +43,11 @@ def now(attempt: Attempt, stack: list[Caller]) -> datetime:
     calls, steps, sites = attempt.calls, attempt.steps, list_call_sites(stack)
     with calls.durable(), attempt.run.engine():
         while True:
-            name = NOW + calls.local_name(f"now-{find_frame(calls.frame).steps}")
+            name = NOW + calls.local_name(f"now-{find_sequence(calls.sequence).steps}")
             record = steps.find(name)
             if record is None:
                 value = {"time": iso(attempt.services.clock.now()), **_identify(sites)}
-                record = steps.record_step(name, Header(parents=calls.frame.parents).wrap(value))
+                record = steps.record_step(name, Header(parents=calls.sequence.parents).wrap(value))
             recorded = read_value(record)
             if recorded.get("v") == _VERSION:
                 origin = _find_origin(recorded, sites)

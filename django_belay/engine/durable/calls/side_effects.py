@@ -15,7 +15,7 @@ from uuid import uuid4
 from django_belay.contract.job import JSON
 from django_belay.contract.names import job_scope
 from django_belay.engine.durable.calls import path_checks
-from django_belay.engine.durable.concurrency.tasks import find_frame
+from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.index import RUN_DEPENDENT
 from django_belay.engine.legacy import matching as legacy
@@ -68,7 +68,7 @@ class SideEffects:
         held: The skipped calls that may still have to be made. A later one replaces one with the same key.
         saved: For each recorded enqueue, signal or message, the fingerprint of the model saved before it, if any.
         enqueued: The IDs of the first jobs that this run has enqueued.
-        searched: The frames and kinds whose enqueues a crashed run has not made under a former identity.
+        searched: The sequences and kinds whose enqueues a crashed run has not made under a former identity.
     """
 
     def __init__(self, run: Run, calls: Calls) -> None:
@@ -83,7 +83,7 @@ class SideEffects:
         self.enqueued: list[int] = []
         self.searched: set[tuple[str, str]] = set()
         self.saved: dict[str, str | None] = {}
-        # By the index of its record: each frame's enqueues, signals and messages that this run has not repeated,
+        # By the index of its record: each sequence's enqueues, signals and messages that this run has not repeated,
         # and the new call that the run made at the same place.
         self._unmatched: dict[int, tuple[str, set[str]]] = {}
         self._replaced: dict[int, tuple[str, set[str]]] = {}
@@ -132,11 +132,11 @@ class SideEffects:
 
     def _read_record(self, index: int, results: dict[str, JSON]) -> None:
         unfinished = results.pop("unfinished")
-        frame, sends = results.pop("sends", None) or ("", legacy.list_enqueues(results))
+        sequence, sends = results.pop("sends", None) or ("", legacy.list_enqueues(results))
         self._results |= {key: (result, index, unfinished) for key, result in results.items()}
         self.saved |= sends
         if sends and self._calls.history.is_loaded(self._names[index]):
-            self._unmatched[index] = frame, set(sends)
+            self._unmatched[index] = sequence, set(sends)
 
     def _is_past(self, call: str) -> bool:
         """Return whether the run has made the durable call that followed a recorded call."""
@@ -150,11 +150,11 @@ class SideEffects:
 
     def check_new(self, description: str, *, in_transaction: bool) -> None:
         """Report an enqueue, signal or message without a record, if an earlier run did something else here."""
-        calls, path = self._calls, find_frame(self._calls.frame).path
+        calls, path = self._calls, find_sequence(self._calls.sequence).path
         if not (in_transaction or self.last_snooze):  # A rollback or a snooze explains the missing record.
             path_checks.check_new_call(calls, description)
-        for index, (frame, sends) in list(self._unmatched.items()):
-            if frame != path:
+        for index, (sequence, sends) in list(self._unmatched.items()):
+            if sequence != path:
                 continue
             self._unmatched.pop(index, None)
             if sends and (path_checks.is_concurrent(calls) or not self._is_past(min(sends))):
@@ -162,19 +162,21 @@ class SideEffects:
 
     def begin(self, call: str, *, is_send: bool = False, saved: str | None = None) -> Callable[..., None]:
         """Start a call that no earlier run has recorded, and return a function to call with its results."""
-        calls, frame = self._calls, find_frame(self._calls.frame)
+        calls, sequence = self._calls, find_sequence(self._calls.sequence)
 
         def remember(results: Sequence[JSON], error: Exception | None = None) -> None:
             with calls.numbering_lock:
                 self._unrecorded += len(results)
                 for number, result in enumerate(results):
                     record = self._record
-                    is_open = record and record.frame is frame and calls.is_deferred(record) and not error
+                    is_open = (
+                        record and record.sequence is sequence and calls.is_deferred(record) and not error
+                    )
                     if not (record and is_open and len(record.value) - 2 < RESULTS_PER_RECORD):
-                        unfinished = sorted(calls.named_frames.keys() - calls.history.steps.keys())
-                        value = {"unfinished": unfinished, "sends": [frame.path, {}]}
-                        header = Header(parents=frame.parents)
-                        record = calls.defer_record(EFFECTS + uuid4().hex, header, value, error, frame)
+                        unfinished = sorted(calls.named_sequences.keys() - calls.history.steps.keys())
+                        value = {"unfinished": unfinished, "sends": [sequence.path, {}]}
+                        header = Header(parents=sequence.parents)
+                        record = calls.defer_record(EFFECTS + uuid4().hex, header, value, error, sequence)
                     self._record, record.value[f"{call}:{number}"] = record, result
                     if is_send and number == 0:
                         record.value["sends"][1][call] = saved
@@ -220,15 +222,15 @@ class SideEffects:
         Further items identify it as earlier releases did. The point changes with each failure. A job that has
         made no durable call, or that polls, has none.
         """
-        job, frame = self._run.job, find_frame(self._calls.frame)
-        if self.last_snooze or not (frame.parents or self._find_last(RUN_DEPENDENT)):
+        job, sequence = self._run.job, find_sequence(self._calls.sequence)
+        if self.last_snooze or not (sequence.parents or self._find_last(RUN_DEPENDENT)):
             return []
         self.has_keys = True
         errors = job.errors if isinstance(job.errors, list) else []
         failures = [one for one in errors if not isinstance(one, dict) or one.get("error") != "lease_expired"]
         last, former = self._find_last(_NOT_POINTS), self._find_last((*RUN_DEPENDENT, REACHED))
-        if any(outer.is_task for outer in frame.chain()):  # Other tasks may have recorded more since.
-            retries = tuple(f"{RETRY}{step}:" for step in frame.parents)
+        if any(outer.is_task for outer in sequence.chain()):  # Other tasks may have recorded more since.
+            retries = tuple(f"{RETRY}{step}:" for step in sequence.parents)
             last = former = next((name for name in reversed(self._names) if name.startswith(retries)), None)
         # An import into the journal rounds the insertion time.
         point = fingerprint([job.id, int(job.inserted_at.timestamp()), last, failures[-1:]])

@@ -22,11 +22,16 @@ from django_belay.engine.durable.calls import (
     path_checks,
     step_retries,
 )
-from django_belay.engine.durable.calls.frames import Frame, RunningStep, current_frame, get_caller
+from django_belay.engine.durable.calls.sequences import (
+    CallSequence,
+    RunningStep,
+    current_sequence,
+    get_caller,
+)
 from django_belay.engine.durable.cleanup import handlers
 from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S
 from django_belay.engine.durable.concurrency.coordinator import TICK_S
-from django_belay.engine.durable.concurrency.tasks import find_frame, is_caller
+from django_belay.engine.durable.concurrency.tasks import find_sequence, is_caller
 from django_belay.engine.durable.history.arguments import Argument
 from django_belay.engine.durable.history.fingerprints import fingerprint
 from django_belay.engine.durable.history.hidden_state import has_hidden_state
@@ -115,7 +120,7 @@ class StepCall:
         self._has_returned = self._has_failed = self._has_waited = False
         self._nested_errors: list[BaseException] = []
         if history.unreached:  # It has a key for every call and task of earlier runs.
-            history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
+            history.used.update([STARTED + name], (STARTED + sequence.path for sequence in outer.chain()))
             history.unreached.get(position, set()).discard(name)
             self._check_history()
         calls.note_reached(name)
@@ -169,13 +174,13 @@ class StepCall:
             finally:
                 self._note_effects(value)
             self._note_return(started_at)
-            frame.unawaited.check()
+            sequence.unawaited.check()
             return value
 
         self._prepare()
-        frame = self._new_frame()
+        sequence = self._new_sequence()
         try:
-            with self._attempt.in_step(frame):
+            with self._attempt.in_step(sequence):
                 self._attempt.admit(self._definition.function)
                 argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 return self._decode(self._steps.perform(self._spec, body))
@@ -235,14 +240,14 @@ class StepCall:
             finally:
                 self._note_effects(value)
             self._note_return(started_at)
-            frame.unawaited.check()
+            sequence.unawaited.check()
             return value
 
         call = self._attempt.coordinator.call
         await call(self._prepare)
-        frame = self._new_frame()
+        sequence = self._new_sequence()
         try:
-            with self._attempt.in_step(frame):
+            with self._attempt.in_step(sequence):
                 await self._attempt.admit_async(self._definition.function)
                 argument_checks.check_before_running(self._attempt, self._name, self._objects)
                 return self._decode(await self._attempt.perform_async(self._spec, body))
@@ -297,17 +302,17 @@ class StepCall:
         """Return whether no other task or branch of the job may be running."""
         return not self._attempt.root.live_tasks and not in_branch.get()
 
-    def _find_outer(self, arguments: dict[str, str]) -> Frame:
-        frame = find_frame(self._calls.frame)
-        if not is_caller(frame):
+    def _find_outer(self, arguments: dict[str, str]) -> CallSequence:
+        sequence = find_sequence(self._calls.sequence)
+        if not is_caller(sequence):
             # A pool thread, or a task in a loop that the job started, is identified by its first call.
-            frame = frame.add_task(f"task-{fingerprint([self._definition.name, arguments])[:12]}")
-            frame.owner = get_caller()
-        if frame.is_task and isinstance(get_caller(), asyncio.Task):
-            current_frame.set(frame)
-        return frame
+            sequence = sequence.add_task(f"task-{fingerprint([self._definition.name, arguments])[:12]}")
+            sequence.owner = get_caller()
+        if sequence.is_task and isinstance(get_caller(), asyncio.Task):
+            current_sequence.set(sequence)
+        return sequence
 
-    def _new_frame(self) -> Frame:
+    def _new_sequence(self) -> CallSequence:
         if self._definition.retries.timeout:  # Only a new run starts the step's timeout again.
             self._run.steps_with_timeout.add(self._name)
         step = RunningStep(
@@ -318,7 +323,9 @@ class StepCall:
             self._definition.retries,
         )
         header = self._inner_header
-        return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
+        return CallSequence(
+            outer=self._outer, path=self._name, parents=header.parents, step=step, header=header
+        )
 
     def _make_idempotency_key(self) -> str:
         job = self._attempt.job
@@ -374,11 +381,16 @@ class StepCall:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""
         if not self._history.unreached:
             return
-        frame, position = self._outer, self._header.position
-        while frame.is_task and frame.outer and frame.header and not self._steps.find(STARTED + frame.path):
-            position, frame = frame.header.position, frame.outer
+        sequence, position = self._outer, self._header.position
+        while (
+            sequence.is_task
+            and sequence.outer
+            and sequence.header
+            and not self._steps.find(STARTED + sequence.path)
+        ):
+            position, sequence = sequence.header.position, sequence.outer
         deadline = time.monotonic() + TASK_DELAY_S
-        while unreached := self._history.unreached.get(position, set()) - frame.tasks:
+        while unreached := self._history.unreached.get(position, set()) - sequence.tasks:
             if time.monotonic() > deadline:
                 self._raise_mismatch(
                     f"an earlier run started {min(unreached)!r} at this point",

@@ -15,7 +15,7 @@ from typing import Any
 
 from django_belay.contract.job import Job
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.outcomes import is_final
 from django_belay.exceptions import SignalTimeout
 from django_belay.registry import JobOptions
@@ -46,7 +46,7 @@ class RetryPolicy:
         self.checks_repeatability = self.has_default_attempts or bool(self.options.wait_in_place)
 
     def allows_retry(
-        self, error: Exception, job: Job, caller: Frame, nested_errors: Collection[BaseException]
+        self, error: Exception, job: Job, caller: CallSequence, nested_errors: Collection[BaseException]
     ) -> bool:
         """Return whether the step gets another attempt.
 
@@ -61,8 +61,8 @@ class RetryPolicy:
         run = self._attempt.run
         if run.job.max_attempts == 1 or is_final(error, job, run.definition.options):
             return False
-        for frame in caller.chain():
-            if frame.step and frame.step.options and is_final(error, job, frame.step.options):
+        for sequence in caller.chain():
+            if sequence.step and sequence.step.options and is_final(error, job, sequence.step.options):
                 return False
         if isinstance(error, tuple(expected_errors)):
             return False

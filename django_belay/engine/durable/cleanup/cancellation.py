@@ -21,7 +21,7 @@ from django_belay.contract.error_entry import step_field
 from django_belay.contract.job import JSON
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
-from django_belay.engine.durable.calls.frames import Frame, find_handled, is_handling
+from django_belay.engine.durable.calls.sequences import CallSequence, find_handled, is_handling
 from django_belay.engine.durable.cleanup import stack
 from django_belay.engine.durable.cleanup.cleanup_code import (
     EXIT_METHODS,
@@ -31,7 +31,7 @@ from django_belay.engine.durable.cleanup.cleanup_code import (
     is_unwinding,
 )
 from django_belay.engine.durable.cleanup.progress import find_last_outcome, find_stop
-from django_belay.engine.durable.concurrency.tasks import find_frame, find_owners
+from django_belay.engine.durable.concurrency.tasks import find_owners, find_sequence
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.durable.history.stored_exceptions import decode_exception
 from django_belay.engine.durable.waits.base import Wait
@@ -188,16 +188,16 @@ class Cleanup:
             self._is_delivered, steps.defers_cancel = self.is_delivered, not self.is_cleanup_job
             _is_handling.set(is_handling((Cancel, asyncio.CancelledError) if self.is_delivered else Cancel))
 
-    def find_markers(self, frame: Frame) -> list[str]:
+    def find_markers(self, sequence: CallSequence) -> list[str]:
         """Return the ``NEEDED`` records to write before a durable call, if the code around it has cleanup."""
         if self.is_requested or not self._may_mark:
             return []
-        depth, may_declare = stack.examine(frame)
+        depth, may_declare = stack.examine(sequence)
         self._steps.defers_cancel |= may_declare or has_compensations(self._run.definition.function)
         if depth is None and not has_cleanup(self._run.definition.function):
             return []
         self._steps.defers_cancel = True
-        wanted = {NEEDED, *(f"{NEEDED}:{step}" for step in frame.parents[: depth or 0])} - self._markers
+        wanted = {NEEDED, *(f"{NEEDED}:{step}" for step in sequence.parents[: depth or 0])} - self._markers
         with self._run.engine():
             history = self._steps.history
         if not wanted or history.is_replaying():  # A replay relies on which record is the last.
@@ -210,9 +210,9 @@ class Cleanup:
         """Whether a cleanup job may need to know which calls this run has reached."""
         return self._may_mark and NEEDED in self._steps.history.steps
 
-    def mark_step(self, frame: Frame) -> None:
+    def mark_step(self, sequence: CallSequence) -> None:
         """Record that the job has reached a step, and whether that is cleanup code. This blocks."""
-        self.mark(REACHED + frame.path, self.is_caller(frame))
+        self.mark(REACHED + sequence.path, self.is_caller(sequence))
 
     def mark_suspension(self) -> None:
         """Record that the job has reached a wait or a snooze, if that has left no record. This blocks."""
@@ -242,17 +242,17 @@ class Cleanup:
         elif not (self._is_delivered or self.has_started or STARTED in self._steps.history.steps):
             divergences.add("Its cleanup did not reach the call at which it was cancelled.", cure)
 
-    def note_refusal(self, frame: Frame) -> None:
+    def note_refusal(self, sequence: CallSequence) -> None:
         """Note a durable call that was refused because the job is suspending."""
-        if self._may_mark and (sys.exception() is not None or self.is_caller(frame)):
-            self.refused.update([NEEDED], (f"{NEEDED}:{step}" for step in frame.parents))
+        if self._may_mark and (sys.exception() is not None or self.is_caller(sequence)):
+            self.refused.update([NEEDED], (f"{NEEDED}:{step}" for step in sequence.parents))
 
-    def is_caller(self, frame: Frame) -> bool:
+    def is_caller(self, sequence: CallSequence) -> bool:
         """Return whether the code that began the current durable call is cleanup code."""
-        if _is_handling.get() or any(outer.handles_cancel for outer in find_frame(frame).chain()):
+        if _is_handling.get() or any(outer.handles_cancel for outer in find_sequence(sequence).chain()):
             return True
         package = get_package(self._run.definition.function)
-        owners = [list(list_frames(task.get_coro())) for task in find_owners(frame)]
+        owners = [list(list_frames(task.get_coro())) for task in find_owners(sequence)]
         own = [*stack.list_own_frames(), *chain(*owners[:1])]
         # An outer task is also leaving a block while its TaskGroup does ordinary work.
         is_leaving = any(caller.f_code.co_name in EXIT_METHODS for caller in own)
@@ -274,10 +274,10 @@ class Cleanup:
             self._steps.skip(step)
             raise decode_exception(read_value(self._steps.find(ERROR + step)))  # type: ignore[arg-type]
 
-    def is_past(self, wait: Wait[object], frame: Frame) -> bool:
+    def is_past(self, wait: Wait[object], sequence: CallSequence) -> bool:
         """Return whether the cancelled job got past a wait without recording its outcome."""
         later = (name for name in self._steps.history.unused() if name in self._before)
-        return wait.is_implied and not find_owners(frame)[1:] and any(later)
+        return wait.is_implied and not find_owners(sequence)[1:] and any(later)
 
     def is_at_cancellation(self) -> bool:
         """Return whether concurrent tasks have replayed all that they can without getting ``Cancel``."""
@@ -340,8 +340,8 @@ class CancelWait(Wait[NoReturn]):
 
     is_cancelled = is_implied = is_exclusive = True
 
-    def __init__(self, cleanup: Cleanup, frame: Frame) -> None:
-        self._cleanup, owners = cleanup, find_owners(frame)
+    def __init__(self, cleanup: Cleanup, sequence: CallSequence) -> None:
+        self._cleanup, owners = cleanup, find_owners(sequence)
         self._depth = len(owners)
         cleanup.tasks.update(owners)
 

@@ -21,7 +21,7 @@ from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.attempt import Attempt, current_attempt
 from django_belay.engine.durable.calls import path_checks
 from django_belay.engine.durable.cleanup import stored_arguments
-from django_belay.engine.durable.cleanup.ownership import claim_compensations
+from django_belay.engine.durable.cleanup.ownership import take_compensations
 from django_belay.engine.run import current_run
 from django_belay.exceptions import Cancel, ConfigurationError, Snooze
 from django_belay.inputs import InputCodec
@@ -112,7 +112,7 @@ def _match(attempt: Attempt, step: str, input: JSON) -> tuple[str, str | None]:
         result, is_equal = _get_block_result(attempt, record), _has_input(attempt, record, input)
         if is_equal:
             return call, None if result == BlockResult.MIXED else record
-        if not calls.frame.parents:  # In a step, each attempt may have done different work to undo.
+        if not calls.sequence.parents:  # In a step, each attempt may have done different work to undo.
             break
     if result != BlockResult.COMMITTED:  # After a rollback, a row can get another ID.
         return call, None
@@ -159,12 +159,12 @@ def _record(attempt: Attempt, call: str, value: dict[str, JSON]) -> str:
     if steps.blocks.add(name, steps):
         value = {**value, BLOCK_KEY: steps.blocks.list_latest(steps)}
     steps.defers_cancel = True
-    calls.record_started(calls.frame)
+    calls.record_started(calls.sequence)
     try:
         if not steps.find(DECLARED):
             steps.record(DECLARED, None)
     finally:  # An exceeded budget stops the job at its next record, but the work is already done.
-        steps.record(name, Header(parents=calls.frame.parents).wrap(value))
+        steps.record(name, Header(parents=calls.sequence.parents).wrap(value))
     return name
 
 
@@ -217,4 +217,4 @@ def _take_over(attempt: Attempt) -> list[Step]:
         raise Cancel("the job was retried")
     if not is_terminal(written.status.state):  # It was retried at the same moment, and stops at the marker.
         raise Snooze(now + timedelta(seconds=attempt.services.options.sweep_interval_s))
-    return claim_compensations(storage, job.id, now)
+    return take_compensations(storage, job.id, now)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django_belay.contract.error_entry import step_field
 from django_belay.contract.names import is_reserved
-from django_belay.engine.durable.calls.frames import list_handled
+from django_belay.engine.durable.calls.sequences import list_handled
 from django_belay.engine.durable.cleanup.cleanup_code import is_in_finally
 from django_belay.engine.durable.cleanup.stack import list_callers
 from django_belay.engine.outcomes import is_final
@@ -49,13 +49,13 @@ def note_call(calls: Calls, name: str, *, is_named: bool = False) -> None:
     if not is_named:
         calls.handler_calls.append((name, list_handled()))
     may_undo = calls.handled.has_work and not is_named and not calls.is_recorded(error)
-    if may_undo and not any(map(is_in_finally, list_callers(calls.frame))):
+    if may_undo and not any(map(is_in_finally, list_callers(calls.sequence))):
         calls.final_errors.append(error)
 
 
 def _has_work(calls: Calls) -> bool:
     """Return whether the job, or the step that the caller is in, has finished a step or spawned a job."""
-    history, parents = calls.history, calls.frame.parents
+    history, parents = calls.history, calls.sequence.parents
     names = history.nested_in(parents[-1]) if parents else list(history.steps)
     return any(name in history.used and (name.startswith(SPAWN) or not is_reserved(name)) for name in names)
 

@@ -24,7 +24,7 @@ from django_belay.records.shared_compensations import (
 from django_belay.storage.base import NewStep, Storage
 
 
-def claim_compensations(storage: Storage, job_id: int, now: datetime) -> list[Step]:
+def take_compensations(storage: Storage, job_id: int, now: datetime) -> list[Step]:
     """Return the compensations that no other job needs or runs, newest first. Every call returns the same ones."""
 
     def put(pk: int, name: str, value: JSON) -> JSON:

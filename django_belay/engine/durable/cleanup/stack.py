@@ -8,7 +8,7 @@ from itertools import takewhile
 from types import FrameType
 
 from django_belay._compat.event_loop import list_frames
-from django_belay.engine.durable.calls.frames import Frame
+from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.concurrency.tasks import find_owners
 from django_belay.exceptions import Cancel
 
@@ -16,13 +16,13 @@ from django_belay.exceptions import Cancel
 _STEP_CALLERS = ("Steps.perform", "Attempt.perform_async")
 
 
-def examine(frame: Frame) -> tuple[int | None, bool]:
+def examine(sequence: CallSequence) -> tuple[int | None, bool]:
     """Return how many steps enclose the innermost function that can catch ``Cancel``, or ``None`` if none can.
 
     Also return whether a function uses ``on_abort()``, and so needs the result of a step that is cancelled.
     """
-    depth, found, may_declare = len(frame.parents), None, False
-    for caller in list_callers(frame):
+    depth, found, may_declare = len(sequence.parents), None, False
+    for caller in list_callers(sequence):
         code, namespace = caller.f_code, caller.f_globals
         if namespace.get("__name__", "").startswith("django_belay."):
             depth -= code.co_qualname in _STEP_CALLERS
@@ -34,9 +34,9 @@ def examine(frame: Frame) -> tuple[int | None, bool]:
     return found, may_declare
 
 
-def list_callers(frame: Frame) -> Iterator[FrameType]:
+def list_callers(sequence: CallSequence) -> Iterator[FrameType]:
     yield from list_own_frames()
-    for task in find_owners(frame):
+    for task in find_owners(sequence):
         yield from takewhile(_is_in_job, reversed(list(list_frames(task.get_coro()))))
 
 

@@ -37,8 +37,8 @@ MAX_REACTIONS = 8
 
 
 @dataclass(eq=False, slots=True)
-class Turn:
-    """A task or thread that is blocked until it may observe an outcome.
+class BlockedCall:
+    """A durable call that blocks its task or thread until the job may observe its outcome.
 
     Attributes:
         owners: The calling task, followed by the tasks that created it.
@@ -62,7 +62,7 @@ class Turn:
 
 @dataclass(slots=True)
 class Reaction:
-    """A task that has had a turn and has not made another durable call. It was waiting for ``awaited``."""
+    """A task that has been unblocked and has not made another durable call. It was waiting for ``awaited``."""
 
     task: Task
     awaited: object
@@ -74,7 +74,7 @@ class JobActivity:
     """What the tasks of one run are doing in one event loop.
 
     Attributes:
-        turns: The blocked tasks and threads.
+        blocked_calls: The calls in which tasks and threads are blocked.
         steps: The task of each open step, or ``None`` if the step is in a thread.
         progressed_at: The monotonic time at which a durable call last started or ended.
         reactions: The tasks that may still be handling their last outcomes.
@@ -83,37 +83,37 @@ class JobActivity:
 
     def __init__(self, calls: Calls, loop: asyncio.AbstractEventLoop) -> None:
         self._calls, self._root, self._loop = calls, calls.root, loop
-        self.turns: dict[Turn, None] = {}
+        self.blocked_calls: dict[BlockedCall, None] = {}
         self.steps: dict[str, Task | None] = {}
         self.progressed_at = monotonic()
         self.replay_timeout_s = TASK_DELAY_S
-        self._thread_turns: set[Turn] = set()
+        self._blocked_in_threads: set[BlockedCall] = set()
         self._blocked_steps: Counter[str] = Counter()
         self._waited_s: dict[str, float] = {}
         self.reactions: list[Reaction] = []
 
-    def add(self, turn: Turn) -> None:
-        self.turns[turn] = None
-        self._blocked_steps.update(turn.parents)
-        self.reactions = [reaction for reaction in self.reactions if reaction.task not in turn.owners[:1]]
-        if turn.is_thread:
-            self._thread_turns.add(turn)
+    def add(self, call: BlockedCall) -> None:
+        self.blocked_calls[call] = None
+        self._blocked_steps.update(call.parents)
+        self.reactions = [reaction for reaction in self.reactions if reaction.task not in call.owners[:1]]
+        if call.is_thread:
+            self._blocked_in_threads.add(call)
 
-    def remove(self, turn: Turn) -> None:
-        del self.turns[turn]
-        turn.owners = []  # A cancelled task's traceback refers to the turn.
-        self._thread_turns.discard(turn)
-        release(self._blocked_steps, turn.parents)
-        for step in turn.parents:
-            self._waited_s[step] = self._waited_s.get(step, 0) + monotonic() - turn.since
+    def remove(self, call: BlockedCall) -> None:
+        del self.blocked_calls[call]
+        call.owners = []  # A cancelled task's traceback refers to the call.
+        self._blocked_in_threads.discard(call)
+        release(self._blocked_steps, call.parents)
+        for step in call.parents:
+            self._waited_s[step] = self._waited_s.get(step, 0) + monotonic() - call.since
 
     def get_waited_s(self, step: str) -> float:
-        """Return the total duration of the turns that have blocked a step. Any thread may call this."""
-        current = (monotonic() - turn.since for turn in list(self.turns) if step in turn.parents)
+        """Return the total duration of the blocked calls inside a step. Any thread may call this."""
+        current = (monotonic() - call.since for call in list(self.blocked_calls) if step in call.parents)
         return self._waited_s.get(step, 0) + max(current, default=0)
 
-    def expect_reaction(self, turn: Turn, record: Step | None) -> None:
-        for task in turn.owners[:1]:
+    def expect_reaction(self, call: BlockedCall, record: Step | None) -> None:
+        for task in call.owners[:1]:
             self.reactions.append(Reaction(task, get_awaited(task), record.inserted_at if record else None))
         del self.reactions[:-MAX_REACTIONS]
 
@@ -130,8 +130,12 @@ class JobActivity:
         task = reaction.task
         if task.done() or task in self.steps.values():
             return 0
-        if self._thread_turns and tasks.is_in_job_thread(task) and get_awaited(task) is not reaction.awaited:
-            return 0  # The task's next call may be queued behind a thread that waits for its turn.
+        if (
+            self._blocked_in_threads
+            and tasks.is_in_job_thread(task)
+            and get_awaited(task) is not reaction.awaited
+        ):
+            return 0  # The task's next call may be queued behind a thread that is blocked.
         gap_s = 0.0
         if next_record and next_record.inserted_at and reaction.recorded_at:
             # A replay allows as much time as passed between the two outcomes when they were recorded.
@@ -144,7 +148,9 @@ class JobActivity:
 
     def may_continue(self, *, has_timeout: bool) -> bool:
         """Return whether a replay should wait for the tasks to reach the next record."""
-        is_in_step = self.has_running_step() and not self._thread_turns  # Otherwise it may need the thread.
+        is_in_step = (
+            self.has_running_step() and not self._blocked_in_threads
+        )  # Otherwise it may need the thread.
         if not (has_timeout or is_in_step or self._find_busy()):
             return False
         if monotonic() >= self.progressed_at + self.replay_timeout_s:
@@ -164,14 +170,16 @@ class JobActivity:
         )
 
     def has_unfinished_step(self, prefixes: tuple[str, ...]) -> bool:
-        """Return whether a step with one of these prefixes is running, or is blocked only until a turn."""
-        queued = [name for turn in self.turns if turn.value or not turn.waits for name in turn.parents[:-1]]
+        """Return whether a step with one of these prefixes is running, or is only queued for an outcome."""
+        queued = [
+            name for call in self.blocked_calls if call.value or not call.waits for name in call.parents[:-1]
+        ]
         running = filter(self.is_running, list(self.steps))
         return any(name.startswith(prefixes) for name in (*queued, *running))
 
     def is_starving(self) -> bool:
         """Return whether a wait in synchronous code holds the job's thread while another task needs it."""
-        is_held = any(turn.waits for turn in self._thread_turns)
+        is_held = any(call.waits for call in self._blocked_in_threads)
         return is_held and sum(map(tasks.is_in_job_thread, tasks.list_tasks(self._root, self._loop))) > 1
 
     def is_busy(self) -> bool:
@@ -203,12 +211,12 @@ class JobActivity:
         return {task for task in self._find_busy(with_timeouts) if tasks.is_needed(self._root, task)}
 
     def _find_busy(self, with_timeouts: bool = True, contexts: Sequence[Context] = ()) -> set[Task]:
-        """Return the tasks that may continue without a turn."""
-        blocked = {task for turn in self.turns for task in turn.owners[:1]}
-        callers = {task for turn in self.turns for task in turn.owners}
+        """Return the tasks that may continue without being unblocked."""
+        blocked = {task for call in self.blocked_calls for task in call.owners[:1]}
+        callers = {task for call in self.blocked_calls for task in call.owners}
         own = tasks.find_all(self._root)
         # Synchronous code that is blocked holds the thread that other tasks may be queued for.
-        if self._thread_turns or any(map(tasks.is_in_job_thread, callers)):
+        if self._blocked_in_threads or any(map(tasks.is_in_job_thread, callers)):
             blocked.update(filter(tasks.is_in_job_thread, own))
         timed = tasks.find_timed(self._root) - callers - blocked if with_timeouts else set()
         return timed | find_busy(self._calls, own - blocked, blocked, contexts)

@@ -1,6 +1,6 @@
 """Run the concurrent tasks of a job so that every run observes the same outcomes in the same order.
 
-A task does not get the outcome of a step or a wait directly. It queues for a *turn*. The coordinator gives one turn
+A task does not get the outcome of a step or a wait directly. It queues for a *call*. The coordinator gives one call
 at a time, in the order of the step history, and lets the job's code react before it gives the next. A resumed job
 therefore takes the same branches, even if its tasks race. The coordinator also ends the job's waits, and suspends the
 job once no task can continue.
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.matching import called_from_task
 from django_belay.engine.durable.concurrency import tasks
-from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S, JobActivity, Turn, release
+from django_belay.engine.durable.concurrency.activity import TASK_DELAY_S, BlockedCall, JobActivity, release
 from django_belay.engine.durable.concurrency.blocking import SharedThread, call_sync
 from django_belay.engine.durable.concurrency.polling import POLL_S, Poller
 from django_belay.engine.durable.concurrency.timeouts import Timeouts
@@ -58,8 +58,8 @@ class Coordinator:
         # The records that open calls will observe.
         self._claims: Counter[str] = Counter()
         # The turns that have an outcome, by its position in the history, and those that have none yet.
-        self._queue: list[tuple[int, int, Turn]] = []
-        self._waiting: dict[Turn, None] = {}
+        self._queue: list[tuple[int, int, BlockedCall]] = []
+        self._waiting: dict[BlockedCall, None] = {}
         self._poller = self._new_poller()
         self._numbers = itertools.count()
         self._finishing: tuple[tuple[str, ...], float] = ((), 0.0)
@@ -97,7 +97,7 @@ class Coordinator:
             self._note_progress()
 
     async def run_step(self, name: str, body: Callable[[], Awaitable[T]]) -> T:
-        """Await ``body``, which runs or replays a step, and then the step's turn."""
+        """Await ``body``, which runs or replays a step, and then the step's call."""
         if self._has_ended:
             raise LeaseLost
         record = self._find_record(name)
@@ -149,9 +149,9 @@ class Coordinator:
         self._claims[record] += 1
         if task is None:
             self._calls.steps.has_tasks = True  # The step may finish before the event loop runs.
-            self._call_soon(self._start, tasks.find_owners(self._calls.frame)[1:])
+            self._call_soon(self._start, tasks.find_owners(self._calls.sequence)[1:])
         elif not self.is_alone():
-            self._start(tasks.find_owners(self._calls.frame)[1:])
+            self._start(tasks.find_owners(self._calls.sequence)[1:])
         try:
             yield
         finally:
@@ -161,7 +161,7 @@ class Coordinator:
                 self._note_progress()
             else:
                 # The task that called this thread must not return a suspension from gather().
-                is_subtask = len(tasks.find_owners(self._calls.frame)) > 1
+                is_subtask = len(tasks.find_owners(self._calls.sequence)) > 1
                 stop = self._calls.stop
                 self._is_stopping |= (
                     is_subtask and isinstance(stop, Park | Snooze) and stop is not self._stopped_by
@@ -173,20 +173,20 @@ class Coordinator:
             await self._block_task(self._new_turn(self._loop.create_future(), record, step))
 
     async def add_wait(self, wait: Wait[object]) -> None:
-        """Block the calling task until a wait has ended and it is its turn."""
-        turn = self._new_turn(self._loop.create_future())
-        await self._block_task(self._set_waits(turn, [wait]))
+        """Block the calling task until a wait has ended and it is its call."""
+        call = self._new_turn(self._loop.create_future())
+        await self._block_task(self._set_waits(call, [wait]))
 
     def wait_in_thread(self, create: Callable[[], Sequence[Wait[object]]]) -> Wait[object]:
-        """Block until the first of several waits has ended and it is its turn, and return that wait."""
-        self._short_calls.add(turn := self._new_turn(Future()))
+        """Block until the first of several waits has ended and it is its call, and return that wait."""
+        self._short_calls.add(call := self._new_turn(Future()))
         try:
-            self._block_thread(self._set_waits(turn, create()))
+            self._block_thread(self._set_waits(call, create()))
         finally:
-            self._short_calls.discard(turn)
+            self._short_calls.discard(call)
             self._call_soon(self._note_progress)
-        assert turn.value is not None
-        return turn.value
+        assert call.value is not None
+        return call.value
 
     async def suspend(self, request: Park | Snooze, *step: str) -> NoReturn:
         """Stop the whole job, whatever its other tasks wait for, once its running steps have finished."""
@@ -202,63 +202,63 @@ class Coordinator:
         finally:
             del request  # Its traceback refers to this frame.
 
-    def _new_turn(self, future: Any, record: str | None = None, *step: str) -> Turn:
-        frame = self._calls.frame
-        return Turn(future, tasks.find_owners(frame), (*frame.parents, *step), record)
+    def _new_turn(self, future: Any, record: str | None = None, *step: str) -> BlockedCall:
+        sequence = self._calls.sequence
+        return BlockedCall(future, tasks.find_owners(sequence), (*sequence.parents, *step), record)
 
-    def _set_waits(self, turn: Turn, waits: Sequence[Wait[object]]) -> Turn:
+    def _set_waits(self, call: BlockedCall, waits: Sequence[Wait[object]]) -> BlockedCall:
         for wait in waits:
             wait.is_contested = True
         if waits[0].is_recorded:
-            turn.record, turn.value = waits[0].name, waits[0]
+            call.record, call.value = waits[0].name, waits[0]
         else:
-            turn.waits = waits
-        return turn
+            call.waits = waits
+        return call
 
-    async def _block_task(self, turn: Turn, *, is_queued: bool = True) -> None:
-        assert isinstance(turn.future, asyncio.Future)
+    async def _block_task(self, call: BlockedCall, *, is_queued: bool = True) -> None:
+        assert isinstance(call.future, asyncio.Future)
         if self._has_ended:
             raise LeaseLost
-        tasks.watch(self._attempt.root, turn.owners[0])
-        self._add(turn, is_queued)
+        tasks.watch(self._attempt.root, call.owners[0])
+        self._add(call, is_queued)
         try:
-            await turn.future
+            await call.future
         finally:
-            self._remove(turn)
-            del turn  # The traceback of its exception refers to this frame.
+            self._remove(call)
+            del call  # The traceback of its exception refers to this frame.
 
-    def _block_thread(self, turn: Turn) -> None:
-        assert isinstance(turn.future, Future)
-        if self._has_ended or not self._call_soon(self._add, turn):
+    def _block_thread(self, call: BlockedCall) -> None:
+        assert isinstance(call.future, Future)
+        if self._has_ended or not self._call_soon(self._add, call):
             raise LeaseLost
-        turn.future.add_done_callback(self._thread.notify)
+        call.future.add_done_callback(self._thread.notify)
         deadline = monotonic() + TASK_DELAY_S
         try:
-            while not self._thread.serve_until(turn.future, POLL_S):
+            while not self._thread.serve_until(call.future, POLL_S):
                 self._attempt.run.check()
                 # The job's code may block the event loop until this thread has finished.
-                if not turn.waits and turn not in self.activity.turns and monotonic() > deadline:
+                if not call.waits and call not in self.activity.blocked_calls and monotonic() > deadline:
                     return
                 if self._loop.is_closed():
                     raise LeaseLost
-            turn.future.result()
+            call.future.result()
         finally:
-            self._call_soon(self._remove, turn)
-            del turn
+            self._call_soon(self._remove, call)
+            del call
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> bool:
         with suppress(RuntimeError):  # The loop is closed.
             return bool(self._loop.call_soon_threadsafe(function, *args))
         return False
 
-    def _add(self, turn: Turn, is_queued: bool = True) -> None:
-        self._short_calls.discard(turn)
-        self.activity.add(turn)
-        if turn.waits:
-            self._waiting[turn] = None
+    def _add(self, call: BlockedCall, is_queued: bool = True) -> None:
+        self._short_calls.discard(call)
+        self.activity.add(call)
+        if call.waits:
+            self._waiting[call] = None
         elif is_queued:
-            self._enqueue(turn)
-        self._start(turn.owners[1:])
+            self._enqueue(call)
+        self._start(call.owners[1:])
         self._note_progress()
 
     def _start(self, creators: Sequence[asyncio.Task[Any]]) -> None:
@@ -274,19 +274,19 @@ class Coordinator:
             # Bypass the task factory, because this is not one of the job's own tasks.
             self._task = asyncio.Task(self._serve(), loop=self._loop, context=context)
 
-    def _enqueue(self, turn: Turn, position: int | None = None) -> None:
-        self._waiting.pop(turn, None)
-        if turn.record is not None:
-            self._claims[turn.record] += 1
+    def _enqueue(self, call: BlockedCall, position: int | None = None) -> None:
+        self._waiting.pop(call, None)
+        if call.record is not None:
+            self._claims[call.record] += 1
         if position is None:
-            position = self._calls.history.get_position(turn.record)
-        heapq.heappush(self._queue, (position, next(self._numbers), turn))
+            position = self._calls.history.get_position(call.record)
+        heapq.heappush(self._queue, (position, next(self._numbers), call))
 
-    def _remove(self, turn: Turn) -> None:
-        if turn in self.activity.turns:
-            self.activity.remove(turn)
-            release(self._claims, [turn.record] if turn.record else [])
-            self._waiting.pop(turn, None)
+    def _remove(self, call: BlockedCall) -> None:
+        if call in self.activity.blocked_calls:
+            self.activity.remove(call)
+            release(self._claims, [call.record] if call.record else [])
+            self._waiting.pop(call, None)
             self._note_progress()
 
     def _note_progress(self) -> None:
@@ -297,19 +297,19 @@ class Coordinator:
 
     async def _serve(self) -> None:
         try:
-            while self.activity.turns or (self.activity.steps and not self._has_ended):
+            while self.activity.blocked_calls or (self.activity.steps and not self._has_ended):
                 await tasks.let_run(self._attempt.root, self._timeouts.watch_due)
                 self._changed.clear()
                 self._timeouts.watch()
                 idle_s = POLL_S if self.activity.steps and not self._has_ended else 0
-                if delay_s := await self._advance() if self.activity.turns else idle_s:
+                if delay_s := await self._advance() if self.activity.blocked_calls else idle_s:
                     self._timeouts.follow()
                     timer = self._loop.call_later(delay_s, self._changed.set)
                     await self._changed.wait()
                     timer.cancel()
         except BaseException as error:
-            for turn in list(self.activity.turns):
-                self._fail(turn, error)
+            for call in list(self.activity.blocked_calls):
+                self._fail(call, error)
         finally:
             self._task = None
             self._timeouts.clear()
@@ -320,15 +320,15 @@ class Coordinator:
         if self._short_calls:
             return POLL_S
         history.advance(self._claims)
-        while self._queue and self._queue[0][2] not in self.activity.turns:
+        while self._queue and self._queue[0][2] not in self.activity.blocked_calls:
             heapq.heappop(self._queue)
         if self.activity.is_reacting(history.get_next_step()):
             return self._get_tick()
         has_outcome = bool(self._queue) and self._queue[0][0] <= history.position
-        turns: dict[Wait[object], Turn] = {}
+        turns: dict[Wait[object], BlockedCall] = {}
         is_live = history.is_replayed and not (self._calls.stop or self._attempt.has_returned)
         if is_live and not (has_outcome and self._poller.delay_s) and not self._is_finishing():
-            turns = {wait: turn for turn in self._waiting for wait in turn.waits}
+            turns = {wait: call for call in self._waiting for wait in call.waits}
         if self._poller.has_work(turns) and (await self._end_wait(turns, self._poller) or not has_outcome):
             return 0
         if has_outcome:
@@ -355,43 +355,43 @@ class Coordinator:
         """Return when to look at busy tasks again. The interval doubles while the job makes no progress."""
         return min(TICK_S + monotonic() - self.activity.progressed_at, self._poller.delay_s or POLL_S)
 
-    def _give(self, turn: Turn) -> None:
+    def _give(self, call: BlockedCall) -> None:
         history = self._calls.history
-        step = history.steps.get(turn.record or "")
+        step = history.steps.get(call.record or "")
         if step is not None and history.get_position(step.name) == history.position:
             history.position += 1
-        self.activity.expect_reaction(turn, step)
-        if not turn.future.done():
-            turn.future.set_result(None)
-        self._remove(turn)
+        self.activity.expect_reaction(call, step)
+        if not call.future.done():
+            call.future.set_result(None)
+        self._remove(call)
 
-    def _fail(self, turn: Turn, error: BaseException) -> None:
-        self._remove(turn)
-        if isinstance(error, asyncio.CancelledError) and not turn.is_thread:
-            turn.future.cancel()
-        elif not turn.future.done():
-            turn.future.set_exception(error)
+    def _fail(self, call: BlockedCall, error: BaseException) -> None:
+        self._remove(call)
+        if isinstance(error, asyncio.CancelledError) and not call.is_thread:
+            call.future.cancel()
+        elif not call.future.done():
+            call.future.set_exception(error)
 
     async def _end_wait(
-        self, turns: dict[Wait[object], Turn], poller: Poller, *, is_next: bool = False
+        self, turns: dict[Wait[object], BlockedCall], poller: Poller, *, is_next: bool = False
     ) -> bool:
-        """End the first wait that can end, if any. ``is_next`` puts its turn ahead of the queue."""
+        """End the first wait that can end, if any. ``is_next`` puts its call ahead of the queue."""
         history = self._calls.history
 
         def has_unobserved() -> bool:
             return not is_next and any(name in self._claims for name in history.list_upcoming())
 
         wait, error = await self.call(partial(poller.end_next, turns, has_unobserved))
-        if wait is None or (turn := turns[wait]) not in self._waiting:
+        if wait is None or (call := turns[wait]) not in self._waiting:
             return wait is not None
         if isinstance(error, Park | Snooze):
             self._calls.stop = self._calls.stop or error
         elif error is not None:
-            self._fail(turn, error)
+            self._fail(call, error)
         else:
-            turn.value, turn.record = wait, wait.name if wait.name in history.steps else None
-            self._finishing = (turn.parents, monotonic() + POLL_S)
-            self._enqueue(turn, -1 if is_next or wait.is_exclusive else None)
+            call.value, call.record = wait, wait.name if wait.name in history.steps else None
+            self._finishing = (call.parents, monotonic() + POLL_S)
+            self._enqueue(call, -1 if is_next or wait.is_exclusive else None)
         return True
 
     def _is_finishing(self) -> bool:
@@ -414,9 +414,9 @@ class Coordinator:
             return self._get_tick()
         # An outcome that has no record may lead to this one: a sleep in an older history, or a failed ctx.step().
         implied = {
-            wait: turn
-            for turn in self._waiting
-            for wait in turn.waits
+            wait: call
+            for call in self._waiting
+            for wait in call.waits
             if wait.is_implied and not self._calls.stop
         }
         for wait in implied:
@@ -438,18 +438,18 @@ class Coordinator:
                 history.used.add(name)
         return 0
 
-    def _is_new(self, turn: Turn) -> bool:
-        """Return whether a turn can go ahead of the replay: it has no record, or a new one and holds a thread."""
-        is_new = turn.record is None or (turn.is_thread and not self._calls.history.is_loaded(turn.record))
-        return is_new and turn in self.activity.turns
+    def _is_new(self, call: BlockedCall) -> bool:
+        """Return whether a call can go ahead of the replay: it has no record, or a new one and holds a thread."""
+        is_new = call.record is None or (call.is_thread and not self._calls.history.is_loaded(call.record))
+        return is_new and call in self.activity.blocked_calls
 
     def _new_poller(self) -> Poller:
         return Poller(self._attempt.run, self._attempt.services, self._calls.steps)
 
     def _has_timeout(self) -> bool:
         """Return whether an asyncio timeout is pending around a wait. A step's backoff does not count."""
-        turns = [turn for turn in self._waiting if any(wait.name for wait in turn.waits)]
-        owners = {task for turn in turns for task in turn.owners}
+        turns = [call for call in self._waiting if any(wait.name for wait in call.waits)]
+        owners = {task for call in turns for task in call.owners}
         return bool(owners) and not owners.isdisjoint(tasks.find_timed(self._attempt.root))
 
     def refuse_timeouts(self, waits: Sequence[Wait[object]]) -> None:
@@ -460,7 +460,7 @@ class Coordinator:
             raise self._calls.stop from None
 
     async def _park(self) -> None:
-        calls, waits = self._calls, [wait for turn in self._waiting for wait in turn.waits]
+        calls, waits = self._calls, [wait for call in self._waiting for wait in call.waits]
 
         def prepare() -> bool:
             calls.record_caught()
@@ -484,8 +484,8 @@ class Coordinator:
             calls.stop = self._attempt.park_on(waits)
         if self.activity.has_running_step():
             self._is_stopping = True
-            for turn in [turn for turn in self.activity.turns if turn.is_thread]:
-                self._fail(turn, calls.stop)
+            for call in [call for call in self.activity.blocked_calls if call.is_thread]:
+                self._fail(call, calls.stop)
         else:
             self._stop()
 
@@ -498,10 +498,10 @@ class Coordinator:
             # Keep asyncio from logging the interrupt as an exception that nothing has handled.
             task.add_done_callback(lambda task: task.cancelled() or task.exception())
         must_cancel = isinstance(root, asyncio.Task) and root.get_loop() is self._loop
-        for turn in list(self.activity.turns):
-            is_root = turn.owners[:1] == [root]
-            is_raised = is_root or turn.is_thread or not isinstance(root, asyncio.Task)
-            self._fail(turn, stop if is_raised else asyncio.CancelledError())
+        for call in list(self.activity.blocked_calls):
+            is_root = call.owners[:1] == [root]
+            is_raised = is_root or call.is_thread or not isinstance(root, asyncio.Task)
+            self._fail(call, stop if is_raised else asyncio.CancelledError())
             must_cancel &= not is_root
         if must_cancel and isinstance(root, asyncio.Task):
             root.cancel()
@@ -517,8 +517,8 @@ class Coordinator:
         """Cancel the remaining waits and steps, and wait for the steps and the storage calls to stop."""
         self._has_ended = True
         self._changed.set()
-        for turn in list(self.activity.turns):
-            self._fail(turn, LeaseLost() if turn.is_thread else asyncio.CancelledError())
+        for call in list(self.activity.blocked_calls):
+            self._fail(call, LeaseLost() if call.is_thread else asyncio.CancelledError())
         for task in set(self.activity.steps.values()):
             if task is not None:
                 task.cancel()

@@ -23,8 +23,8 @@ from django_belay._compat.event_loop import (
     walk_stack,
 )
 from django_belay._compat.references import CONTEXT_TYPES, References
-from django_belay.engine.durable.calls.frames import Frame
 from django_belay.engine.durable.calls.matching import Calls
+from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.engine.durable.concurrency import tasks
 from django_belay.engine.durable.history.steps import Steps
 from django_belay.engine.run import Run
@@ -59,7 +59,9 @@ def find_busy(
     def is_owner(one: Any) -> bool:
         is_finished = issubclass(type(one), asyncio.Task) and one.done()
         return (
-            is_finished or id(one) in owners or issubclass(type(one), (BaseException, Frame, *CONTEXT_TYPES))
+            is_finished
+            or id(one) in owners
+            or issubclass(type(one), (BaseException, CallSequence, *CONTEXT_TYPES))
         )
 
     graph = References([unknown, own, timeouts, [calls], contexts], is_owner, _OPAQUE)

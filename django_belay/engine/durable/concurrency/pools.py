@@ -17,15 +17,15 @@ from asgiref.sync import SyncToAsync
 
 from django_belay._compat import cpython
 from django_belay.engine.durable.attempt import Attempt, current_attempt
-from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
+from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.cleanup.interrupts import call_for_handler, is_handling_interrupt
-from django_belay.engine.durable.concurrency.tasks import find_frame
+from django_belay.engine.durable.concurrency.tasks import find_sequence
 from django_belay.engine.run import Run, active_run, current_run
 from django_belay.records.step_history import join_path
 
-_Task: TypeAlias = tuple[Attempt, Frame]
+_Task: TypeAlias = tuple[Attempt, CallSequence]
 
-# This becomes the current attempt and frame at the call's first numbered call, such as a @step.
+# This becomes the current attempt and sequence at the call's first numbered call, such as a @step.
 _pool_task: ContextVar[_Task | None] = ContextVar("belay_pool_task", default=None)
 
 
@@ -55,7 +55,7 @@ def join_submitter() -> Attempt | None:
     if (task := _pool_task.get()) is None or task[0].run.has_ended:
         return None
     current_attempt.set(task[0])
-    current_frame.set(task[1])
+    current_sequence.set(task[1])
     return task[0]
 
 
@@ -72,11 +72,13 @@ def _create_task(function: Any) -> _Task | None:
     if isinstance(getattr(function, "__self__", None), Context | SyncToAsync):
         return None  # The call brings its own context.
     attempt = current_attempt.get()
-    if (submitter := (attempt, find_frame(attempt.calls.frame)) if attempt else _pool_task.get()) is None:
+    if (
+        submitter := (attempt, find_sequence(attempt.calls.sequence)) if attempt else _pool_task.get()
+    ) is None:
         return None
     attempt, outer = submitter
     name = f"thread-{getattr(function, '__name__', 'call')}"
-    return attempt, Frame(
+    return attempt, CallSequence(
         outer=outer,
         path=join_path(outer.path, f"{name}[{outer.count(name)}]"),
         parents=outer.parents,
@@ -90,7 +92,7 @@ def _call(run: Run | None, task: _Task | None, function: Any, /, *args: Any, **k
     values: dict[ContextVar[Any], object] = {current_run: run}
     if task:
         task[1].owner = get_caller()
-        values |= {_pool_task: task, current_attempt: None, current_frame: None}
+        values |= {_pool_task: task, current_attempt: None, current_sequence: None}
     with ExitStack() as stack:
         for variable, value in values.items():
             stack.callback(variable.reset, variable.set(value))

@@ -1,4 +1,4 @@
-"""Track the asyncio tasks of a job. Each gets a frame when it is created, which names its calls."""
+"""Track the asyncio tasks of a job. Each gets a sequence when it is created, which names its calls."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from weakref import WeakSet
 import asgiref.sync
 
 from django_belay._compat import event_loop
-from django_belay.engine.durable.calls.frames import Frame, current_frame, get_caller
+from django_belay.engine.durable.calls.sequences import CallSequence, current_sequence, get_caller
 from django_belay.engine.durable.cleanup.interrupts import is_handling_interrupt, started_by_handler
 
-# This becomes the current frame at the task's first @step call. Until then, ctx calls ignore it.
-_task_frame: ContextVar[Frame | None] = ContextVar("belay_task_frame", default=None)
+# This becomes the current sequence at the task's first @step call. Until then, ctx calls ignore it.
+_task_sequence: ContextVar[CallSequence | None] = ContextVar("belay_task_sequence", default=None)
 _tracked_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 # The most event loop iterations to allow for a job's reaction.
 _MAX_ITERATIONS = 100
 
 
-class Timeout(NamedTuple):
-    """The task that a timer interrupts, and the frame that set the timer."""
+class TimedTask(NamedTuple):
+    """The task that a timer interrupts, and the sequence that set the timer."""
 
     task: asyncio.Task[Any]
-    frame: Frame
+    sequence: CallSequence
 
 
 def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
@@ -35,23 +35,23 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
     if loop in _tracked_loops:
         return
     original: Any = loop.get_task_factory() or _create_task
-    # An eager task would run before it owns its frame, and libraries cannot see that a wrapped factory is eager.
+    # An eager task would run before it owns its sequence, and libraries cannot see that a wrapped factory is eager.
     lazy: Any = _create_task if event_loop.is_eager(original) else original
 
     def factory(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
-        if (inherited := current_frame.get()) is None:
+        if (inherited := current_sequence.get()) is None:
             return lazy(loop, coroutine, **options)
         create, named = (original, coroutine) if inherited.is_legacy else (lazy, event_loop.unwrap(coroutine))
-        frame = find_frame(inherited).add_task(getattr(named, "__name__", "task").strip("_"))
-        frame.unawaited.hand_over(coroutine)
-        frame.unawaited.hand_over(named)
-        token, handler_token = _task_frame.set(frame), started_by_handler.set(is_handling_interrupt())
+        sequence = find_sequence(inherited).add_task(getattr(named, "__name__", "task").strip("_"))
+        sequence.unawaited.hand_over(coroutine)
+        sequence.unawaited.hand_over(named)
+        token, handler_token = _task_sequence.set(sequence), started_by_handler.set(is_handling_interrupt())
         try:
-            task = frame.owner = create(loop, coroutine, **options)
+            task = sequence.owner = create(loop, coroutine, **options)
         finally:
-            _task_frame.reset(token)
+            _task_sequence.reset(token)
             started_by_handler.reset(handler_token)
-        watch(frame, task)
+        watch(sequence, task)
         return task
 
     _tracked_loops.add(loop)
@@ -62,30 +62,30 @@ def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any
     return asyncio.Task(coroutine, loop=loop, **options)
 
 
-def find_frame(inherited: Frame) -> Frame:
-    """Return the frame of the calling task if it was created under ``inherited``, or else that frame."""
-    frame = _task_frame.get()
-    if frame is None or inherited.owner is get_caller() or frame.base is not inherited.base:
+def find_sequence(inherited: CallSequence) -> CallSequence:
+    """Return the sequence of the calling task if it was created under ``inherited``, or else that sequence."""
+    sequence = _task_sequence.get()
+    if sequence is None or inherited.owner is get_caller() or sequence.base is not inherited.base:
         return inherited
-    return frame
+    return sequence
 
 
-def is_caller(frame: Frame) -> bool:
-    """Return whether the caller runs the frame, or is a thread that the frame's task has called."""
-    caller, owner = get_caller(), frame.owner
+def is_caller(sequence: CallSequence) -> bool:
+    """Return whether the caller runs the sequence, or is a thread that the sequence's task has called."""
+    caller, owner = get_caller(), sequence.owner
     if isinstance(owner, asyncio.Task) and not isinstance(caller, asyncio.Task):
         return owner.get_loop() in _tracked_loops
     return owner is caller
 
 
-def watch(frame: Frame, task: asyncio.Task[Any]) -> None:
-    """Count a task among those of the frame's run."""
-    if task not in frame.live_tasks and (frame.outer or task is not frame.owner):
-        frame.live_tasks.add(task)
-        task.add_done_callback(frame.live_tasks.discard)
+def watch(sequence: CallSequence, task: asyncio.Task[Any]) -> None:
+    """Count a task among those of the sequence's run."""
+    if task not in sequence.live_tasks and (sequence.outer or task is not sequence.owner):
+        sequence.live_tasks.add(task)
+        task.add_done_callback(sequence.live_tasks.discard)
 
 
-def list_tasks(root: Frame, loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
+def list_tasks(root: CallSequence, loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
     """Return the unfinished tasks of a run in one event loop."""
     tasks = (root.owner, *root.live_tasks)
     return [
@@ -95,19 +95,19 @@ def list_tasks(root: Frame, loop: asyncio.AbstractEventLoop) -> list[asyncio.Tas
     ]
 
 
-def find_all(root: Frame) -> set[asyncio.Task[Any]]:
+def find_all(root: CallSequence) -> set[asyncio.Task[Any]]:
     """Like ``list_tasks()``, but also search a loop that the job has started, which has no task factory."""
     loop = asyncio.get_running_loop()
     others = set() if loop in _tracked_loops else asyncio.all_tasks() - {asyncio.current_task()}
     return {*list_tasks(root, loop), *(task for task in others if _is_in(root, event_loop.get_context(task)))}
 
 
-def find_contexts(root: Frame) -> list[Context]:
+def find_contexts(root: CallSequence) -> list[Context]:
     """Return every copy of a run's context variables, wherever it is kept. This scans the whole heap."""
     return [one for one in gc.get_objects() if type(one) is Context and _is_in(root, one)]
 
 
-def is_needed(root: Frame, task: asyncio.Task[Any]) -> bool:
+def is_needed(root: CallSequence, task: asyncio.Task[Any]) -> bool:
     """Return whether a task is awaited or is queued for a lock, unlike a heartbeat."""
     return (
         task is root.owner
@@ -122,8 +122,8 @@ def is_needed(root: Frame, task: asyncio.Task[Any]) -> bool:
 
 def get_path(task: asyncio.Task[Any]) -> str:
     """Return a task's name in the step history, or an empty string if it got none when it was created."""
-    frame = event_loop.get_context(task).get(_task_frame)
-    return frame.path if frame else ""
+    sequence = event_loop.get_context(task).get(_task_sequence)
+    return sequence.path if sequence else ""
 
 
 def is_in_thread(task: asyncio.Task[Any]) -> bool:
@@ -134,14 +134,14 @@ def is_in_job_thread(task: asyncio.Task[Any]) -> bool:
     return event_loop.is_waiting_in(task, asgiref.sync)
 
 
-def find_owners(frame: Frame) -> list[asyncio.Task[Any]]:
+def find_owners(sequence: CallSequence) -> list[asyncio.Task[Any]]:
     """Return the calling task, or the task that called this thread, followed by the tasks around it."""
-    inner = _task_frame.get()
-    owners = (get_caller(), *(one.owner for one in (*(inner.chain() if inner else ()), *frame.chain())))
+    inner = _task_sequence.get()
+    owners = (get_caller(), *(one.owner for one in (*(inner.chain() if inner else ()), *sequence.chain())))
     return [owner for owner in dict.fromkeys(owners) if isinstance(owner, asyncio.Task)]
 
 
-async def let_run(root: Frame, before_yield: Callable[[], None]) -> None:
+async def let_run(root: CallSequence, before_yield: Callable[[], None]) -> None:
     """Yield to the event loop until the code of a run has nothing more to do at once.
 
     ``before_yield`` is called once in each of those iterations.
@@ -156,8 +156,8 @@ async def let_run(root: Frame, before_yield: Callable[[], None]) -> None:
 
 
 def find_timeouts(
-    root: Frame, among: Iterable[asyncio.TimerHandle] | None = None
-) -> dict[asyncio.TimerHandle, Timeout]:
+    root: CallSequence, among: Iterable[asyncio.TimerHandle] | None = None
+) -> dict[asyncio.TimerHandle, TimedTask]:
     """Return the pending timeouts of a run. Version 1 of the rules only knows those of asyncio."""
     found = {}
     for timer in event_loop.index_timers(asyncio.get_running_loop()).values() if among is None else among:
@@ -165,17 +165,17 @@ def find_timeouts(
             continue
         context = event_loop.get_context(timer)
         if _is_in(root, context) and (not root.is_legacy or event_loop.is_asyncio_timeout(timer)):
-            frame, inner = context[current_frame] or root, context.get(_task_frame) or root
+            sequence, inner = context[current_sequence] or root, context.get(_task_sequence) or root
             if isinstance(task := event_loop.find_timed_task(timer, inner.owner), asyncio.Task):
-                found[timer] = Timeout(task, inner if inner.base is frame.base else frame)
+                found[timer] = TimedTask(task, inner if inner.base is sequence.base else sequence)
     return found
 
 
-def find_timed(root: Frame) -> set[asyncio.Task[Any]]:
+def find_timed(root: CallSequence) -> set[asyncio.Task[Any]]:
     """Return the tasks of a run that are inside a timeout."""
     return {timeout.task for timeout in find_timeouts(root).values()}
 
 
-def _is_in(root: Frame, context: Context) -> bool:
-    frame = context.get(current_frame)
-    return frame is not None and frame.live_tasks is root.live_tasks
+def _is_in(root: CallSequence, context: Context) -> bool:
+    sequence = context.get(current_sequence)
+    return sequence is not None and sequence.live_tasks is root.live_tasks

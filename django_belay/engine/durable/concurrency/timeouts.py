@@ -62,30 +62,30 @@ class Timeouts:
 
     def note_cancelled(self, step: str) -> None:
         """Forget a timeout that has cancelled a ``ctx.step()`` call, because a retry makes that call again."""
-        if self._last and step in self._calls.named_frames:
+        if self._last and step in self._calls.named_sequences:
             self._calls.withdraw(self._last)
 
-    def _note(self, timer: asyncio.TimerHandle, timeout: tasks.Timeout) -> None:
-        calls, history, frame = self._calls, self._calls.history, timeout.frame
+    def _note(self, timer: asyncio.TimerHandle, timeout: tasks.TimedTask) -> None:
+        calls, history, sequence = self._calls, self._calls.history, timeout.sequence
         self._notify()
         if timer.cancelled() or calls.stop or not self._is_in_race(timeout):
             return
-        while (name := f"{TIMED_OUT}{frame.path}#{frame.count(TIMED_OUT)}") in history.used:
+        while (name := f"{TIMED_OUT}{sequence.path}#{sequence.count(TIMED_OUT)}") in history.used:
             pass
         history.used.add(name)
         if name not in history.steps:
-            header = Header(parents=frame.parents, observed=history.locate_outcome())
-            self._last = calls.defer_record(name, header, None, frame=frame)
+            header = Header(parents=sequence.parents, observed=history.locate_outcome())
+            self._last = calls.defer_record(name, header, None, sequence=sequence)
 
-    def _is_in_race(self, timeout: tasks.Timeout) -> bool:
+    def _is_in_race(self, timeout: tasks.TimedTask) -> bool:
         """Return whether a task waits for an outcome, and not for its own step or work, or in the background."""
-        task, frame = timeout
-        if frame.parents and frame.base.owner not in self.creators:
+        task, sequence = timeout
+        if sequence.parents and sequence.base.owner not in self.creators:
             return False
         steps = [name for name, owner in list(self._activity.steps.items()) if owner is task]
-        if not set(steps) <= set(frame.parents):
+        if not set(steps) <= set(sequence.parents):
             return False
-        if any(turn.owners[:1] == [task] for turn in self._activity.turns):
+        if any(call.owners[:1] == [task] for call in self._activity.blocked_calls):
             return True
         is_needed = task in self.creators or tasks.is_needed(self._calls.root, task)
         return is_needed and not is_working(self._calls, task)
@@ -93,7 +93,7 @@ class Timeouts:
     def replay(self, name: str) -> bool:
         """Return whether a record is that of a pending timeout. Skip the delay if nothing else can happen."""
         timeouts, prefix = tasks.find_timeouts(self._calls.root), name.rpartition("#")[0]
-        timers = [timer for timer, one in timeouts.items() if TIMED_OUT + one.frame.path == prefix]
+        timers = [timer for timer, one in timeouts.items() if TIMED_OUT + one.sequence.path == prefix]
         if (
             len(timers) == 1
             and is_asyncio_timeout(timers[0])

@@ -92,31 +92,31 @@ class AsyncJobContext(DeprecatedAsyncMethods):
             )
         attempt = self._attempt
         calls, steps, coordinator = attempt.calls, attempt.steps, attempt.coordinator
-        frame = calls.named_frame(name)
-        spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
+        sequence = calls.named_sequence(name)
+        spec = StepSpec(name=sequence.path, cost=cost, atomic=atomic)
         call = partial(function, *args, **kwargs)
 
         async def await_function() -> Any:
-            value = call() if _is_async(function) else await call_sync(lambda: frame.call(call))
-            with frame.entered():
+            value = call() if _is_async(function) else await call_sync(lambda: sequence.call(call))
+            with sequence.entered():
                 while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
                     value = await value
             return value
 
         async def body() -> Any:
-            look_up = partial(calls.look_up, frame)
+            look_up = partial(calls.look_up, sequence)
             if recorded := look_up() if steps.is_read_only else await coordinator.call(look_up):
                 if steps.is_uncharged(spec.name):
                     await coordinator.call(partial(steps.charge_late, spec, recorded.value))
                 return recorded.value
-            with attempt.in_step(frame):
+            with attempt.in_step(sequence):
                 await attempt.admit_async(function)
                 if atomic:
-                    return await call_sync(lambda: frame.call(steps.perform, spec, call))
+                    return await call_sync(lambda: sequence.call(steps.perform, spec, call))
                 return await attempt.perform_async(spec, await_function)
 
         calls.begin_call()
-        return await coordinator.run_step(frame.path, body)
+        return await coordinator.run_step(sequence.path, body)
 
     @must_await
     async def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:

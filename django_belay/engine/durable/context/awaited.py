@@ -7,7 +7,7 @@ from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, TypeVar, cast
 
-from django_belay.engine.durable.calls.frames import current_frame, get_caller
+from django_belay.engine.durable.calls.sequences import current_sequence, get_caller
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -24,6 +24,6 @@ class _Method(partial[Any]):
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         coroutine = self.func(*args, **kwargs)
-        if frame := current_frame.get():
-            frame.unawaited[coroutine] = f"ctx.{self.func.__name__}()", get_caller()
+        if sequence := current_sequence.get():
+            sequence.unawaited[coroutine] = f"ctx.{self.func.__name__}()", get_caller()
         return coroutine

@@ -103,18 +103,18 @@ class JobContext(DeprecatedMethods):
             Interrupt: The job was cancelled, exceeded its budget or lost its lease. Do not catch this.
         """
         attempt = self._attempt
-        frame = attempt.calls.named_frame(name)
+        sequence = attempt.calls.named_sequence(name)
 
         def body() -> Any:
-            spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
-            if recorded := attempt.calls.look_up(frame):
+            spec = StepSpec(name=sequence.path, cost=cost, atomic=atomic)
+            if recorded := attempt.calls.look_up(sequence):
                 attempt.steps.charge_late(spec, recorded.value)
                 return recorded.value
-            with attempt.in_step(frame):
+            with attempt.in_step(sequence):
                 attempt.admit(function)
                 return attempt.steps.perform(spec, lambda: function(*args, **kwargs))
 
-        return attempt.run_step(frame.path, body)  # type: ignore[no-any-return]
+        return attempt.run_step(sequence.path, body)  # type: ignore[no-any-return]
 
     def on_abort(self, step: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Compensation:
         """Store a call that runs if the job is cancelled or fails for good. The newest call runs first.

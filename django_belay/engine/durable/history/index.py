@@ -64,7 +64,7 @@ class History:
         self.unreached: defaultdict[str, set[str]] = defaultdict(set)
         self._nested: defaultdict[str, dict[str, None]] = defaultdict(dict)
         self._order: dict[str, int] = {}
-        self._sequence: list[str] = []
+        self._names: list[str] = []
         self.placed: dict[str, tuple[str, int]] = {}
         self.place_markers: dict[str, str] = {}
         self._markers: set[str] = set()
@@ -86,7 +86,7 @@ class History:
                 self._expected.append((step.name, call))
         self._expected.reverse()
         self.bypassed: set[str] = set()
-        for name in self._sequence:
+        for name in self._names:
             if name.startswith(FORCED):
                 self._read_forced_retry(name)
         self._loaded = dict.fromkeys(self.steps)
@@ -97,7 +97,7 @@ class History:
 
     def _read_forced_retry(self, marker: str) -> None:
         """Stop expecting the calls that the job made from the start of its exception handler to ``marker``."""
-        names = self._sequence[: self._order[marker]]
+        names = self._names[: self._order[marker]]
         handled = HandledError.read(self.steps[marker], [self.steps[name] for name in names])
         records = self._list_records(handled.calls)
         self.bypassed |= records
@@ -124,8 +124,8 @@ class History:
             after, number = moves.get(name, (name, 0))
             return (self._order.get(after, self._order[name]) if after else -1), number
 
-        self._sequence.sort(key=get_key)
-        self._order = {name: index for index, name in enumerate(self._sequence)}
+        self._names.sort(key=get_key)
+        self._order = {name: index for index, name in enumerate(self._names)}
 
     def add(self, step: Step, header: Header | None) -> None:
         """Add a record that this run has made."""
@@ -142,8 +142,8 @@ class History:
 
     def _index(self, step: Step, header: Header | None) -> None:
         if step.name not in self._order:
-            self._order[step.name] = len(self._sequence)
-            self._sequence.append(step.name)
+            self._order[step.name] = len(self._names)
+            self._names.append(step.name)
         self.steps[step.name] = step
         if header and header.holds_place:
             self.place_markers[header.parents[-1]] = step.name
@@ -157,7 +157,7 @@ class History:
 
     def get_position(self, name: str | None) -> int:
         """Return the number of records that the job observed before this one, or before a new outcome."""
-        return self._order.get(name or "", len(self._sequence))
+        return self._order.get(name or "", len(self._names))
 
     @property
     def is_replayed(self) -> bool:
@@ -173,11 +173,11 @@ class History:
         """Return whether an earlier run made a record."""
         return name in self._loaded
 
-    def advance(self, claimed: Container[str]) -> None:
+    def advance(self, open_records: Container[str]) -> None:
         """Move past the records that no call is about to observe, up to one that the run has yet to reach."""
-        while self.position < len(self._sequence):
-            name = self._sequence[self.position]
-            if name in claimed or (name in self._loaded and self._is_awaited(name)):
+        while self.position < len(self._names):
+            name = self._names[self.position]
+            if name in open_records or (name in self._loaded and self._is_awaited(name)):
                 return
             self.position += 1
 
@@ -195,16 +195,16 @@ class History:
         return names | {f"{name}:until" for name in names}
 
     def list_upcoming(self, count: int | None = None) -> list[str]:
-        return self._sequence[self.position : count and self.position + count]
+        return self._names[self.position : count and self.position + count]
 
     def get_next_step(self) -> Step | None:
         """Return the next record to replay, if any."""
-        return None if self.is_replayed else self.steps.get(self._sequence[self.position])
+        return None if self.is_replayed else self.steps.get(self._names[self.position])
 
     def locate_outcome(self) -> tuple[str, int]:
         """Return the value of ``Header.observed`` for an outcome that a concurrent task observes now."""
-        earlier = (self._sequence[index] for index in range(self.position - 1, -1, -1))
-        self._observed = max(self._observed, len(self._sequence)) + 1
+        earlier = (self._names[index] for index in range(self.position - 1, -1, -1))
+        self._observed = max(self._observed, len(self._names)) + 1
         fixed = (name for name in earlier if name not in self.placed and name not in self._markers)
         return next(fixed, ""), self._observed
 
@@ -263,15 +263,13 @@ class History:
 
     def get_last_call(self) -> str:
         """Return the name of the last record that stands for a call, or an empty string."""
-        calls = (
-            name for name in reversed(self._sequence) if not is_reserved(name) or name.startswith(_CALLS)
-        )
+        calls = (name for name in reversed(self._names) if not is_reserved(name) or name.startswith(_CALLS))
         return next((name for name in calls if name not in self.bypassed), "")
 
     def iter_before(self, name: str) -> Iterator[str]:
         """Yield the names of the earlier runs' records that precede this one, nearest first."""
         end = min(self.get_position(name), len(self._loaded))
-        return (self._sequence[index] for index in reversed(range(end)))
+        return (self._names[index] for index in reversed(range(end)))
 
     def nest(self, parent: str, names: list[str]) -> None:
         """Treat records that have no links as part of a step."""

@@ -31,7 +31,7 @@ class Wait(ABC, Generic[T_co]):
     """One call that can suspend a job.
 
     The constructor numbers the call. It and every method except ``result()`` may block on storage, and are called
-    inside ``run.engine()``. The methods may be called from another task, so they must not use ``calls.frame``.
+    inside ``run.engine()``. The methods may be called from another task, so they must not use ``calls.sequence``.
 
     Attributes:
         name: The name of the record that gives the outcome its place in the step history.
@@ -85,7 +85,7 @@ class Wait(ABC, Generic[T_co]):
         """Clear ``signal`` if it only serves to wake the job. One call serves all waits for that signal."""
 
 
-class Blocked(Interrupt):
+class BranchBlocked(Interrupt):
     """Returns from a branch to ``ctx.first()``, with the waits that the branch has reached."""
 
     def __init__(self, waits: Sequence[Wait[object]]) -> None:
@@ -95,7 +95,7 @@ class Blocked(Interrupt):
 def leave_branch(waits: Sequence[Wait[object]]) -> Interrupt:
     """Return the interrupt for a branch that cannot continue. One that unwinds may wait in its cleanup."""
     if (error := branch_error.get()) is None:
-        return Blocked(waits)
+        return BranchBlocked(waits)
     branch_error.set(None)
     in_branch.set(False)
     return error

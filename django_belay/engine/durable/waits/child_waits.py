@@ -65,7 +65,7 @@ class ChildrenWait(Wait[list[JSON]]):
         call, steps = self._calls.local_name("children"), self._steps.history.steps
         self.name, self._failures = WOKE + call, CHILD_FAILURES + call
         self.signal = _get_signal(attempt)
-        self._header = Header(parents=self._calls.frame.parents)
+        self._header = Header(parents=self._calls.sequence.parents)
         self._ids = _list_ids(attempt, self._spawns)
         # Whether the run has recorded nothing since it spawned the children, which are then rarely finished.
         latest = [step for step in self._steps.names()[-1:] if not self._steps.history.is_loaded(step)]
@@ -85,13 +85,13 @@ class ChildrenWait(Wait[list[JSON]]):
 
     def _select_spawns(self, name: str | None) -> list[str]:
         """Return the spawn with this name, or all spawns so far of the job or the enclosing ``@step`` call."""
-        frame, history = self._calls.frame, self._steps.history
+        sequence, history = self._calls.sequence, self._steps.history
         if name is not None:
-            for outer in frame.chain():
+            for outer in sequence.chain():
                 spawn = join_path(outer.step.name if outer.step else "", name)
                 if self._has_spawned(names.spawn_step(spawn)):
                     return [spawn]
-        steps = history.nested_in(frame.step.name) if frame.step else self._steps.names()
+        steps = history.nested_in(sequence.step.name) if sequence.step else self._steps.names()
         spawns = [step.removeprefix(SPAWN) for step in steps if self._has_spawned(step)]
         spawns = [spawn for spawn in spawns if CALLED + spawn not in history.steps]
         if name is not None:

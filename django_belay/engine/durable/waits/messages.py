@@ -13,7 +13,7 @@ from typing import TypeVar
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Signal
 from django_belay.contract.outcome import iso
-from django_belay.contract.payloads import check_payload
+from django_belay.contract.validation import check_payload
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.engine.legacy.in_place import ignore_queries

@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any, TypeAlias
 
 from django_belay.engine.durable.attempt import Attempt
-from django_belay.engine.durable.calls.frames import Frame
-from django_belay.engine.durable.waits.base import Blocked, Wait, branch_error, in_branch
+from django_belay.engine.durable.calls.sequences import CallSequence
+from django_belay.engine.durable.waits.base import BranchBlocked, Wait, branch_error, in_branch
 from django_belay.exceptions import Cancel, Interrupt, StepMismatch
 from django_belay.records.step_history import Header, join_path, read_value
 
@@ -46,7 +46,7 @@ class Race:
     def __init__(self, attempt: Attempt, branches: Mapping[str, Callable[[], Any]]) -> None:
         _check(branches, callable, 'a function, such as lambda: ctx.sleep("deadline", 60)')
         self._attempt, self._calls, self._branches = attempt, attempt.calls, branches
-        self._outer, self._name = self._calls.frame, self._calls.local_name("ctx.first")
+        self._outer, self._name = self._calls.sequence, self._calls.local_name("ctx.first")
         self._blocked: dict[Wait[object], str] = {}
         self._ended: set[str] = set()
 
@@ -96,7 +96,7 @@ class Race:
         """Return the result of a branch that finishes. An exception also wins the race."""
         try:
             value = self._run_until_blocked(name)
-        except Blocked as blocked:
+        except BranchBlocked as blocked:
             self._calls.stop = None
             self._ended.remove(name)
             for wait in blocked.waits:
@@ -120,8 +120,10 @@ class Race:
     def _call_branch(self, name: str) -> Any:
         outer, path = self._outer, join_path(self._name, name)
         self._calls.restart(path)
-        frame = Frame(outer=outer, path=path, parents=(*outer.parents, self._name, path), step=outer.step)
-        return frame.call(self._branches[name])
+        sequence = CallSequence(
+            outer=outer, path=path, parents=(*outer.parents, self._name, path), step=outer.step
+        )
+        return sequence.call(self._branches[name])
 
     def _finish(self, name: str) -> None:
         self._calls.check_stop()

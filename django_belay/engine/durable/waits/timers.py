@@ -49,7 +49,7 @@ class Sleep(Timer):
         occurrence = attempt.calls.number(partial(names.sleep_step, name))
         self.start = names.sleep_step(name, occurrence)
         self.name = WOKE + self.start
-        self._header = Header(parents=attempt.calls.frame.parents)
+        self._header = Header(parents=attempt.calls.sequence.parents)
         step = steps.find(self.start)
         self.must_park = step is None and may_be_polling(attempt.run, steps.history)
         # The job may have got past this call under a version that did not repeat sleeps.

@@ -48,30 +48,30 @@ class RunningStep:
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True, eq=False)
-class Frame:
+class CallSequence:
     """A sequence of durable calls: the job's function, a step's function or a concurrent task in either.
 
-    Each frame counts its own calls, so that their names do not depend on skipped steps or on other tasks.
+    Each sequence counts its own calls, so that their names do not depend on skipped steps or on other tasks.
 
     Attributes:
         path: The name of the step or task. It is empty for the job's function.
         parents: The names of the steps that the calls are inside, outermost first.
         step: The innermost ``@step`` call.
         header: What to record before the first call, for a ``@step`` call or a task.
-        owner: The asyncio task or the thread that runs the frame.
-        submitted_at: The monotonic time at which the frame's call was submitted to a thread pool, if it was.
+        owner: The asyncio task or the thread that runs the sequence.
+        submitted_at: The monotonic time at which the sequence's call was submitted to a thread pool, if it was.
         steps: The number of ``@step`` calls so far.
         bypassed: The numbers of the calls that a forced retry has passed over, and that a handler can still replay.
         counts: The number of other calls so far, by name.
-        tasks: The paths of the tasks that the frame has created.
-        handles_cancel: Whether the frame is a task that was started while handling ``Cancel``.
+        tasks: The paths of the tasks that the sequence has created.
+        handles_cancel: Whether the sequence is a task that was started while handling ``Cancel``.
         is_legacy: Whether the run's history was started under version 1 of the rules.
-        live_frames: The frames of the run that still exist.
+        live_sequences: The sequences of the run that still exist.
         live_tasks: The unfinished asyncio tasks of the run, other than that of the job's function.
         unawaited: The async step calls of the innermost ``@step`` function, or else of the job's function.
     """
 
-    outer: Frame | None = None
+    outer: CallSequence | None = None
     path: str = ""
     parents: tuple[str, ...] = ()
     step: RunningStep | None = None
@@ -85,7 +85,7 @@ class Frame:
     tasks: set[str] = field(default_factory=set)
     handles_cancel: bool = field(init=False)
     is_legacy: bool = field(init=False)
-    live_frames: set[ref[Frame]] = field(init=False, repr=False)
+    live_sequences: set[ref[CallSequence]] = field(init=False, repr=False)
     live_tasks: set[asyncio.Task[Any]] = field(init=False, repr=False)
     unawaited: Unawaited = field(init=False, repr=False)
 
@@ -94,21 +94,21 @@ class Frame:
         self.handles_cancel = self.is_task and is_handling(Cancel)
         self.is_legacy = self.outer is not None and self.outer.is_legacy
         self.live_tasks = set() if self.outer is None else self.outer.live_tasks
-        self.live_frames = set() if self.outer is None else self.outer.live_frames
-        self.live_frames.add(ref(self, self.live_frames.discard))
+        self.live_sequences = set() if self.outer is None else self.outer.live_sequences
+        self.live_sequences.add(ref(self, self.live_sequences.discard))
 
     def release_tasks(self) -> None:
-        """Release the tasks of a finished run. Their context variables refer back to the frames."""
+        """Release the tasks of a finished run. Their context variables refer back to the sequences."""
         self.live_tasks.clear()
-        for reference in list(self.live_frames):
-            if frame := reference():
-                frame.owner = None
-                frame.unawaited.clear()
+        for reference in list(self.live_sequences):
+            if sequence := reference():
+                sequence.owner = None
+                sequence.unawaited.clear()
 
     @property
-    def base(self) -> Frame:
-        """The frame of the job's or step's function that this frame is, or is a task of."""
-        return next(frame for frame in self.chain() if not frame.is_task)
+    def base(self) -> CallSequence:
+        """The sequence of the job's or step's function that this sequence is, or is a task of."""
+        return next(sequence for sequence in self.chain() if not sequence.is_task)
 
     @property
     def position(self) -> str:
@@ -120,19 +120,21 @@ class Frame:
         number = self.counts[name] = self.counts.get(name, 0) + 1
         return number
 
-    def chain(self) -> Iterator[Frame]:
-        """Yield this frame and the frames around it, innermost first."""
-        frame: Frame | None = self
-        while frame is not None:
-            yield frame
-            frame = frame.outer
+    def chain(self) -> Iterator[CallSequence]:
+        """Yield this sequence and the sequences around it, innermost first."""
+        sequence: CallSequence | None = self
+        while sequence is not None:
+            yield sequence
+            sequence = sequence.outer
 
-    def add_task(self, name: str) -> Frame:
-        """Return a frame for the next task with this name."""
+    def add_task(self, name: str) -> CallSequence:
+        """Return a sequence for the next task with this name."""
         path = join_path(self.path, f"{name}[{self.count(name)}]")
         self.tasks.add(path)
         header = Header(parents=self.parents, call=path, position=self.position)
-        return Frame(outer=self, path=path, parents=self.parents, step=self.step, header=header, is_task=True)
+        return CallSequence(
+            outer=self, path=path, parents=self.parents, step=self.step, header=header, is_task=True
+        )
 
     def call(self, function: Callable[..., Any], *args: Any) -> Any:
         with self.entered():
@@ -141,14 +143,14 @@ class Frame:
     @block
     def entered(self) -> Generator[None, None, None]:
         self.owner = get_caller()
-        token = current_frame.set(self)
+        token = current_sequence.set(self)
         try:
             yield
         finally:
-            current_frame.reset(token)
+            current_sequence.reset(token)
 
 
-current_frame: ContextVar[Frame | None] = ContextVar("belay_frame", default=None)
+current_sequence: ContextVar[CallSequence | None] = ContextVar("belay_sequence", default=None)
 
 
 def is_handling(kinds: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
