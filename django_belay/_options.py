@@ -17,13 +17,12 @@ from django_belay.contract.money import Budget
 from django_belay.contract.validation import MAX_INT4, check_name
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.parsing import hint_for
-from django_belay.parsing.settings import as_delays, as_seconds
+from django_belay.parsing.durations import EXAMPLES, Duration, as_delays, as_seconds, to_delay
 from django_belay.registry import Chunk, Debounce, Isolation, JobOptions, Unique
 
 if TYPE_CHECKING:
     from django_belay.jobs import JobFunction
 
-Duration: TypeAlias = float | timedelta
 Key: TypeAlias = str | Promise | Callable[..., str | Promise | None]
 Errors: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
 
@@ -40,7 +39,7 @@ class RowOptions(TypedDict, total=False):
     budget: Budget | None
     meta: Mapping[str, Any]
     partition_key: Key | None
-    run_after: datetime | timedelta | None
+    run_after: datetime | Duration | None
     encrypted: bool
 
 
@@ -123,7 +122,7 @@ def _check_seconds(label: str, value: object) -> float | None:
         return None
     seconds = as_seconds(value)
     if seconds is None or seconds <= 0:
-        raise _invalid(label, "a positive number of seconds or a timedelta", value)
+        raise _invalid(label, f"a positive duration ({EXAMPLES})", value)
     return seconds
 
 
@@ -132,7 +131,7 @@ def _check_seconds_or_zero(label: str, value: object) -> float | None:
         return None
     seconds = as_seconds(value)
     if seconds is None or seconds < 0:
-        raise _invalid(label, "a non-negative number of seconds or a timedelta", value)
+        raise _invalid(label, f"a non-negative duration ({EXAMPLES})", value)
     return seconds
 
 
@@ -141,7 +140,7 @@ def _check_backoff(label: str, value: Any) -> Any:
         return value
     if delays := as_delays(value):
         return delays
-    raise _invalid(label, "a list of delays in seconds or a function of the attempt number", value)
+    raise _invalid(label, "a list of durations or a function of the attempt number", value)
 
 
 def _check_errors(label: str, value: Any) -> Any:
@@ -180,7 +179,7 @@ def _check_debounce(label: str, value: Any) -> Debounce | None:
     _check_key(label, debounce.key)
     delay, max_delay = as_seconds(debounce.delay), as_seconds(debounce.max_delay)
     if delay is None or not 0 <= delay <= MAX_DEBOUNCE_S:
-        raise _invalid(label, "a delay of zero to a year, in seconds or as a timedelta, or a Debounce", value)
+        raise _invalid(label, f"a Debounce or a delay of zero to a year ({EXAMPLES})", value)
     if debounce.max_delay is not None and (max_delay is None or not delay <= max_delay <= MAX_DEBOUNCE_S):
         raise _invalid(f"{label}.max_delay", f"a delay of {delay:g} seconds to a year", debounce.max_delay)
     return debounce
@@ -216,10 +215,13 @@ def _check_partition_key(label: str, value: Any) -> Any:
 
 
 def _check_run_after(label: str, value: Any) -> datetime | timedelta | None:
-    if value is None or isinstance(value, timedelta):
-        return value
+    if value is None:
+        return None
     if not isinstance(value, datetime):
-        raise _invalid(label, "an aware datetime or a timedelta", value)
+        try:
+            return to_delay(value)
+        except ValueError as error:
+            raise ConfigurationError(f"{label} {error}") from None
     if (timestamp := to_aware(value)) is None:
         raise ConfigurationError(f"{label} {MUST_BE_AWARE}")
     return timestamp

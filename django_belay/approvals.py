@@ -32,6 +32,7 @@ from django_belay.exceptions import (
     InvalidInput,
     SignalTimeout,
 )
+from django_belay.parsing.durations import Duration
 from django_belay.records.approval_record import describe_answer, open_requests
 from django_belay.records.erasure import ERASED
 from django_belay.records.reserved import ANSWER, REQUEST
@@ -122,7 +123,7 @@ class PendingApproval:
 def request(
     prompt: str,
     *,
-    timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
     form: type[BaseForm] | None = None,
     initial: Mapping[str, Any] | None = None,
     name: str = "approval",
@@ -131,7 +132,7 @@ def request(
 
     Args:
         prompt: The text to show. Like a step's argument, it must be the same in every run of the job.
-        timeout: Seconds or a timedelta, measured from when the job first reaches this call.
+        timeout: A duration, measured from when the job first reaches this call.
         form: A form class that the person must fill in to approve. It cannot have file fields.
         initial: Values to prefill the form with, by field name. Those of the job's first run are kept.
         name: The name in the step history.
@@ -151,7 +152,7 @@ def request(
 def arequest(
     prompt: str,
     *,
-    timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
     form: type[BaseForm] | None = None,
     initial: Mapping[str, Any] | None = None,
     name: str = "approval",
@@ -180,7 +181,7 @@ class _Request:
     def __init__(
         self,
         prompt: str,
-        timeout: float | timedelta | None,
+        timeout: Duration | None,
         form: type[BaseForm] | None,
         initial: Mapping[str, Any] | None,
     ) -> None:
@@ -300,7 +301,7 @@ def _to_decision(answer: JSON) -> Decision:
     )
 
 
-def pending(job_id: int | None = None) -> list[PendingApproval]:
+def pending(job_id: int | str | None = None) -> list[PendingApproval]:
     """Return the unanswered requests of one job, or of all awaiting jobs, oldest job first."""
     if job_id is not None:
         job = control.get_latest(job_id)
@@ -345,7 +346,7 @@ def _list_pending(job: Job, steps: Sequence[Step]) -> list[PendingApproval]:
 
 
 def approve(
-    job_id: int,
+    job_id: int | str,
     *,
     by: str | AbstractBaseUser | AnonymousUser,
     data: Mapping[str, Any] | None = None,
@@ -372,7 +373,7 @@ def approve(
 
 
 def reject(
-    job_id: int,
+    job_id: int | str,
     *,
     by: str | AbstractBaseUser | AnonymousUser,
     data: Mapping[str, Any] | None = None,
@@ -384,7 +385,12 @@ def reject(
 
 
 def _answer(
-    job_id: int, request_id: str | None, approved: bool, by: Any, data: Mapping[str, Any] | None, comment: str
+    job_id: int | str,
+    request_id: str | None,
+    approved: bool,
+    by: Any,
+    data: Mapping[str, Any] | None,
+    comment: str,
 ) -> None:
     by = str(by.get_username()) if hasattr(by, "get_username") else by
     if not (by := check_text("by", by)):

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from itertools import islice
 from typing import Any
 
@@ -40,6 +40,7 @@ from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES, State
 from django_belay.db import storage_for_client
 from django_belay.exceptions import ConfigurationError, InvalidInput
+from django_belay.parsing.durations import Duration
 from django_belay.records.messages import has_continued
 from django_belay.storage.base import Controlled, JobFilter
 from django_belay.storage.base.continuations import resolve_ids
@@ -106,9 +107,7 @@ def cancel(
     yield from apply(Cancel(reason=reason, tree=tree, interrupt=interrupt), jobs, limit=limit)
 
 
-def reschedule(
-    jobs: JobFilter, at: datetime | timedelta, *, limit: int | None = None
-) -> Iterator[Controlled]:
+def reschedule(jobs: JobFilter, at: datetime | Duration, *, limit: int | None = None) -> Iterator[Controlled]:
     """Change when ready jobs run or awaiting jobs time out. See ``client.reschedule()``."""
     yield from apply(Reschedule(ready_at=control.resolve_timestamp(at)), jobs, limit=limit)
 

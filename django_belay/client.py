@@ -4,6 +4,9 @@ Each function has an async variant with an ``a`` prefix, such as ``acancel()``. 
 payload raises ``InvalidInput``. The ID of a job that has continued leads to its latest continuation, except in
 ``get_row()``, ``get_steps()``, ``get_events()`` and ``list_jobs()``, which read single rows.
 
+An ID can be an integer or text, such as ``"123"``. The exceptions are ``find()``, ``send()`` and the functions
+for signals, where text is a unique key or a scope.
+
 ``cancel()``, ``retry()``, ``reschedule()``, ``move()``, ``freeze()``, ``unfreeze()``, ``dismiss()`` and
 ``erase_payload()`` share this behavior:
 
@@ -19,8 +22,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from datetime import datetime, timedelta
-from typing import Unpack
+from datetime import datetime
+from typing import Any, Unpack
 
 from django_belay import conf
 from django_belay._api import control, enqueue, messages
@@ -51,6 +54,7 @@ from django_belay.deferred import Deferred
 from django_belay.engine.durable.replay import Replay
 from django_belay.exceptions import InvalidInput
 from django_belay.handles import Duplicate, EnqueueReport, JobHandle, StepRecord
+from django_belay.parsing.durations import Duration
 from django_belay.records.messages import get_first_id
 from django_belay.registry import JobOptions, registry
 from django_belay.storage.base import Controlled, JobFilter, QueueStats, continuations
@@ -152,7 +156,7 @@ def enqueue_job(
 
 
 def fork(
-    job_id: int, from_step: str | None = None, *, budget: Budget | None = None, force: bool = False
+    job_id: int | str, from_step: str | None = None, *, budget: Budget | None = None, force: bool = False
 ) -> JobHandle:
     """Enqueue a copy of a job that keeps the steps before ``from_step``, in the current transaction.
 
@@ -175,7 +179,7 @@ def fork(
 
 
 def cancel(
-    job_id: int, reason: str = "", *, tree: bool = False, interrupt: bool = False, join: bool = False
+    job_id: int | str, reason: str = "", *, tree: bool = False, interrupt: bool = False, join: bool = False
 ) -> Controlled | Deferred[Controlled]:
     """Cancel an unfinished job, or its latest continuation. A running job stops at its next step.
 
@@ -190,7 +194,7 @@ def cancel(
 
 
 def retry(
-    job_id: int, *, budget: Budget | None = None, force: bool = False, join: bool = False
+    job_id: int | str, *, budget: Budget | None = None, force: bool = False, join: bool = False
 ) -> Controlled | Deferred[Controlled]:
     """Retry a failed or cancelled job, allowing it at least one more attempt.
 
@@ -208,34 +212,34 @@ def retry(
 
 
 def reschedule(
-    job_id: int, at: datetime | timedelta, *, join: bool = False
+    job_id: int | str, at: datetime | Duration, *, join: bool = False
 ) -> Controlled | Deferred[Controlled]:
     """Change when a ready job runs, or when an awaiting job times out.
 
-    ``at`` is an aware ``datetime`` or a ``timedelta`` from now. A time in the past means immediately.
+    ``at`` is an aware ``datetime`` or a duration from now. A time in the past means immediately.
     A job that resumes early from a sleep, a step's backoff or a wait for child jobs waits again.
     """
     return control.apply(Reschedule(ready_at=control.resolve_timestamp(at)), job_id, join=join)
 
 
 def move(
-    job_id: int, *, queue: str | None = None, priority: int | None = None, join: bool = False
+    job_id: int | str, *, queue: str | None = None, priority: int | None = None, join: bool = False
 ) -> Controlled | Deferred[Controlled]:
     """Change the queue, the priority or both of an unfinished job that is not running."""
     return control.apply(Move(queue=queue, priority=priority), job_id, join=join)
 
 
-def freeze(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+def freeze(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Prevent a ready or awaiting job from running until ``unfreeze()``. It keeps its queue position."""
     return control.apply(Freeze(), job_id, join=join)
 
 
-def unfreeze(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+def unfreeze(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Allow a frozen job to run again. An awaiting job resumes its wait unless its signal has arrived."""
     return control.apply(Unfreeze(), job_id, join=join)
 
 
-def dismiss(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+def dismiss(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Stop reporting a failed job as a problem, by adding ``"dismissed": true`` to its last error.
 
     The job stays failed and is pruned as usual. If it is retried and fails again, it is reported again.
@@ -243,7 +247,7 @@ def dismiss(job_id: int, *, join: bool = False) -> Controlled | Deferred[Control
     return control.apply(Dismiss(), job_id, join=join)
 
 
-def erase_payload(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+def erase_payload(job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Erase a finished job's input, meta, result, step values, events, error messages and signals.
 
     Use this for data deletion requests. The job's structure, counters and timestamps are kept. Backups
@@ -252,8 +256,9 @@ def erase_payload(job_id: int, *, join: bool = False) -> Controlled | Deferred[C
     return control.apply(Erase(), job_id, join=join)
 
 
-def get(job_id: int) -> JobHandle:
+def get(job_id: int | str) -> JobHandle:
     """Return the handle of an existing job, or raise ``JobNotFound``."""
+    job_id = check_id(job_id)
     job = control.get_latest(job_id)
     # The ID of a duplicate from the journal's outbox is replaced, but that of an earlier link is kept.
     return JobHandle(job.id if get_first_id(job) == job.id else job_id, state=job.state, job=job)
@@ -271,14 +276,14 @@ def find(address: int | str) -> JobHandle | None:
 
 def list_jobs(
     *,
-    ids: Collection[int] | None = None,
+    ids: Collection[int | str] | None = None,
     states: Collection[State] | None = None,
     queue: str | None = None,
     kind: str | None = None,
     workflow_id: str | None = None,
-    parent_id: int | None = None,
+    parent_id: int | str | None = None,
     since: datetime | None = None,
-    before_id: int | None = None,
+    before_id: int | str | None = None,
     limit: int = 100,
 ) -> list[JobHandle]:
     """Return the handles of the jobs that match all the given criteria, newest first.
@@ -295,18 +300,23 @@ def list_jobs(
         limit: The maximum number of jobs to return, capped at 10,000.
     """
     check_number("limit", limit, minimum=-(2**63), maximum=2**63 - 1)
-    criteria = JobFilter(
-        ids=ids, states=states, queue=queue, kind=kind, workflow_id=workflow_id,
-        parent_id=parent_id, since=since, before_id=before_id,
-    )  # fmt: skip
-    criteria = check_filter(criteria)
+    parts: dict[str, Any] = {
+        "ids": ids, "states": states, "queue": queue, "kind": kind, "workflow_id": workflow_id,
+        "parent_id": parent_id, "since": since, "before_id": before_id,
+    }  # fmt: skip
+    criteria = check_filter(JobFilter(**parts))
     rows = storage_for_client().storage.list_jobs(criteria, limit=max(0, min(limit, MAX_LISTED)))
     return [JobHandle.of_job(row) for row in rows]
 
 
 def check_filter(jobs: JobFilter) -> JobFilter:
-    """Validate a filter, and return it with a list of IDs and an aware ``since``."""
-    ids, since = None if jobs.ids is None else list(jobs.ids), jobs.since
+    """Validate a filter, and return it with integer IDs and an aware ``since``."""
+    if isinstance(jobs.ids, str) and jobs.ids:  # Each digit would count as an ID.
+        raise InvalidInput(f"must be a list of job IDs, got {jobs.ids!r:.60}.", path="ids")
+    ids = None if jobs.ids is None else [check_id(job_id) for job_id in jobs.ids]
+    parent_id = None if jobs.parent_id is None else check_id(jobs.parent_id)
+    before_id = check_id(jobs.before_id) if isinstance(jobs.before_id, str) else jobs.before_id
+    since = jobs.since
     unknown = [state for state in jobs.states or () if state not in STATES]
     if unknown:
         raise InvalidInput(
@@ -315,16 +325,14 @@ def check_filter(jobs: JobFilter) -> JobFilter:
     for name in ("queue", "kind", "workflow_id"):
         if (text := getattr(jobs, name)) is not None:
             jobs = replace(jobs, **{name: check_text(name, text)})  # type: ignore[arg-type]
-    for job_id in (*(ids or ()), *(() if jobs.parent_id is None else (jobs.parent_id,))):
-        check_id(job_id)
-    if jobs.before_id is not None:
-        check_number("before_id", jobs.before_id, minimum=0, maximum=2**63 - 1)
+    if before_id is not None:
+        check_number("before_id", before_id, minimum=0, maximum=2**63 - 1)
     if since is not None:
         if not isinstance(since, datetime):
             raise InvalidInput(f"must be a datetime, got {type(since).__name__}.", path="since")
         if (since := to_aware(since)) is None:
             raise InvalidInput(MUST_BE_AWARE, path="since")
-    return replace(jobs, ids=ids, since=since)
+    return replace(jobs, ids=ids, parent_id=parent_id, before_id=before_id, since=since)
 
 
 def stats() -> list[QueueStats]:

@@ -221,7 +221,7 @@ class RetryAfter(BelayError):
     """Raise this in a job or step to fail the attempt and retry after ``delay`` instead of the backoff.
 
     Attributes:
-        delay: Seconds, a ``timedelta``, a ``datetime`` or the text of a ``Retry-After`` header. If it is
+        delay: A duration, a ``datetime`` or the text of a ``Retry-After`` header. If it is
             ``None`` or cannot be read, the backoff applies.
     """
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
@@ -25,6 +25,7 @@ from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import Deferred
 from django_belay.engine.durable.replay import Replay
 from django_belay.exceptions import StillDeferred
+from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import HIDDEN_STEPS
 from django_belay.records.step_history import plain_value
 from django_belay.storage.base import Controlled, Inserted
@@ -160,18 +161,18 @@ class JobHandle(Generic[R_co]):
         self._state = self._job.state
         return self
 
-    def result(self, timeout: float | None = None) -> JSON:
+    def result(self, timeout: Duration | None = None) -> JSON:
         """Wait for the job to finish and return its result. See ``client.await_result()``.
 
         Args:
-            timeout: The maximum number of seconds to wait, or ``None`` to wait indefinitely.
+            timeout: The longest duration to wait, or ``None`` to wait indefinitely.
 
         Raises:
             JobError: The job failed, was cancelled, or did not finish in time.
         """
         return results.await_result(self.id, timeout=timeout)
 
-    def typed_result(self, timeout: float | None = None) -> R_co:
+    def typed_result(self, timeout: Duration | None = None) -> R_co:
         """Wait as ``result()`` does, and convert the result to the job function's annotated return type.
 
         Raises:
@@ -207,9 +208,7 @@ class JobHandle(Generic[R_co]):
         """Run the current code against the job's step history as a dry run. See ``client.replay()``."""
         return replay(self.id)
 
-    def reschedule(
-        self, at: datetime | timedelta, *, join: bool = False
-    ) -> Controlled | Deferred[Controlled]:
+    def reschedule(self, at: datetime | Duration, *, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Change when the job runs or when its wait times out. See ``client.reschedule()``."""
         return self._apply(
             lambda pk: control.apply(Reschedule(ready_at=control.resolve_timestamp(at)), pk, join=join)
@@ -275,11 +274,11 @@ class JobHandle(Generic[R_co]):
         """Async variant of ``refresh()``."""
         return await sync_to_async(self.refresh)()
 
-    async def aresult(self, timeout: float | None = None) -> JSON:
+    async def aresult(self, timeout: Duration | None = None) -> JSON:
         """Async variant of ``result()``. It does not occupy a thread while waiting."""
         return await results.aawait_result(self.id, timeout=timeout)
 
-    async def atyped_result(self, timeout: float | None = None) -> R_co:
+    async def atyped_result(self, timeout: Duration | None = None) -> R_co:
         """Async variant of ``typed_result()``. It does not occupy a thread while waiting."""
         job = await results.apoll_until_finished(self.id, timeout)
         return cast(R_co, await sync_to_async(results.decode_typed_result)(job))

@@ -233,31 +233,31 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
 
     Use it as ``@job`` or with options, as in ``@job(queue="mail", max_attempts=5)``. Arguments are stored as
     JSON and converted back to their annotated types. If the first parameter is named ``ctx``, it receives
-    the job's context. The options are:
+    the job's context. A duration is a number of seconds, a ``timedelta`` or text such as ``"5m"``. The options are:
 
     - ``kind``: The name stored with each job. Defaults to ``<app label>.<function name>``.
     - ``aliases``: Former kinds whose jobs this function also runs.
     - ``queue``: The name of the queue. Defaults to ``"default"``.
     - ``priority``: An integer. Lower values run first. Defaults to 0.
     - ``max_attempts``: The number of attempts before the job fails. Defaults to ``MAX_ATTEMPTS``.
-    - ``backoff``: The retry delays in seconds, as a list or as a function of the attempt number, which
+    - ``backoff``: The retry delays, as a list of durations or as a function of the attempt number, which
       starts at 1. Defaults to ``BACKOFF``.
     - ``retry_on``: The exception classes that cause a retry. By default, all do.
     - ``give_up_on``: The exception classes that fail the job immediately.
-    - ``timeout``: The time limit of each attempt, in seconds or as a ``timedelta``.
-    - ``expires``: Cancel the job if it has not started this long after it became due, in seconds or as a
-      ``timedelta``. Ignored for workflow members that have dependencies.
-    - ``wait_in_place``: How long the job may stay in memory during each wait before it parks, in seconds or
-      as a ``timedelta``. Code outside steps does not run again after a wait that ends sooner.
+    - ``timeout``: The time limit of each attempt, as a duration.
+    - ``expires``: Cancel the job if it has not started this long after it became due.
+      Ignored for workflow members that have dependencies.
+    - ``wait_in_place``: How long the job may stay in memory during each wait before it parks.
+      Code outside steps does not run again after a wait that ends sooner.
     - ``unique``: ``True`` to deduplicate by kind and arguments, a key that all kinds share, a callable that
       computes such a key from the arguments, or a ``Unique``.
-    - ``debounce``: Collapse calls with the same arguments into one job, which starts this many seconds after
+    - ``debounce``: Collapse calls with the same arguments into one job, which starts this long after
       the last call. A call after the start causes one more run. A ``Debounce`` sets a key and a maximum delay.
     - ``serial``: Run the jobs with the same key one at a time, in order. The key is given as for ``unique``.
     - ``budget``: A ``Budget`` that limits the cost of the job's steps.
     - ``meta``: A JSON-serializable dictionary to store with the job.
     - ``partition_key``: A string to store with the job, or a callable that computes one from the arguments.
-    - ``run_after``: The earliest start, as an aware ``datetime`` or as a ``timedelta`` from enqueueing.
+    - ``run_after``: The earliest start, as an aware ``datetime`` or as a duration from enqueueing.
     - ``chunk``: A ``Chunk``, to process several jobs in one call.
     - ``isolation``: ``"thread"`` (the default), or ``"process"`` or an ``Isolation`` to run each attempt in
       a separate process.

@@ -8,6 +8,7 @@ variant with an ``a`` prefix. Invalid names and options raise ``InvalidQueue``.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, cast
@@ -21,6 +22,7 @@ from django_belay.contract.queue_opts import QueueOpts
 from django_belay.contract.validation import check_name
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidQueue
+from django_belay.parsing import ParseError, parse_period
 from django_belay.storage.base import QueueRow
 from django_belay.utils.log import get_logger
 
@@ -70,10 +72,19 @@ class QueueInfo:
 def check(name: str, opts: object) -> dict[str, JSON]:
     """Validate a dictionary of options for ``put()`` and return it in its normal form."""
     _check_name(name)
-    parsed, problems = queue_opts.parse(opts)
+    parsed, problems = queue_opts.parse(_parse_period(opts))
     if problems:
         raise InvalidQueue(f"Invalid options for queue {name!r}: {' '.join(map(str, problems))}")
     return queue_opts.to_json(parsed)
+
+
+def _parse_period(opts: object) -> object:
+    """Convert a rate's period from text to seconds. Leave an invalid one for ``queue_opts`` to report."""
+    match opts:
+        case {"rate": {"period": str(period), **rate}, **others}:
+            with suppress(ParseError):
+                return {**others, "rate": {**rate, "period": parse_period(period)}}
+    return opts
 
 
 def prepare(name: str, opts: object) -> dict[str, JSON]:
@@ -96,7 +107,7 @@ def put(name: str, **opts: Any) -> QueueInfo:
 
     - ``limit``: The concurrency per worker process, or ``{"min": 1, "max": 8}`` for an adaptive range.
     - ``global_limit``: The concurrency across all workers.
-    - ``rate``: A rate limit, such as ``{"allowed": 100, "period": 60}`` with the period in seconds. Add
+    - ``rate``: A rate limit, such as ``{"allowed": 100, "period": "1m"}``. Add
       ``"estimate"`` for the units that each job uses, or ``"resource"`` to share the limit between queues. With
       ``"strict": True``, no interval exceeds the limit. ``"per_key": True`` gives each partition key a strict
       limit of its own. If the settings set either flag, it stays set.

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, UnknownKind
+from django_belay.parsing.durations import Duration, to_seconds
 from django_belay.records.reserved import CLEANUP
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from django_belay.inputs import InputCodec
 
 #: A sequence of retry delays, or a function from the attempt number (starting at 1) to a delay.
-BackoffOption: TypeAlias = Callable[[int], float | timedelta] | Sequence[float]
+BackoffOption: TypeAlias = Callable[[int], Duration] | Sequence[Duration]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -37,7 +38,7 @@ class Unique:
     """
 
     key: str | Callable[..., str] | Literal[True] = field(default=True, kw_only=False)
-    within: timedelta | None = None
+    within: Duration | None = None
     scope: Literal["incomplete", "always"] = "incomplete"
 
 
@@ -46,23 +47,28 @@ class Debounce:
     """The ``debounce`` option. Calls with the same key share one waiting job, and its runs never overlap.
 
     Attributes:
-        delay: How long after the last call the job starts, in seconds or as a ``timedelta``.
+        delay: How long after the last call the job starts.
         key: A string, or a callable that takes any of the job's arguments by name and returns one. The
             default, ``True``, derives the key from the arguments. Each kind has its own keys.
         max_delay: How long after the first call further calls stop postponing the job.
     """
 
-    delay: float | timedelta = field(kw_only=False)
+    delay: Duration = field(kw_only=False)
     key: str | Callable[..., str] | Literal[True] = True
-    max_delay: float | timedelta | None = None
+    max_delay: Duration | None = None
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Chunk:
-    """The ``chunk`` option. Each call gets up to ``size`` jobs, collected for up to ``gather`` seconds."""
+    """The ``chunk`` option. Each call gets up to ``size`` jobs, collected for up to ``gather``."""
 
     size: int = 100
-    gather: float = 0.5
+    gather: Duration = 0.5
+
+    @property
+    def gather_s(self) -> float:
+        """``gather`` in seconds."""
+        return to_seconds(self.gather)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

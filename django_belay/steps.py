@@ -7,7 +7,6 @@ import inspect
 import threading
 import uuid
 from collections.abc import Callable, Collection, Sequence
-from datetime import timedelta
 from typing import Any, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
@@ -33,6 +32,7 @@ from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.step_timeouts import await_with_timeout, call_with_timeout
 from django_belay.exceptions import ConfigurationError
 from django_belay.inputs.signatures import read_signature
+from django_belay.parsing.durations import Duration
 from django_belay.registry import JobOptions
 
 __all__ = [
@@ -67,12 +67,12 @@ def step(
     cost: CostOption = None,
     atomic: bool = False,
     ignore_args: Collection[str] = (),
-    timeout: float | timedelta | None = None,
+    timeout: Duration | None = None,
     max_attempts: int = 1,
     backoff: Backoff | None = None,
     retry_on: _Errors | None = None,
     give_up_on: _Errors = (),
-    wait_in_place: float | timedelta | None = None,
+    wait_in_place: Duration | None = None,
 ) -> Callable[[F], F]: ...
 def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     """Make a function or method, sync or async, a durable step.
@@ -87,10 +87,10 @@ def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
       synchronous function.
     - ``ignore_args``: The parameters that are not compared between runs. A recorded call is
       replayed whatever their values are.
-    - ``timeout``: Seconds or a timedelta after which an attempt is interrupted and raises ``StepTimeout``.
+    - ``timeout``: The duration after which an attempt is interrupted and raises ``StepTimeout``.
     - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 1.
     - ``backoff``, ``retry_on``, ``give_up_on``: As for ``@job``, but for the step's own attempts.
-    - ``wait_in_place``: The longest backoff, in seconds or as a timedelta, that is spent in the current run
+    - ``wait_in_place``: The longest backoff that is spent in the current run
       instead of suspending the job. Defaults to 0.
 
     ``BELAY["STEP_DEFAULTS"]`` changes the defaults of the last five options.

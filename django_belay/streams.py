@@ -26,6 +26,7 @@ from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.exceptions import InvalidInput, JobNotFound, ResultTimeout
 from django_belay.handles import JobHandle
+from django_belay.parsing.durations import Duration
 from django_belay.records.messages import has_continued, read_inherited_value, read_link
 from django_belay.records.reserved import STATE_SIGNAL
 from django_belay.storage.base import Storage
@@ -58,7 +59,11 @@ class Page:
 
 
 def stream_events(
-    job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
+    job: JobHandle | int | str,
+    *,
+    after: int = 0,
+    timeout: Duration | None = None,
+    poll: Duration = LAST_POLL_S,
 ) -> Iterator[Event]:
     """Yield a job's events as they are emitted, until the job and its continuations have finished.
 
@@ -68,8 +73,8 @@ def stream_events(
     Args:
         job: The job's handle or ID.
         after: The ``seq`` of the last event that you have already received.
-        timeout: The time limit for the whole stream in seconds, or ``None`` for no limit.
-        poll: The maximum interval between polls, in seconds.
+        timeout: The time limit for the whole stream, or ``None`` for no limit.
+        poll: The maximum interval between polls.
 
     Raises:
         ResultTimeout: The job did not finish in time.
@@ -80,7 +85,11 @@ def stream_events(
 
 
 async def astream_events(
-    job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
+    job: JobHandle | int | str,
+    *,
+    after: int = 0,
+    timeout: Duration | None = None,
+    poll: Duration = LAST_POLL_S,
 ) -> AsyncIterator[Event]:
     """Async variant of ``stream_events()``. It does not occupy a thread between polls."""
     async with aclosing(apages(job, after=after, timeout=timeout, poll=poll)) as stream:
@@ -90,11 +99,11 @@ async def astream_events(
 
 
 def pages(
-    job: JobHandle | int,
+    job: JobHandle | int | str,
     *,
     after: int = 0,
-    timeout: float | None = None,
-    poll: float = LAST_POLL_S,
+    timeout: Duration | None = None,
+    poll: Duration = LAST_POLL_S,
     published: bool = False,
 ) -> Generator[Page, None, None]:
     """Stream like ``stream_events()``, but yield a ``Page`` per poll. Empty pages allow for keep-alives."""
@@ -102,11 +111,11 @@ def pages(
 
 
 def apages(
-    job: JobHandle | int,
+    job: JobHandle | int | str,
     *,
     after: int = 0,
-    timeout: float | None = None,
-    poll: float = LAST_POLL_S,
+    timeout: Duration | None = None,
+    poll: Duration = LAST_POLL_S,
     published: bool = False,
 ) -> AsyncGenerator[Page, None]:
     """Async variant of ``pages()``."""
@@ -154,7 +163,7 @@ async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Pa
 class _Reader:
     """A cursor over the events of a job and its continuations."""
 
-    def __init__(self, job: JobHandle | int, after: int, published: bool) -> None:
+    def __init__(self, job: JobHandle | int | str, after: int, published: bool) -> None:
         self.job_id = control.check_id(job.id if isinstance(job, JobHandle) else job)
         if type(after) is not int or not 0 <= after < 2**63:
             raise InvalidInput(f"must be an event's sequence number or 0, got {after!r:.60}.", path="after")
@@ -220,7 +229,7 @@ class _Reader:
 class _PollInterval:
     """The delay between polls. It resets after each event and otherwise doubles, up to ``poll``."""
 
-    def __init__(self, timeout: float | None, poll: float) -> None:
+    def __init__(self, timeout: Duration | None, poll: Duration) -> None:
         limit = check_seconds("timeout", timeout)
         self._timeout = limit
         self._deadline = inf if limit is None else time.monotonic() + limit

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime, timedelta
+from contextlib import suppress
+from datetime import UTC, datetime
 from typing import TypeVar, cast
 
 from django.utils.functional import SimpleLazyObject
@@ -21,6 +22,8 @@ from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
 from django_belay.engine.durable.running_job import find_running_job
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput
+from django_belay.parsing import ParseError, parse_id
+from django_belay.parsing.durations import Duration, to_delay
 from django_belay.records.messages import read_inherited_value
 from django_belay.records.reserved import (
     HIDDEN_SIGNALS,
@@ -37,23 +40,24 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 
-def get_row(job_id: int) -> Job:
+def get_row(job_id: int | str) -> Job:
     """Return the row with an ID, even if it has continued, or raise ``JobNotFound``."""
     return storage_for_client().storage.get_job(check_id(job_id))
 
 
-def get_latest(job_id: int) -> Job:
+def get_latest(job_id: int | str) -> Job:
     """Return the row of a job's latest continuation, if any, or else its own. Raise ``JobNotFound`` if it is gone."""
     return continuations.get_latest(storage_for_client().storage, check_id(job_id))
 
 
-def resolve_id(job_id: int) -> int:
+def resolve_id(job_id: int | str) -> int:
     """Return the ID of a job's latest continuation, or ``job_id`` if there is none."""
-    job = continuations.find_job(storage_for_client().storage, check_id(job_id))
+    job_id = check_id(job_id)
+    job = continuations.find_job(storage_for_client().storage, job_id)
     return job_id if job is None else job.id
 
 
-def get_published(job_id: int) -> JSON:
+def get_published(job_id: int | str) -> JSON:
     """Return the latest value that a job or its continuations published, or ``None``."""
     storage = storage_for_client().storage
     if (job := continuations.find_job(storage, check_id(job_id))) is None:
@@ -62,20 +66,20 @@ def get_published(job_id: int) -> JSON:
     return None if signal is None else signal.payload
 
 
-def get_steps(job_id: int) -> list[Step]:
+def get_steps(job_id: int | str) -> list[Step]:
     """Return one row's recorded steps in order, with encoded values. ``JobHandle.steps()`` decodes them."""
     return storage_for_client().storage.get_steps(check_id(job_id))
 
 
-def get_events(job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
+def get_events(job_id: int | str, *, after: int = 0, limit: int = 1000) -> list[Event]:
     """Return up to ``limit`` of one row's events with a sequence number greater than ``after``."""
-    check_id(job_id)
+    job_id = check_id(job_id)
     check_number("after", after, minimum=-(2**63), maximum=2**63 - 1)
     check_number("limit", limit, minimum=0, maximum=2**31 - 1)
     return storage_for_client().storage.list_events(job_id, after=after, limit=limit)
 
 
-def apply(action: Action, job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+def apply(action: Action, job_id: int | str, *, join: bool = False) -> Controlled | Deferred[Controlled]:
     """Validate an action and apply it to a job, now or after the commit. Raise ``JobNotFound`` if it is gone."""
     action = action.clean()
     write = writes.Control(check_id(job_id), action)
@@ -110,7 +114,7 @@ def signal(
 
     Args:
         target: A job ID, which leads to the job's latest continuation, or a scope, which is
-            ``wf:<workflow id>`` or a string of your choice.
+            ``wf:<workflow id>`` or a string of your choice. A string is always a scope, even ``"123"``.
         name: The signal's name. It cannot start with ``$``.
         payload: A JSON value for the waiting job. It replaces an earlier payload with the same name.
         join: Inside ``atomic()``, wake the jobs as part of the transaction.
@@ -124,7 +128,7 @@ def signal(
     return _deliver(target, name, payload, join=join)
 
 
-def steer(job_id: int, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
+def steer(job_id: int | str, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
     """Send a payload that the job can read with ``ctx.steering()``. Otherwise the same as ``signal()``."""
     return _deliver(check_id(job_id), STEER_SIGNAL, payload, join=join)
 
@@ -237,25 +241,31 @@ def after_commit(work: Callable[[], T], *, description: str, run_first: bool = F
     return deferred.until_commit(work, using=session.alias, description=description)
 
 
-def check_id(job_id: int) -> int:
-    """Return ``job_id`` if it is a positive ``bigint``. Otherwise raise ``InvalidInput``."""
-    if type(job_id) is not int or not 0 < job_id < 2**63:
+def check_id(job_id: int | str) -> int:
+    """Return a job ID, given as an integer or as text. Raise ``InvalidInput`` unless it is a positive ``bigint``."""
+    number = job_id
+    if isinstance(job_id, str):
+        with suppress(ParseError):
+            number = parse_id(job_id)
+    if type(number) is not int or not 0 < number < 2**63:
         raise InvalidInput(f"must be an integer from 1 to 2**63 - 1, got {job_id!r:.60}.", path="job id")
-    return job_id
+    return number
 
 
 def _now() -> datetime:
     return conf.clock().now()
 
 
-def resolve_timestamp(at: datetime | timedelta) -> datetime:
+def resolve_timestamp(at: datetime | Duration) -> datetime:
     """Convert a datetime, or a duration from now, to a UTC datetime."""
     try:
-        value = conf.clock().now() + at if isinstance(at, timedelta) else at
-        if isinstance(value, datetime) and (timestamp := to_aware(value)) is not None:
+        value = at if isinstance(at, datetime) else conf.clock().now() + to_delay(at)
+        if (timestamp := to_aware(value)) is not None:
             return timestamp.astimezone(UTC)
+    except ValueError as error:
+        raise InvalidInput(str(error), path="at") from None
     except OverflowError:
         pass
     raise InvalidInput(
-        f"must be an aware datetime or a timedelta within the calendar's range, got {at!r:.60}.", path="at"
+        f"must be an aware datetime or a duration within the calendar's range, got {at!r:.60}.", path="at"
     )

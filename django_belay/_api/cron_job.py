@@ -16,6 +16,7 @@ from django_belay.contract.json_value import MAX_DEPTH, check_json, to_jsonb
 from django_belay.contract.validation import check_name
 from django_belay.engine.supervisor.scheduler import PAUSE_KEY, is_pause_row
 from django_belay.exceptions import ConfigurationError, InvalidCron
+from django_belay.parsing.durations import to_timedelta
 from django_belay.registry import JobDefinition, JobOptions, Unique, registry
 from django_belay.storage.base import CronRow, ForeignCronRow
 
@@ -97,7 +98,7 @@ def encode_options(entry: CronRow) -> dict[str, Any]:
     stored = {name: value for name, value in entry.opts.items() if value is not None}
     if "unique" in stored and (unique := _options(entry, registry.find(entry.kind)).unique) is not None:
         if unique.within is not None:
-            stored["unique"] = {"key": unique.key, "within": int(unique.within.total_seconds())}
+            stored["unique"] = {"key": unique.key, "within": int(to_timedelta(unique.within).total_seconds())}
         elif unique.scope == "always":
             stored["unique"] = {"key": unique.key, "scope": unique.scope}
         else:

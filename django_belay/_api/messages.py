@@ -22,6 +22,7 @@ from django_belay.db.pooling import releasing_connections
 from django_belay.engine.durable.running_job import find_running_job
 from django_belay.engine.keys import keep_former_keys, list_versions
 from django_belay.exceptions import ConfigurationError, NoRecipient
+from django_belay.parsing.durations import Duration
 from django_belay.records.messages import Inbox, digest
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE
 from django_belay.storage.base.continuations import find_job
@@ -50,11 +51,11 @@ class Receipt:
         storage_for_client()  # In a TestCase, this runs the deferred writes.
         return self._get_sent().inserted is None
 
-    def reply(self, timeout: float | None = None) -> JSON:
+    def reply(self, timeout: Duration | None = None) -> JSON:
         """Wait until the job calls ``ctx.reply()`` for the message, and return the value.
 
         Args:
-            timeout: The maximum number of seconds to wait, or ``None`` to wait indefinitely.
+            timeout: The longest duration to wait, or ``None`` to wait indefinitely.
 
         Raises:
             JobError: The job failed, was cancelled, or did not reply in time.
@@ -64,7 +65,7 @@ class Receipt:
         reply = results.poll_until("reply", self._poll, timeout, is_notified=False)
         return cast(Signal, reply).payload["reply"]
 
-    async def areply(self, timeout: float | None = None) -> JSON:
+    async def areply(self, timeout: Duration | None = None) -> JSON:
         """Async variant of ``reply()``. It does not occupy a thread while waiting."""
         reply = await results.apoll_until("reply", self._poll, timeout, is_notified=False)
         return cast(Signal, reply).payload["reply"]

@@ -18,7 +18,7 @@ from django_belay.records.erasure import check_input_not_erased
 from django_belay.registry import registry
 
 
-def replay(job_id: int) -> Replay:
+def replay(job_id: int | str) -> Replay:
     """Run a job's current code against its step history and report where they diverge.
 
     The replay stops before any step, wait, spawn or sleep that was not recorded. Events and debits are

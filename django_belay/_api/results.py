@@ -25,6 +25,7 @@ from django_belay.engine.run import active_run
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 from django_belay.inputs import return_codec
+from django_belay.parsing.durations import EXAMPLES, Duration, as_seconds, to_seconds
 from django_belay.records.lines import may_have_turn
 from django_belay.registry import registry
 from django_belay.storage.base.continuations import follow, get_latest
@@ -53,12 +54,12 @@ class _Thread(threading.local):
 this_thread = _Thread()
 
 
-def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
+def await_result(job_id: int | str, *, timeout: Duration | None = None) -> JSON:
     """Wait for a job to finish and return its result, or that of its last continuation.
 
     Args:
         job_id: The job's ID.
-        timeout: The maximum number of seconds to wait, or ``None`` to wait indefinitely.
+        timeout: The longest duration to wait, or ``None`` to wait indefinitely.
 
     Raises:
         JobFailed: The job failed.
@@ -72,7 +73,7 @@ def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
     return _result_or_raise(poll_until_finished(job_id, timeout))
 
 
-async def aawait_result(job_id: int, *, timeout: float | None = None) -> JSON:
+async def aawait_result(job_id: int | str, *, timeout: Duration | None = None) -> JSON:
     """Async variant of ``await_result()``. It does not occupy a thread while waiting."""
     return _result_or_raise(await apoll_until_finished(job_id, timeout))
 
@@ -91,23 +92,23 @@ def decode_typed_result(job: Job) -> Any:
         raise error.as_invalid_input("result") from error.__cause__
 
 
-def poll_until_finished(job_id: int, timeout: float | None) -> Job:
+def poll_until_finished(job_id: int | str, timeout: Duration | None) -> Job:
     """Wait for a job to finish and return its row."""
-    check_id(job_id)
+    job_id = check_id(job_id)
     if timeout is None:
         reject_wait_in_transaction()
     return poll_until("finish", partial(_poll, job_id), timeout)
 
 
-async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
+async def apoll_until_finished(job_id: int | str, timeout: Duration | None) -> Job:
     """Async variant of ``poll_until_finished()``."""
-    check_id(job_id)
+    job_id = check_id(job_id)
     if timeout is None:
         await sync_to_async(reject_wait_in_transaction)()
     return await apoll_until("finish", partial(_poll, job_id), timeout)
 
 
-def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: bool = True) -> T:
+def poll_until(verb: str, poll: Poll[T], timeout: Duration | None, *, is_notified: bool = True) -> T:
     """Call ``poll`` until it returns anything but an unfinished job. ``verb`` names the awaited action."""
     job = None
     with ResultWaiter(0, after_s=LISTEN_AFTER_S if is_notified else inf) as waiter:
@@ -126,7 +127,7 @@ def poll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: 
     raise _timeout_error(waiter.job_id, verb, timeout)
 
 
-async def apoll_until(verb: str, poll: Poll[T], timeout: float | None, *, is_notified: bool = True) -> T:
+async def apoll_until(verb: str, poll: Poll[T], timeout: Duration | None, *, is_notified: bool = True) -> T:
     """Async variant of ``poll_until()``."""
     job = None
     with AsyncResultWaiter(0, after_s=LISTEN_AFTER_S if is_notified else inf) as waiter:
@@ -204,10 +205,11 @@ def _result_or_raise(job: Job) -> JSON:
 
 
 @releasing_connections()
-def _timeout_error(job_id: int, verb: str, timeout: float | None) -> ResultTimeout:
+def _timeout_error(job_id: int, verb: str, timeout: Duration | None) -> ResultTimeout:
     is_test_job = storage_for_client().is_test_only(job_id)
     hint = _DRAIN_HINT if is_test_job else "Wait longer, or check that a worker is processing its queue."
-    return ResultTimeout(f"Job {job_id} did not {verb} within {timeout:g} s. {hint}", job_id=job_id)
+    seconds = to_seconds(timeout or 0)
+    return ResultTimeout(f"Job {job_id} did not {verb} within {seconds:g} s. {hint}", job_id=job_id)
 
 
 def _warn_if_in_job() -> None:
@@ -224,23 +226,26 @@ def _warn_if_in_job() -> None:
     )
 
 
-def check_seconds(name: str, value: float | None, *, minimum: float = 0.0) -> float | None:
-    """Validate an optional number of seconds and return it as a float."""
+def check_seconds(name: str, value: Duration | None, *, minimum: float = 0.0) -> float | None:
+    """Validate an optional duration, which may be infinite, and return it in seconds."""
     if value is None:
         return None
-    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= minimum:
-        raise InvalidInput(f"must be None or at least {minimum:g} seconds, got {value!r:.60}.", path=name)
-    return float(value)
+    seconds = inf if value == inf else as_seconds(value)
+    if seconds is None or seconds < minimum:
+        raise InvalidInput(
+            f"must be None or at least {minimum:g} seconds ({EXAMPLES}), got {value!r:.60}.", path=name
+        )
+    return seconds
 
 
-def _get_delays(timeout: float | None, is_notified: bool) -> Iterator[float]:
+def _get_delays(timeout: Duration | None, is_notified: bool) -> Iterator[float]:
     """Without notifications, poll more often, which adds at most 25% to the wait."""
     first_s, growth = (FIRST_POLL_S, 2.0) if is_notified else (FIRST_POLL_S / 5, 1.25)
     return poll_delays(timeout, first_s=first_s, last_s=LAST_POLL_S, growth=growth)
 
 
 def poll_delays(
-    timeout: float | None, *, first_s: float, last_s: float, growth: float = 2.0
+    timeout: Duration | None, *, first_s: float, last_s: float, growth: float = 2.0
 ) -> Iterator[float]:
     """Yield the delay after each poll, growing from ``first_s`` to ``last_s``, until ``timeout`` expires.
 

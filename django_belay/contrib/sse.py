@@ -44,6 +44,7 @@ from django_belay.db import without_waiting_for_owner
 from django_belay.db.pooling import release_connections
 from django_belay.exceptions import InvalidInput, JobNotFound, Unavailable
 from django_belay.handles import JobHandle
+from django_belay.parsing.durations import Duration, to_seconds
 from django_belay.streams import LAST_POLL_S, Page, apages, read_available
 from django_belay.utils.log import get_logger
 
@@ -72,12 +73,12 @@ MAX_PAGES = 10
 @without_waiting_for_owner()
 def event_stream(
     request: HttpRequest,
-    job_id: int,
+    job_id: int | str,
     *,
     permission: Permission = "belay.view_job_payload",
-    heartbeat: float = 15.0,
-    max_duration: float = 300.0,
-    poll: float = LAST_POLL_S,
+    heartbeat: Duration = 15.0,
+    max_duration: Duration = 300.0,
+    poll: Duration = LAST_POLL_S,
     max_streams: int = 100,
     published: bool = False,
 ) -> HttpResponseBase:
@@ -94,10 +95,10 @@ def event_stream(
         job_id: The id of the job.
         permission: The name of the required permission, or a callable that takes the request and the
             `JobHandle` and returns whether access is allowed.
-        heartbeat: Seconds without events after which a comment is sent. This keeps proxies from closing
+        heartbeat: The duration without events after which a comment is sent. This keeps proxies from closing
             the connection and detects disconnected clients.
-        max_duration: Seconds after which the response is closed. `EventSource` then reconnects.
-        poll: The maximum number of seconds between checks for new events.
+        max_duration: The duration after which the response is closed. `EventSource` then reconnects.
+        poll: The longest duration between checks for new events.
         max_streams: The maximum number of open streams per process. Further clients retry after 10 seconds.
         published: Also send the job's published value as a `published` event, at first and when it changes.
     """
@@ -113,17 +114,18 @@ def event_stream(
         return HttpResponse(RETRY_LATER, **options)
     if not isinstance(request, ASGIRequest):
         return StreamingHttpResponse(_available_frames(handle, cursor, published), **options)
+    heartbeat_s, max_duration_s = to_seconds(heartbeat), to_seconds(max_duration)
     event_pages = apages(handle, after=cursor.after, poll=poll, published=published)
     if (slot := _StreamSlot.acquire(max_streams)) is None:
         return HttpResponse(RETRY_LATER, **options)
-    return _Stream(_live_frames(event_pages, cursor, slot, heartbeat, max_duration), slot, **options)
+    return _Stream(_live_frames(event_pages, cursor, slot, heartbeat_s, max_duration_s), slot, **options)
 
 
 @transaction.non_atomic_requests
 @require_GET
 @without_waiting_for_owner()
 def job_status(
-    request: HttpRequest, job_id: int, *, permission: Permission = "belay.view_job_payload"
+    request: HttpRequest, job_id: int | str, *, permission: Permission = "belay.view_job_payload"
 ) -> HttpResponse:
     """Return a JSON object with the job's `state`, whether it has `finished`, and its `published` value.
 
@@ -174,7 +176,7 @@ class _Stream(StreamingHttpResponse):
         self._slot.release()
 
 
-def _get_permitted_job(request: HttpRequest, job_id: int, permission: Permission) -> JobHandle:
+def _get_permitted_job(request: HttpRequest, job_id: int | str, permission: Permission) -> JobHandle:
     """Return the job if access is allowed. A named permission is checked first, to hide which ids exist."""
     if isinstance(permission, str):
         user = getattr(request, "user", None)

@@ -69,7 +69,7 @@ class ChunkCollector:
         is_new = key not in self._open
         if is_new:
             chunk: Any = run.definition.options.chunk
-            due_at = self._monotonic() + min(chunk.gather, self._max_wait_s, max_wait_s)
+            due_at = self._monotonic() + min(chunk.gather_s, self._max_wait_s, max_wait_s)
             self._open[key] = _OpenChunk(size=chunk.size, due_at=due_at)
         open_chunk = self._open[key]
         open_chunk.members.append(run)

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -19,12 +18,13 @@ from django_belay.contract.json_value import MAX_DEPTH
 from django_belay.contract.notification import NotifyMode
 from django_belay.contract.queue_opts import QueueOpts
 from django_belay.contract.state import State
-from django_belay.parsing.settings import Section, as_delays, as_seconds, setting
+from django_belay.parsing.durations import Duration, as_delays
+from django_belay.parsing.settings import Section, setting
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.context.sync_context import JobContext
 
-Backoff: TypeAlias = Callable[[int], float | timedelta] | Sequence[float]
+Backoff: TypeAlias = Callable[[int], Duration] | Sequence[Duration]
 CallNext: TypeAlias = Callable[["JobContext"], Any]
 Middleware: TypeAlias = Callable[["JobContext", CallNext], Any]
 MetaSource: TypeAlias = Callable[[], Mapping[str, JSON]]
@@ -55,15 +55,9 @@ def _read_backoff(root: Section, key: str, default: None) -> Backoff | None:
     value: Backoff | None = root.parse(key, lambda text: text.split(","), default)
     if value is None or callable(value):
         return value
-    if (delays := as_delays(value, _parse_delay)) is None:
+    if (delays := as_delays(value)) is None:
         root.reject_value(key, value, "Use a list of delays in seconds, a callable, or None.")
     return delays
-
-
-def _parse_delay(value: object) -> float | None:
-    with suppress(parsing.ParseError):
-        return as_seconds(parsing.parse_duration(value) if isinstance(value, str) else value)
-    return None
 
 
 def _read_errors(root: Section, key: str, default: None) -> tuple[type[BaseException] | str, ...] | None:

@@ -39,6 +39,7 @@ from django_belay.exceptions import (
     StepReused,
     StepTooLarge,
 )
+from django_belay.parsing.durations import Duration, as_seconds
 from django_belay.registry import JobOptions
 
 # These errors are not retried, because another attempt would repeat its work and fail the same way.
@@ -175,10 +176,10 @@ def delay_after(error: BaseException, backoff: Backoff | None, job: Job, *, now:
     return max(delays) if delays else backoff_delay(backoff, job)
 
 
-def _read_delay(value: float | timedelta | datetime | str, now: datetime) -> timedelta:
+def _read_delay(value: Duration | datetime, now: datetime) -> timedelta:
     if isinstance(value, str):
         with suppress(ValueError):
-            return _as_delay(float(value))
+            return _as_delay(value)
         value = parsedate_to_datetime(value)
         value = value.replace(tzinfo=value.tzinfo or UTC)  # An HTTP date without a zone is in UTC.
     return _as_delay(value.astimezone(UTC) - now if isinstance(value, datetime) else value)
@@ -207,10 +208,12 @@ def default_delay(attempt: int) -> timedelta:
     return retry_delay(attempt, jitter=random.random())  # noqa: S311 - not used for security
 
 
-def _as_delay(value: float | timedelta) -> timedelta:
+def _as_delay(value: Duration) -> timedelta:
     if isinstance(value, timedelta):
         return min(max(value, timedelta(0)), MAX_DELAY)
-    seconds = float(value)
+    seconds = as_seconds(value)
+    if seconds is None:
+        seconds = float(value)  # Such as infinity, a Decimal or "-1".
     if math.isnan(seconds):
         raise ValueError("The backoff delay must not be NaN.")
     return timedelta(seconds=min(max(seconds, 0.0), MAX_DELAY.total_seconds()))

@@ -16,7 +16,7 @@ from django_belay.contract.uniqueness import window_key
 from django_belay.engine.keys import CallKeys, Decode, with_former
 from django_belay.engine.options import BaseSettings, MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
-from django_belay.parsing.settings import as_seconds
+from django_belay.parsing.durations import as_seconds, to_timedelta
 from django_belay.records.debounce import current_key, make_call
 from django_belay.records.lines import SERIAL_LINE, digest_key, join_line
 from django_belay.records.reserved import SERIAL_KEY, SHARED_KEY, copy_meta
@@ -142,7 +142,8 @@ class RowBuilder:
     def _make_unique(self, job: NewJob, unique: Unique, key: str, value: dict[str, Any]) -> NewJob:
         former = self._keys.list_former_keys(unique.key, key, value)
         if unique.within is not None:
-            key, *former = (window_key(one, window=unique.within, now=self._now) for one in (key, *former))
+            window = to_timedelta(unique.within)
+            key, *former = (window_key(one, window=window, now=self._now) for one in (key, *former))
         job.unique_key = with_former(key, {old: old for old in former})
         job.unique_mode = unique.scope if unique.within is None else "window"
         return job

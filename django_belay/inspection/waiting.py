@@ -8,19 +8,20 @@ from typing import Any, Final
 from django_belay import conf
 from django_belay.db import storage_for_client
 from django_belay.inspection.connection import index_connection
+from django_belay.parsing.durations import Duration, to_seconds
 from django_belay.storage.journal.index.statements import FORMAT, statement
 
 _POLL_S: Final = 0.01
 
 
-def wait_for_index(timeout_s: float = 2.0) -> bool:
+def wait_for_index(timeout_s: Duration = 2.0) -> bool:
     """Wait until model queries reflect every write that has completed so far.
 
     On the journal backend, the models read an index that usually lags by about 0.1 seconds. Call this
     function between changing a job and querying it with the ORM. On PostgreSQL it returns immediately.
 
     Args:
-        timeout_s: The maximum number of seconds to wait.
+        timeout_s: The longest duration to wait.
 
     Returns:
         `True` if the index has caught up, or `False` if the timeout expired first.
@@ -32,7 +33,7 @@ def wait_for_index(timeout_s: float = 2.0) -> bool:
     if journal is None:
         return True
     storage: Any = storage_for_client().storage
-    deadline = time.monotonic() + timeout_s
+    deadline = time.monotonic() + to_seconds(timeout_s)
     generation, sequence = storage.durable_sequence()
     while True:
         position = _read_index_position(journal)

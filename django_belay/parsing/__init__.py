@@ -174,8 +174,8 @@ def parse_integer(text: str, *, minimum: int = -MAX_BIGINT - 1, maximum: int = M
 
 def parse_id(text: str) -> int:
     """Parse a job ID such as ``42`` or ``#42``."""
-    first, *others = parse_ids(text)
-    if others:
+    first, *_others = parse_ids(text)
+    if len(clean(text).replace(",", " ").split()) > 1:  # parse_ids() omits duplicates, as in "123,123".
         raise _invalid(text, "must be a single job ID.")
     return first
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from datetime import timedelta
 from functools import cache
 from typing import Any, Self
 
@@ -23,6 +22,7 @@ from django_belay._options import merge_options
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, JobNotFound
+from django_belay.parsing.durations import Duration
 from django_belay.registry import BackoffOption, JobOptions, Unique, registry
 from django_belay.storage.base import Inserted
 from django_belay.tasks_backend._compat import (
@@ -74,8 +74,8 @@ class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
     backoff: BackoffOption | None = field(default=None, hash=False)
     retry_on: type[BaseException] | Sequence[type[BaseException]] | None = field(default=None, hash=False)
     give_up_on: type[BaseException] | Sequence[type[BaseException]] | None = field(default=None, hash=False)
-    timeout: float | timedelta | None = field(default=None, hash=False)
-    expires: float | timedelta | None = field(default=None, hash=False)
+    timeout: Duration | None = field(default=None, hash=False)
+    expires: Duration | None = field(default=None, hash=False)
     on_failure: str | None = field(default=None, hash=False)
 
     def __new__(cls, *args: Any, **options: Any) -> Self:

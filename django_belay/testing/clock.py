@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 from django_belay._api.timezones import to_aware
+from django_belay.parsing.durations import Duration, to_timedelta
 
 START = datetime(2030, 1, 1, 12, 0, tzinfo=UTC)
 
@@ -28,9 +29,9 @@ class SimClock:
         with self._lock:
             return self._now
 
-    def advance(self, by: float | timedelta) -> datetime:
-        """Move the clock by seconds or a ``timedelta``, which may be negative, and return the new time."""
-        delta = by if isinstance(by, timedelta) else timedelta(seconds=by)
+    def advance(self, by: Duration) -> datetime:
+        """Move the clock by a duration, which may be negative, and return the new time."""
+        delta = to_timedelta(by)
         with self._lock:
             self._now += delta
             return self._now

@@ -36,6 +36,7 @@ from django_belay.db.pooling import releasing_connections
 from django_belay.deferred import Deferred
 from django_belay.exceptions import InvalidWorkflow, ResultTimeout, WorkflowNotFound
 from django_belay.handles import JobHandle
+from django_belay.parsing.durations import Duration, to_seconds
 from django_belay.records.debounce import is_next
 from django_belay.records.lines import get_serial_key
 from django_belay.storage.base import Controlled, MemberState
@@ -166,11 +167,11 @@ class WorkflowHandle:
         states = {member_name(row.job_id, row.name): row.state for row in self._states()}
         return WorkflowStatus(workflow_id=self.id, states=states)
 
-    def wait(self, timeout: float | None = None) -> WorkflowStatus:
+    def wait(self, timeout: Duration | None = None) -> WorkflowStatus:
         """Wait for every member to finish and return the workflow's status.
 
         Args:
-            timeout: The maximum number of seconds to wait, or ``None`` to wait indefinitely.
+            timeout: The longest duration to wait, or ``None`` to wait indefinitely.
 
         Raises:
             ResultTimeout: The workflow did not finish in time. It is not cancelled.
@@ -186,7 +187,7 @@ class WorkflowHandle:
             time.sleep(delay)
         raise self._timeout_error(timeout)
 
-    async def await_end(self, timeout: float | None = None) -> WorkflowStatus:
+    async def await_end(self, timeout: Duration | None = None) -> WorkflowStatus:
         """Async variant of ``wait()``. ``await handle`` is a shortcut for calling it without a timeout."""
         if timeout is None:
             await sync_to_async(reject_wait_in_transaction)()
@@ -288,11 +289,12 @@ class WorkflowHandle:
         write = CancelWorkflow(self.id, action, list(keep))
         return control.submit(write, partial(control.follow_up, action), join=join)
 
-    def _timeout_error(self, timeout: float | None) -> ResultTimeout:
+    def _timeout_error(self, timeout: Duration | None) -> ResultTimeout:
         states = self._states()
         open_ids = [row.job_id for row in states if row.state in INCOMPLETE]
+        seconds = to_seconds(timeout or 0)
         return ResultTimeout(
-            f"Workflow {self.id!r} did not finish within {timeout:g} s (unfinished members: {len(open_ids)} "
+            f"Workflow {self.id!r} did not finish within {seconds:g} s (unfinished members: {len(open_ids)} "
             f"of {len(states)}). Wait longer, or check that workers are processing their queues.",
             job_id=open_ids[0] if open_ids else states[0].job_id,
         )

@@ -9,7 +9,18 @@ from datetime import timedelta
 
 from django.utils.translation import gettext_lazy
 
-from django_belay import Chunk, Debounce, Unique, enqueue_job, job
+from django_belay import (
+    Chunk,
+    Debounce,
+    JobContext,
+    Unique,
+    client,
+    enqueue_job,
+    get_job,
+    job,
+    list_jobs,
+    step,
+)
 from django_belay.workflows import call_kind
 
 
@@ -21,6 +32,27 @@ def notify(user_id, copies: int = 1) -> None: ...
 
 @job(on_failure=notify, timeout=1.5, isolation="process", give_up_on=ValueError, chunk=None)
 def ship(ctx, order_id: int) -> None: ...
+
+
+@step(timeout="30s", backoff=["1s", 5], wait_in_place="2s")
+def call_carrier() -> None: ...
+
+
+@job(timeout="5m", expires="1d", backoff=lambda attempt: f"{attempt}m", unique=Unique(within="1h"))
+def remind(ctx: JobContext) -> None:
+    ctx.sleep("nap", "1h")
+    ctx.wait_signal("go", timeout="2d")
+    ctx.snooze("5m")
+
+
+def use_text() -> None:
+    job(chunk=Chunk(gather="2s"))
+    ship.using(debounce="5s", run_after=60).using(debounce=Debounce("5s", max_delay="1m"), run_after="1m")
+    get_job("123").result(timeout="5m")
+    get_job(123).result(timeout=timedelta(minutes=5))
+    client.reschedule("123", "5m")
+    list_jobs(ids=["1", 2], parent_id="3", before_id="4")
+    get_job(1.5)  # type: ignore[arg-type]
 
 
 def use() -> None:
@@ -35,9 +67,9 @@ def use() -> None:
     ship.using(timeout=5)  # type: ignore[call-arg]
     ship.using(priority="high")  # type: ignore[arg-type]
     ship.using(serial=5)  # type: ignore[arg-type]
-    ship.using(debounce="5s")  # type: ignore[arg-type]
+    ship.using(debounce=[5])  # type: ignore[arg-type]
     ship.using(unique=5)  # type: ignore[arg-type]
-    ship.using(run_after=60)  # type: ignore[arg-type]
+    ship.using(run_after=[60])  # type: ignore[arg-type]
     job(retries=3)  # type: ignore[call-overload]
     job(isolation="fork")  # type: ignore[call-overload]
     job(chunk=Chunk(), queue=1)  # type: ignore[call-overload]

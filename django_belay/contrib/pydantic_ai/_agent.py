@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
-from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -21,6 +20,7 @@ from django_belay.contrib.pydantic_ai._tools import ToolSteps
 from django_belay.engine.durable.attempt import current_attempt
 from django_belay.engine.durable.calls.sequences import CallSequence
 from django_belay.exceptions import ConfigurationError
+from django_belay.parsing.durations import Duration
 from django_belay.steps import current_step, require_attempt, step
 
 
@@ -46,7 +46,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         wrapped: AbstractAgent[AgentDepsT, OutputDataT],
         *,
         price: Price | None = None,
-        approval_timeout: float | timedelta | None = None,
+        approval_timeout: Duration | None = None,
         ignore_args: Collection[Literal["user_prompt", "deps"]] = (),
         emit_text: bool = False,
         max_attempts: int = 10,

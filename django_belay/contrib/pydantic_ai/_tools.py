@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from copy import copy
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
@@ -39,6 +38,7 @@ from django_belay.contrib.pydantic_ai._tool_rounds import ToolRound, get_prompt
 from django_belay.engine.durable.calls.step_retries import expected_errors
 from django_belay.engine.durable.history.fingerprints import context_types
 from django_belay.exceptions import Interrupt
+from django_belay.parsing.durations import Duration
 from django_belay.steps import current_step, require_attempt, step
 
 # Pydantic accepts a configuration for a list of dataclasses, but not for a single one.
@@ -55,7 +55,7 @@ expected_errors.update([ApprovalRequired, CallDeferred, ModelRetry, ToolFailed])
 class ToolSteps(AbstractCapability[Any]):
     """Records the tool calls and approvals of one agent run. Its history overrides changes to the tools."""
 
-    approval_timeout: float | timedelta | None
+    approval_timeout: Duration | None
     tool_round: ToolRound
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:

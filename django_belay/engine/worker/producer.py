@@ -536,7 +536,7 @@ class Producer:
         options = item.definition.options
         renew_for_s = self._watchdog.renew_for_s(options.timeout)
         if renew_for_s is not None and options.chunk is not None:
-            renew_for_s += options.chunk.gather
+            renew_for_s += options.chunk.gather_s
         if renew_for_s is not None and options.is_isolated:
             renew_for_s += START_S
         return item.lease, renew_for_s

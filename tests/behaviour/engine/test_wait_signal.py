@@ -419,7 +419,7 @@ def test_differently_named_sleeps_run_in_sequence(bench: Workbench, clock: SimCl
 
 def test_invalid_sleep_arguments_are_rejected(bench: Workbench) -> None:
     def job(ctx: Any) -> None:
-        for name, seconds in [("", 1), ("$x", 1), ("a", 1e12), ("a", None), ("a", "1")]:
+        for name, seconds in [("", 1), ("$x", 1), ("a", 1e12), ("a", None), ("a", "soon")]:
             with pytest.raises(ValueError, match=r"step name|duration|number of seconds"):
                 ctx.sleep(name, seconds)
 

@@ -122,7 +122,7 @@ def test_invalid_arguments_are_rejected_before_iteration(options: dict[str, Any]
     with pytest.raises(InvalidInput, match=path):
         stream_events(job, **options)
     with pytest.raises(InvalidInput, match="job id"):
-        stream_events("7")  # type: ignore[arg-type]
+        stream_events("seven")
 
 
 @pytest.mark.postgres

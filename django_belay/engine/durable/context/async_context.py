@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 
@@ -26,6 +26,7 @@ from django_belay.engine.durable.waits.timers import Sleep
 from django_belay.engine.legacy.contexts import DeprecatedAsyncMethods
 from django_belay.engine.rows import ChildJob
 from django_belay.exceptions import Snooze
+from django_belay.parsing.durations import Duration
 
 if TYPE_CHECKING:
     from django_belay.jobs import JobFunction
@@ -135,14 +136,14 @@ class AsyncJobContext(DeprecatedAsyncMethods):
     async def wait_signal(
         self,
         name: str,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         scope: str | None = None,
         newer: bool = False,
     ) -> JSON:
         """Wait for a signal and return its payload. See ``JobContext.wait_signal()``."""
         return await self._attempt.wait_async(partial(SignalWait, self._attempt, name, timeout, scope, newer))
 
-    async def receive(self, timeout: float | timedelta | None = None) -> Message:
+    async def receive(self, timeout: Duration | None = None) -> Message:
         """Wait for the job's next message and return it. See ``JobContext.receive()``."""
         return await receive(self._attempt, timeout)
 
@@ -160,7 +161,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         return await self._attempt.coordinator.call(self._context.steering)
 
     @must_await
-    async def sleep(self, name: str, seconds: float | timedelta | datetime) -> None:
+    async def sleep(self, name: str, seconds: Duration | datetime) -> None:
         """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
         await self._attempt.wait_async(partial(Sleep, self._attempt, name, seconds))
 
@@ -243,7 +244,7 @@ class AsyncJobContext(DeprecatedAsyncMethods):
         self._context.fail(reason)
 
     @must_await
-    async def snooze(self, delay: float | timedelta) -> NoReturn:
+    async def snooze(self, delay: Duration) -> NoReturn:
         """Stop the job and run it again after ``delay``, without consuming an attempt."""
         try:
             self._context.snooze(delay)

@@ -15,6 +15,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, job_log_fields
 from django_belay.exceptions import Cancel, Fail, Snooze
+from django_belay.parsing.durations import Duration, to_timedelta
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +86,8 @@ class ChunkContext:
         """Mark the job at ``index`` as cancelled, recording ``reason``."""
         self._set_outcome(index, Cancel(reason))
 
-    def snooze_item(self, index: int, delay: float | timedelta) -> None:
-        """Rerun the job at ``index`` after ``delay`` (seconds or a timedelta), consuming no attempt."""
+    def snooze_item(self, index: int, delay: Duration) -> None:
+        """Rerun the job at ``index`` after ``delay``, consuming no attempt."""
         self._set_outcome(index, self._snooze(delay))
 
     def _set_outcome(self, index: int, outcome: ItemOutcome) -> None:
@@ -109,12 +110,12 @@ class ChunkContext:
         """Stop the function and fail every job that has no outcome yet, without further retries."""
         raise Fail(reason)
 
-    def snooze(self, delay: float | timedelta) -> NoReturn:
+    def snooze(self, delay: Duration) -> NoReturn:
         """Stop the function and rerun every job that has no outcome yet after ``delay``."""
         raise self._snooze(delay)
 
-    def _snooze(self, delay: float | timedelta) -> Snooze:
-        wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
+    def _snooze(self, delay: Duration) -> Snooze:
+        wait = to_timedelta(delay)
         return Snooze(self._services.clock.now() + max(wait, timedelta(0)))
 
     def refund(self) -> None:

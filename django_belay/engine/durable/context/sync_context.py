@@ -26,6 +26,7 @@ from django_belay.engine.legacy.contexts import DeprecatedMethods
 from django_belay.engine.rows import ChildJob
 from django_belay.engine.telemetry import job_log_fields
 from django_belay.exceptions import Cancel, Fail, Snooze
+from django_belay.parsing.durations import Duration, to_timedelta
 
 if TYPE_CHECKING:
     from django_belay.jobs import JobFunction
@@ -141,7 +142,7 @@ class JobContext(DeprecatedMethods):
     def wait_signal(
         self,
         name: str,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         scope: str | None = None,
         newer: bool = False,
     ) -> JSON:
@@ -157,7 +158,7 @@ class JobContext(DeprecatedMethods):
 
         Args:
             name: The signal's name, which must not start with ``$``.
-            timeout: Seconds or a timedelta, measured from when the job first reaches this call. ``0`` checks
+            timeout: A duration, measured from when the job first reaches this call. ``0`` checks
                 without waiting, and ``None`` waits indefinitely.
             scope: An additional scope to read. It is checked first, then the job's, then the workflow's.
             newer: Ignore the signal that an earlier wait for this name returned.
@@ -170,11 +171,11 @@ class JobContext(DeprecatedMethods):
             partial(signal_waits.SignalWait, self._attempt, name, timeout, scope, newer)
         )
 
-    def receive(self, timeout: float | timedelta | None = None) -> messages.Message:
+    def receive(self, timeout: Duration | None = None) -> messages.Message:
         """Return the job's next message, and park the job until there is one. Later runs get the same message.
 
         Raises:
-            SignalTimeout: No message arrived within ``timeout`` (seconds or a timedelta).
+            SignalTimeout: No message arrived within ``timeout``.
         """
         return self._attempt.wait(partial(messages.MessageWait, self._attempt, timeout))  # type: ignore[no-any-return]
 
@@ -211,7 +212,7 @@ class JobContext(DeprecatedMethods):
         """
         return signal_waits.read_signal(self._attempt, STEER_SIGNAL)
 
-    def sleep(self, name: str, seconds: float | timedelta | datetime) -> None:
+    def sleep(self, name: str, seconds: Duration | datetime) -> None:
         """Suspend the job without holding a thread or consuming an attempt.
 
         The job records its wake-up time and stops. It then runs again from the start and this call returns.
@@ -219,7 +220,7 @@ class JobContext(DeprecatedMethods):
 
         Args:
             name: A name for the step history. Calls with the same name are numbered, so each one sleeps.
-            seconds: The duration, in seconds or as a timedelta, or a datetime at which to wake up.
+            seconds: A duration, such as ``90`` or ``"5m"``, or a datetime at which to wake up.
 
         Raises:
             ValueError: The name is not a valid step name, or the duration is invalid.
@@ -396,9 +397,9 @@ class JobContext(DeprecatedMethods):
         """Stop the job and mark it as failed without further retries, recording ``reason``."""
         raise Fail(reason)
 
-    def snooze(self, delay: float | timedelta) -> NoReturn:
-        """Stop the job and rerun it after ``delay`` (seconds or a timedelta), consuming no attempt."""
-        wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
+    def snooze(self, delay: Duration) -> NoReturn:
+        """Stop the job and rerun it after ``delay``, consuming no attempt."""
+        wait = to_timedelta(delay)
         snooze = Snooze(self._attempt.services.clock.now() + max(wait, timedelta(0)))
         calls = self._attempt.calls
         if calls.cleanup.is_cleanup_job and not calls.cleanup.is_delivered:

@@ -16,6 +16,7 @@ from typing import Generic, TypeVar
 
 from django_belay.contract.outcome import Awaiting
 from django_belay.exceptions import Interrupt, Park, Snooze
+from django_belay.parsing.durations import EXAMPLES, Duration, as_seconds, to_timedelta
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -139,19 +140,15 @@ def merge_signals(waits: Sequence[Wait[object]]) -> Awaiting | None:
     return replace(signals[0], others=tuple(signals[1:])) if signals else None
 
 
-def as_timeout(value: float | timedelta | None) -> timedelta | None:
-    """Convert seconds to a timedelta. Raise ``ValueError`` if the duration is invalid or out of range.
+def as_timeout(value: Duration | None) -> timedelta | None:
+    """Convert a duration to a timedelta. Raise ``ValueError`` if the duration is invalid or out of range.
 
     A negative duration counts as 0, because ``deadline - now()`` is negative when the job resumes.
     """
     if value is None:
         return None
-    if isinstance(value, bool) or not isinstance(value, int | float | timedelta):
-        raise ValueError(f"The duration must be a number of seconds or a timedelta, got {value!r:.60}.")
-    try:
-        duration = value if isinstance(value, timedelta) else timedelta(seconds=value)
-    except (OverflowError, ValueError):
-        duration = MAX_WAIT + timedelta(1)
-    if duration > MAX_WAIT:
+    if (seconds := as_seconds(value)) is None:
+        raise ValueError(f"The duration must be {EXAMPLES}, got {value!r:.60}.")
+    if seconds > MAX_WAIT.total_seconds():
         raise ValueError(f"The duration must be at most {MAX_WAIT.days:,} days, got {value!r:.60}.")
-    return max(duration, timedelta(0))
+    return to_timedelta(value) if seconds > 0 else timedelta(0)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from asyncio import CancelledError
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 from threading import Event
 from typing import TypeVar
@@ -18,6 +17,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.waits.signal_waits import SignalWait, WaitOutcome
 from django_belay.engine.legacy.in_place import ignore_queries
 from django_belay.exceptions import NoRecipient, SignalTimeout, Snooze
+from django_belay.parsing.durations import Duration
 from django_belay.records.messages import Inbox
 from django_belay.records.reserved import MESSAGE_SIGNAL, RECEIPT_SCOPE, RETURNED
 from django_belay.storage.base import NewStep
@@ -43,9 +43,7 @@ class MessageWait(SignalWait):
 
     is_exclusive = is_internal = True
 
-    def __init__(
-        self, attempt: Attempt, timeout: float | timedelta | None, cancelled: Event | None = None
-    ) -> None:
+    def __init__(self, attempt: Attempt, timeout: Duration | None, cancelled: Event | None = None) -> None:
         self._inbox, self._cancelled = Inbox.of(attempt.run.job), cancelled
         self._message: Signal | None = None
         self._taken: Signal | None = None
@@ -110,7 +108,7 @@ class MessageWait(SignalWait):
             raise SignalTimeout(f"Job {self._attempt.run.job.id} timed out waiting for a message.") from None
 
 
-async def receive(attempt: Attempt, timeout: float | timedelta | None) -> Message:
+async def receive(attempt: Attempt, timeout: Duration | None) -> Message:
     """Wait for a message. A timer can cancel the task while one is being taken, and that must not lose it."""
     waits: list[MessageWait] = []
     cancelled = Event()

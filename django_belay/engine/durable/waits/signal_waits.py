@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import cached_property, partial
 from itertools import takewhile
 from typing import Any
@@ -17,6 +17,7 @@ from django_belay.engine.durable.history.steps import Steps, foreign_step_error
 from django_belay.engine.durable.waits.base import Wait, as_timeout
 from django_belay.engine.legacy.in_place import note_query
 from django_belay.exceptions import InvalidInput, LeaseLost, SignalTimeout
+from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import AWAIT, CLEAR, FORCED_TIMEOUT, WOKE
 from django_belay.records.step_history import await_step, await_until_step, clear_step
 from django_belay.records.wait_record import parse_utc_timestamp, wait_record
@@ -41,7 +42,7 @@ class SignalWait(Wait[JSON]):
         self,
         attempt: Attempt,
         name: str,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
         scope: str | None = None,
         newer: bool = False,
     ) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime, tzinfo
 from functools import partial
 
 from django_belay.contract import envelope, names
@@ -11,6 +11,7 @@ from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.steps import check_step_name, foreign_step_error
 from django_belay.engine.durable.waits.base import Wait, as_timeout
 from django_belay.engine.legacy.in_place import may_be_polling
+from django_belay.parsing.durations import Duration
 from django_belay.records.reserved import WOKE
 from django_belay.records.step_history import VERSION, Header
 from django_belay.records.wait_record import parse_utc_timestamp
@@ -41,7 +42,7 @@ class Timer(Wait[None]):
 class Sleep(Timer):
     """One ``ctx.sleep()`` call."""
 
-    def __init__(self, attempt: Attempt, name: str, seconds: float | timedelta | datetime) -> None:
+    def __init__(self, attempt: Attempt, name: str, seconds: Duration | datetime) -> None:
         check_step_name(name)
         until = attempt.services.clock.now()
         wake_time = _get_wake_time(seconds, until, attempt.services.options.naive_zone)
@@ -72,7 +73,7 @@ class Sleep(Timer):
             self._steps.record(self.name, self._header.wrap(None))
 
 
-def _get_wake_time(value: float | timedelta | datetime, now: datetime, naive_zone: tzinfo | None) -> datetime:
+def _get_wake_time(value: Duration | datetime, now: datetime, naive_zone: tzinfo | None) -> datetime:
     if isinstance(value, datetime):
         value = value.replace(tzinfo=value.tzinfo or naive_zone)
         if value.utcoffset() is None:
