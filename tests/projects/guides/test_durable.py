@@ -47,16 +47,17 @@ def get_error(guide):
     return guide("raised")
 
 
+def get_errors(guide):
+    return guide("str(handle.refresh().job.errors)")
+
+
 def test_steps(guide):
     files = {
         "shop/models.py": """
             from django.db import models
 
-            class Order(models.Model):
-                paid = models.BooleanField(default=False)
-
             class Invoice(models.Model):
-                order = models.ForeignKey(Order, models.CASCADE)
+                order_id = models.IntegerField()
         """,
         "shop/ai.py": """
             from shop.jobs import Path, note
@@ -68,56 +69,164 @@ def test_steps(guide):
             def summarize(text):
                 Path("available").stat()
                 return text.upper()
-
-            async def translate(text):
-                return text[::-1]
         """,
         "shop/payments.py": """
-            from shop.jobs import Path, note
-            from shop.models import Order
+            from django_belay import current_step
+            from shop.jobs import note
+
+            class AlreadyRefunded(Exception):
+                pass
+
+            class RateLimited(Exception):
+                retry_after = "0"
 
             def charge(order_id, idempotency_key):
                 note(idempotency_key)
-                if Order.objects.filter(paid=True).exists():
-                    Path("available").stat()
-                Order.objects.filter(pk=order_id).update(paid=True)
-                return "charge"
+                raise ConnectionError
 
             def refund(order_id, idempotency_key):
-                raise ConnectionError
+                raise RateLimited if current_step().attempt == 1 else AlreadyRefunded
         """,
+        "shop/importer.py": """
+            from shop.jobs import note
+
+            def import_file(path):
+                note(path)
+        """,
+        "inbox/a.csv": "",
     }
     jobs = """
         @job
-        def invoice_and_refund(order_id: int):
-            create_invoice(order_id)
-            refund(order_id)
+        def pay_and_resume(ctx):
+            pay(1)
+            import_directory(ctx, "inbox")
+            ctx.sleep("pause", 0.1)
+
+        @job
+        def refund_once():
+            try:
+                refund(1)
+            except payments.AlreadyRefunded:
+                return "refunded"
     """
     guide.open("steps.md", files=files, jobs=jobs)
-    guide.execute("""
-        orders = [Order.objects.create().pk for _ in range(2)]
-        researching = research.using(max_attempts=1).enqueue(["a", "b"])
-    """)
-    guide.wait_for_state("failed", "researching")
-    guide.execute("collecting = collect.using(max_attempts=1).enqueue()")
-    guide.wait_for_state("failed", "collecting")
-
-    # The retries repeat only the calls that failed, and the second charge keeps its key.
+    guide.execute("handle = research.using(max_attempts=1).enqueue(['a', 'b'])")
+    guide.wait_for_state("failed")
     guide.project.write("available")
-    guide.execute("researching.retry()")
-    assert get_result(guide, "researching") == ["TEXT OF A", "TEXT OF B"]
-    guide.execute("collecting.retry()")
-    get_result(guide, "collecting")
-    _, first_key, second_key, *_ = guide.notes()
-    assert guide.notes() == ["a", first_key, second_key, "b", second_key]
-    assert first_key != second_key
+    guide.execute("handle.retry()")
+    assert get_result(guide) == ["TEXT OF A", "TEXT OF B"]
+    assert guide.notes() == ["a", "b"]
 
-    assert get_result(guide, "translate_all.enqueue(['abc', 'de'])") == ["cba", "ed"]
-
-    guide.execute("handle = invoice_and_refund.enqueue(orders[0])")
-    guide.until(lambda: "ConnectionError on attempt 1 of 3; retrying in 5.0 s" in guide.project.log())
-    guide.until(lambda: guide("handle.refresh().state, handle.job.attempt") == ["ready", 0])
+    # The three attempts have one key, and the run after the sleep repeats nothing.
+    guide.execute("handle, refunding = pay_and_resume.enqueue(), refund_once.enqueue()")
+    get_result(guide)
+    key = guide.notes()[2]
+    assert guide.notes()[2:] == [key, key, key, "inbox/a.csv"]
     assert guide("Invoice.objects.count()") == 1
+    assert guide("handle.refresh().job.errors") == []
+
+    assert get_result(guide, "refunding") == "refunded"
+    assert "RetryAfter on attempt 1 of 3; retrying in 0.0 s" in guide.project.log()
+    assert "AlreadyRefunded on attempt 2 of 3; retrying" not in guide.project.log()
+
+
+def test_concurrency(guide):
+    files = {
+        "shop/ai.py": "async def translate(text): return text[::-1]",
+        "shop/steps.py": make_steps("resize"),
+    }
+    jobs = """
+        @job
+        def resize_and_resume(ctx):
+            resize_all([1, 2, 3])
+            ctx.sleep("pause", 0.1)
+    """
+    guide.open("concurrency.md", files=files, jobs=jobs)
+    assert get_result(guide, "translate_all.enqueue(['abc', 'de'])") == ["cba", "ed"]
+    get_result(guide, "resize_and_resume.enqueue()")
+    assert sorted(guide.notes()) == ["resize 1", "resize 2", "resize 3"]
+
+
+def test_replay_rules(guide):
+    files = {
+        "shop/models.py": """
+            from django.db import models
+
+            class Order(models.Model):
+                paid = models.BooleanField(default=False)
+
+                class Meta:
+                    ordering = ["pk"]
+        """,
+        "shop/supplier.py": "def fetch(url): return b'1.50'",
+        "shop/steps.py": """
+            from django.core.files.storage import default_storage
+            from django_belay import step
+            from shop.jobs import Path, note
+            from shop.models import Order
+
+            def connect():
+                if Path("outage").exists():
+                    raise ConnectionError
+
+            @step
+            def charge(order_id):
+                if order_id == 2:
+                    connect()
+                note(f"charge {order_id}")
+                Order.objects.filter(pk=order_id).update(paid=True)
+
+            @step
+            def download(url, directory):
+                pass
+
+            @step
+            def import_prices(name):
+                connect()
+                with default_storage.open(name) as file:
+                    note(file.read().decode())
+
+            @step(max_attempts=1)
+            def ship(order_id):
+                connect()
+                note(f"ship {order_id}")
+
+            @step
+            def refund(order_id):
+                note(f"refund {order_id}")
+        """,
+    }
+    guide.open("../explanation/replay-rules.md", files=files, settings="MEDIA_ROOT = BASE_DIR / 'media'")
+
+    def retry_after_outage(function, arguments=""):
+        guide.project.write("outage")
+        guide.execute(f"handle = {function}.using(max_attempts=1).enqueue({arguments})")
+        guide.wait_for_state("failed")
+        (guide.project.path / "outage").unlink()
+        guide.execute("handle.retry()")
+        return get_error(guide)
+
+    guide.execute("Order.objects.bulk_create([Order(), Order()])")
+    assert retry_after_outage("collect_wrong") == "JobFailed"
+    assert "StepMismatch" in get_errors(guide)
+    guide.execute("Order.objects.update(paid=False)")
+    assert retry_after_outage("collect") is None
+    assert guide.notes() == ["charge 1", "charge 1", "charge 2"]
+
+    assert retry_after_outage("update_prices_wrong", "'url'") == "JobFailed"
+    assert "StepMismatch" in get_errors(guide)
+    assert retry_after_outage("update_prices", "'url'") is None
+    assert guide.notes()[3:] == ["1.50"]
+
+    guide.project.write("outage")
+    guide.execute("handle = fulfill_wrong.enqueue(3)")
+    assert get_error(guide) == "JobFailed"
+    assert guide("handle.refresh().job.attempt, handle.retry().done") == [1, False]
+    guide.execute("handle = fulfill.enqueue(4)")
+    guide.until(lambda: "ConnectionError" in get_errors(guide))
+    (guide.project.path / "outage").unlink()
+    get_result(guide)
+    assert guide.notes()[4:] == ["charge 3", "refund 3", "charge 4", "ship 4"]
 
 
 def test_budgets(guide):
@@ -219,10 +328,11 @@ def test_forks(guide):
     guide.execute("handle = research.enqueue()")
     assert get_result(guide) == "bad"
     guide.job_id = guide("handle.id")
-    assert re.search("transcribe#1.*summarize#2", guide.run_next(), re.S)
 
     guide.project.write("deployed")
-    (fork_id,) = re.findall(r"as job (\d+)", guide.run_rest())
+    (fork_id,) = re.findall(r"as job (\d+)", guide.run_next())
+    guide.run_next()
+    assert re.search("transcribe#1.*summarize#2", guide.run_next(), re.S)
     for fork in (f"get_job({fork_id})", "fork"):
         assert get_result(guide, fork) == "good"
         assert guide(f"{fork}.refresh().job.spent_usd_micros") == 100_000
@@ -232,8 +342,17 @@ def test_forks(guide):
 
 
 def test_signals(guide):
-    steps = make_steps("publish", "report_delay", "send_survey", "ship", "submit")
-    guide.open("signals.md", files={"shop/steps.py": steps})
+    steps = make_steps("is_delivered", "publish", "report_delay", "send_survey", "ship", "submit")
+    jobs = """
+        @job
+        def track_briefly(ctx):
+            from unittest import mock
+
+            durations = [timedelta(seconds=2), *[timedelta(seconds=0.5)] * 100]
+            with mock.patch("shop.jobs.timedelta", side_effect=durations):
+                return track(ctx, 11)
+    """
+    guide.open("signals.md", files={"shop/steps.py": steps}, jobs=jobs)
     guide.execute("handle = transcode.enqueue(6); job_id, url = handle.id, '/media/6.mp4'")
     guide.wait_for_state("awaiting")
     guide.run_next()
@@ -262,6 +381,9 @@ def test_signals(guide):
     get_result(guide, "paid")
     get_result(guide, "withdrawn")
     assert guide.notes()[5:] == ["ship 9 A1"]
+
+    # The deadline passes although every sleep starts a new run.
+    assert get_result(guide, "track_briefly.enqueue()") is False
 
 
 def test_messages(guide):
@@ -313,6 +435,22 @@ def test_cancellation(guide):
     guide.execute("job_id = fork.id")
     guide.run_next()
     assert guide("fork.refresh().job.errors[-1]['reason']") == "The export is too large."
+    guide.until(lambda: len(guide.notes()) == 8)
+
+    guide.execute("""
+        handle = book_flight.enqueue()
+        handle.signal("paid")
+    """)
+    guide.wait_for_state("awaiting")
+    guide.execute("handle.cancel()")
+    # The cleanup of a later job shows that a sweep has seen this one.
+    guide.execute("later = book_trip.enqueue(['taxi'])")
+    guide.wait_for_state("awaiting", "later")
+    guide.execute("later.cancel()")
+    guide.until(lambda: "cancel TAXI" in guide.notes())
+    guide.execute("handle.retry(); handle.signal('checked-in')")
+    get_result(guide)
+    assert guide.notes()[8:] == ["book flight", "book taxi", "cancel TAXI"]
 
 
 def test_child_jobs(guide):
