@@ -10,68 +10,73 @@ nav:
   - Overview: index.md
   - Tutorial:
       - tutorial/first-job.md
+      - tutorial/replay.md
       - tutorial/approval-and-progress.md
+  - Background:
+      - explanation/comparison.md
+      - explanation/choosing.md
+      - explanation/guarantees.md
   - Writing jobs:
       - how-to/jobs.md
       - how-to/retries.md
       - how-to/debounce.md
       - how-to/serial.md
+      - how-to/schedules.md
+      - how-to/testing.md
       - how-to/steps.md
+      - explanation/replay-rules.md
+      - how-to/concurrency.md
       - how-to/budgets.md
-      - how-to/approvals.md
-      - how-to/pydantic-ai.md
-      - how-to/model-clients.md
+      - how-to/cancellation.md
       - how-to/signals.md
       - how-to/messages.md
+      - how-to/approvals.md
       - how-to/progress.md
       - how-to/child-jobs.md
       - how-to/workflows.md
-      - how-to/schedules.md
-      - how-to/execution.md
-      - how-to/cancellation.md
-      - how-to/async.md
       - how-to/chunks.md
+      - how-to/execution.md
+      - how-to/async.md
       - how-to/middleware.md
       - how-to/encryption.md
-      - how-to/testing.md
-      - how-to/django-tasks.md
-      - how-to/migrating.md
-  - Patterns:
+  - Recipes:
+      - patterns/webhook.md
+      - patterns/import-file.md
+      - patterns/progress-bar.md
+      - patterns/fan-out.md
       - patterns/saga.md
       - patterns/payment-deadline.md
       - patterns/reminder.md
       - patterns/subscription.md
       - patterns/chat.md
-      - patterns/fan-out.md
-      - patterns/progress-bar.md
-      - patterns/import-file.md
   - Running jobs:
       - how-to/deploy.md
-      - how-to/upgrading.md
+      - how-to/workers.md
       - how-to/changing-code.md
-      - how-to/forks.md
+      - how-to/upgrading.md
       - how-to/queues.md
       - how-to/rate-limits.md
       - how-to/admin.md
-      - how-to/commands.md
       - how-to/history.md
       - how-to/admin-themes.md
-      - how-to/mcp.md
+      - how-to/commands.md
+      - how-to/forks.md
       - how-to/alerts.md
       - how-to/monitoring.md
       - how-to/troubleshooting.md
+  - Storage:
+      - explanation/postgresql-or-journal.md
       - how-to/postgresql.md
-      - how-to/elixir.md
       - how-to/journal.md
       - how-to/journal-recovery.md
-  - Background:
-      - explanation/guarantees.md
-      - explanation/replay-rules.md
-      - explanation/choosing.md
-      - explanation/comparison.md
-      - explanation/postgresql-or-journal.md
-      - internals/failure-modes.md
-      - internals/architecture.md
+      - how-to/move-to-postgresql.md
+  - Integrations:
+      - how-to/migrating.md
+      - how-to/django-tasks.md
+      - how-to/pydantic-ai.md
+      - how-to/model-clients.md
+      - how-to/mcp.md
+      - how-to/elixir.md
   - Reference:
       - Python API:
           - reference/api/jobs.md
@@ -83,46 +88,16 @@ nav:
           - reference/api/management.md
           - reference/api/testing.md
           - reference/api/integrations.md
-      - Features:
-          - reference/admin.md
-          - reference/approvals.md
-          - reference/budgets.md
-          - reference/celery.md
-          - reference/django-tasks.md
-          - reference/elixir.md
-          - reference/execution.md
-          - reference/history.md
-          - reference/jobs.md
-          - reference/journal.md
-          - reference/outbox.md
-          - reference/monitoring.md
-          - reference/postgresql.md
-          - reference/progress.md
-          - reference/pydantic-ai.md
-          - reference/queues.md
-          - reference/replay.md
-          - reference/schedules.md
-          - reference/steps.md
-          - reference/testing.md
-          - reference/waits.md
-          - reference/workers.md
-          - reference/workflows.md
       - reference/settings.md
       - reference/commands.md
-      - reference/concurrency.md
       - reference/input.md
       - reference/errors.md
       - reference/signals.md
       - reference/checks.md
-      - reference/problems.md
+      - reference/compatibility.md
       - reference/platforms.md
-      - internals/records.md
-      - internals/store-v2.md
-      - internals/conformance.md
-      - internals/performance.md
-      - internals/benchmarks.md
-      - internals/soak.md
       - reference/glossary.md
+  - Internals: internals/index.md
 
 markdown_extensions:
   - admonition
@@ -135,6 +110,41 @@ markdown_extensions:
 
 plugins:
   - search
+  - redirects:
+      redirect_maps:
+        explanation/architecture.md: internals/architecture.md
+        explanation/failure-modes.md: internals/failure-modes.md
+        reference/admin.md: how-to/admin.md
+        reference/approvals.md: how-to/approvals.md
+        reference/benchmarks.md: internals/benchmarks.md
+        reference/budgets.md: how-to/budgets.md
+        reference/celery.md: how-to/migrating.md
+        reference/concurrency.md: how-to/concurrency.md
+        reference/conformance.md: internals/conformance.md
+        reference/django-tasks.md: how-to/django-tasks.md
+        reference/elixir.md: how-to/elixir.md
+        reference/execution.md: how-to/execution.md
+        reference/history.md: how-to/history.md
+        reference/jobs.md: how-to/jobs.md
+        reference/journal.md: how-to/journal.md
+        reference/monitoring.md: how-to/monitoring.md
+        reference/outbox.md: how-to/journal.md
+        reference/performance.md: internals/performance.md
+        reference/postgresql.md: how-to/postgresql.md
+        reference/problems.md: how-to/troubleshooting.md
+        reference/progress.md: how-to/progress.md
+        reference/pydantic-ai.md: how-to/pydantic-ai.md
+        reference/queues.md: how-to/queues.md
+        reference/records.md: internals/records.md
+        reference/replay.md: explanation/replay-rules.md
+        reference/schedules.md: how-to/schedules.md
+        reference/soak.md: internals/soak.md
+        reference/steps.md: how-to/steps.md
+        reference/store-v2.md: internals/store-v2.md
+        reference/testing.md: how-to/testing.md
+        reference/waits.md: how-to/signals.md
+        reference/workers.md: how-to/workers.md
+        reference/workflows.md: how-to/workflows.md
   - mkdocstrings:
       handlers:
         python:

@@ -5,6 +5,7 @@ import signal
 from contextlib import suppress
 from datetime import timedelta
 
+from tests.integration.repository.examples import RECOMMENDED
 from tests.integration.repository.tutorial import blocks
 from tests.integration.workers import owner_pid
 from tests.prerequisites import ROOT
@@ -21,9 +22,8 @@ MIDDLEWARE = ["shop.shell.log_in"]
 TEMPLATES = [{{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}}]
 MEDIA_ROOT = BASE_DIR / "media"
 EMAIL_BACKEND = "shop.mail.Backend"
-OTHER_OPTIONS = BELAY
+WEBHOOK_SECRET = "secret"
 {documented}
-BELAY |= OTHER_OPTIONS
 """
 # The recipes' models have no migrations, and refer to a table that has.
 MIGRATE = """
@@ -61,9 +61,10 @@ FILES = {
         from django.urls import include, path
         from chat.views import say
         from imports.views import upload_contacts
+        from webhooks.views import receive_event
 
         urlpatterns = [path("say/", say), path("albums/", include("albums.urls"))]
-        urlpatterns += [path("upload/", upload_contacts)]
+        urlpatterns += [path("upload/", upload_contacts), path("webhook/", receive_event)]
     """,
     # Every process is ahead of the system clock by the seconds in a file, so the recipes keep their durations.
     "shop/clock.py": """
@@ -165,6 +166,7 @@ FILES = {
     """,
     # The names that the tests use in the web process.
     "shop/shell.py": """
+        import hmac, json
         from datetime import timedelta
         from unittest import mock
         from django.contrib.auth.models import User
@@ -202,6 +204,12 @@ FILES = {
             User.objects.get_or_create(pk=1)
             response = browser(1).post("/upload/", {"file": SimpleUploadedFile(name, content)})
             return response.json()
+
+        def deliver(event, secret=b"secret"):
+            body = json.dumps(event).encode()
+            headers = {"User": "1", "X-Signature": hmac.new(secret, body, "sha256").hexdigest()}
+            visitor = Client(enforce_csrf_checks=True, headers=headers)
+            return visitor.post("/webhook/", body, "application/json").status_code
 
         def is_idle():
             jobs = client.list_jobs(states=["ready", "awaiting", "running"])
@@ -242,6 +250,7 @@ class Site:
         self.project.create(
             migrate=False,
             settings=SETTINGS.format(apps=apps, documented=documented),
+            **RECOMMENDED,
             CLOCK="shop.clock.Clock",
             BACKOFF=[0.1],
             RETENTION=dict.fromkeys(["succeeded", "failed", "cancelled"]),

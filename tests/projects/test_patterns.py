@@ -300,11 +300,10 @@ def test_file_import_on_sqlite(tmp_path):
 def test_file_import_rejects_an_unreadable_file_as_a_whole(site):
     good = "name,email\n" + "".join(f"Person,{number}@example.org\n" for number in range(600))
     files = {
-        "can't decode byte 0xeb": (good + "Zoë,z@example.org").encode("cp1252"),
-        "can't decode byte 0xff": good.encode("utf-16"),
+        'Save the file as "CSV UTF-8"': (good + "Zoë,z@example.org").encode("cp1252"),
         "unexpected end of data": (good + '"Ann,a@example.org\nBob,b@example.org').encode(),
-        "first line must be: name,email": good.replace(",", ";").encode(),
-        "first line must be": "".encode("utf-8-sig"),
+        "columns once: name, email": good.replace("name,email", "name,email,Email").encode(),
+        "The header must name": "".encode("utf-8-sig"),
     }
     for message, content in files.items():
         job = site(f"upload({content!r})")["job_id"]
@@ -314,3 +313,38 @@ def test_file_import_rejects_an_unreadable_file_as_a_whole(site):
     assert "Allowed extensions are: csv" in site("upload(b'name,email', 'jobs.py')")["file"][0]
     site.wait_for_state(site("upload(b'name,email')")["job_id"], "succeeded")
     assert site("Contact.objects.filter(email__endswith='.org').count()") == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        ("Name;Email\r\nZoë, Jr.;{}\r\n", "utf-8-sig"),
+        ("Name\tEmail\r\nZoë, Jr.\t{}\r\n", "utf-16"),
+        ('Email,Phone,Name\n{},1,"Zoë, Jr."\n', "utf-8"),
+        ('name,email,\n"Zoë, Jr.",{},\n', "utf-8"),
+        ('name,email\n"Zoë, Jr.",{},\n', "utf-8"),
+        ('Contacts, March\n\nemail, name\n{}, "Zoë, Jr."', "utf-8"),
+    ],
+    ids=["semicolons", "tabs", "other-columns", "trailing", "trailing-in-rows", "title"],
+)
+def test_file_import_reads_common_layouts(site, request, text, encoding):
+    address = f"{request.node.callspec.id}@example.net"
+    job = site(f"upload({text.format(address).encode(encoding)!r})")["job_id"]
+    site.wait_for_state(job, "succeeded")
+    assert site(f"Contact.objects.get(email={address!r}).name") == "Zoë, Jr."
+    assert site(f"Upload.objects.get(job_id={job}).rejected_rows.count()") == 0
+
+
+def test_webhook_is_processed_once(site):
+    order = site("Order.objects.create(pk=100).pk")
+    event = {"id": "evt_1", "type": "payment.succeeded", "order_id": order, "email": "ann@example.com"}
+    site.kill_worker()
+    assert site(f"deliver({event | {'id': 'forged'}}, b'wrong')") == 403
+    assert site(f"deliver({event}), deliver({event})") == [204, 204]
+    site.start_worker()
+    site.wait_for("ann@example.com: Receipt")
+    site.wait_until_idle()
+    assert site(f"deliver({event})") == 204
+    assert site("[job.state for job in client.list_jobs(kinds=['webhooks.process_event'])]") == ["succeeded"]
+    assert site.requests() == ["ann@example.com: Receipt"]
+    assert site(f"Order.objects.get(pk={order}).status") == "paid"

@@ -74,10 +74,16 @@ def test_architecture_page_lists_the_layers_of_the_import_contract():
 
 def test_index_and_navigation_list_every_page():
     docs = ROOT / "docs"
-    pages = {page.relative_to(docs).as_posix() for page in docs.rglob("*.md")} - {"index.md"}
-    for listing in (docs / "index.md", ROOT / "mkdocs.yml"):
-        listed = re.findall(r"[\w/-]+\.md", listing.read_text(encoding="utf-8"))
-        assert sorted(pages.difference(listed)) == [], listing.name
+    internals = {page.name for page in (docs / "internals").glob("*.md")}
+    manual = {page.relative_to(docs).as_posix() for page in docs.rglob("*.md")}
+    manual -= {f"internals/{name}" for name in internals}
+    navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nplugins:")[0]
+    for pages, listing in [
+        (manual, navigation),
+        (manual, (docs / "index.md").read_text(encoding="utf-8")),
+        (internals, (docs / "internals/index.md").read_text(encoding="utf-8")),
+    ]:
+        assert sorted(pages - {"index.md", *re.findall(r"[\w/-]+\.md", listing)}) == []
 
 
 def test_source_names_existing_pages():

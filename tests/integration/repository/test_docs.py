@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterable
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -107,7 +108,7 @@ def test_invalid_code_example_is_detected(tmp_path: Path, block: str, error: str
 def test_tutorial_runs_as_written(tmp_path: Path) -> None:
     tutorial = Tutorial(tmp_path, {**os.environ, "PYTHONUNBUFFERED": "1"})
     try:
-        for page in ("first-job.md", "approval-and-progress.md"):
+        for page in ("first-job.md", "replay.md", "approval-and-progress.md"):
             for block in blocks(DOCS / "tutorial" / page):
                 tutorial.follow(block)
         form = tutorial.request("/episodes/")
@@ -115,6 +116,7 @@ def test_tutorial_runs_as_written(tmp_path: Path) -> None:
         (status_url,) = re.findall(r'<progress [^>]*data-url="([^"]+)"', progress_page)
         status = json.loads(tutorial.request(status_url))
         submitted = tutorial.request("/episodes/", {"title": "Second"})
+        check_that_the_test_finds_each_mistake(tutorial)
     finally:
         stop_owner(tmp_path / "db.sqlite3.belay")
     assert "belay.W" not in tutorial.output
@@ -123,6 +125,18 @@ def test_tutorial_runs_as_written(tmp_path: Path) -> None:
     assert status == {"state": "succeeded", "finished": True, "published": {"done": 4, "total": 4}}
     assert 'name="title"' in form
     assert "<progress" in submitted
+
+
+def check_that_the_test_finds_each_mistake(tutorial: Tutorial) -> None:
+    """Replace each correction in the replay tutorial with the mistake before it."""
+    code = [block for block in blocks(DOCS / "tutorial" / "replay.md") if block.language == "python"]
+    pairs = [(mistake, cure) for mistake, cure in pairwise(code) if not mistake.title]
+    jobs = tutorial.folder / "orders" / "jobs.py"
+    correct = jobs.read_text(encoding="utf-8")
+    for (mistake, cure), name in zip(pairs, ["take_payment", "upload", "check_address"], strict=True):
+        jobs.write_text(correct.replace(cure.text, mistake.text), encoding="utf-8")
+        with pytest.raises(AssertionError, match=f"(StepMismatch|ReplayDiverged): .*{name}"):
+            tutorial.follow(Block(language="sh", title="", at="", text="python manage.py test orders"))
 
 
 def test_tutorial_runner_detects_wrong_output(tmp_path: Path) -> None:
