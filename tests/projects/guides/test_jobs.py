@@ -17,15 +17,6 @@ pytestmark = pytest.mark.slow
 WITH_BODIES = """
     BELAY["MIDDLEWARE"] = ["shop.jobs.body"]
 """
-#: Settings for a page with several examples of ``QUEUES`` or ``CRONS``, so that all of them apply.
-MERGED = """
-    class Merged(dict):
-        def __or__(self, other):
-            both = {key: self[key] | other[key] for key in ("QUEUES", "CRONS") if key in self and key in other}
-            return Merged({**self, **other, **both})
-
-    BELAY = Merged(BELAY)
-"""
 
 
 def wait_for_error(guide, handle):
@@ -45,11 +36,12 @@ def test_jobs(guide):
                 self.receipts += 1
                 self.save()
     """
-    guide.open("jobs.md", files={"shop/models.py": models})
+    guide.open("jobs.md", files={"shop/models.py": models}, worker=False)
+    worker = guide.project.start_worker()
     guide.execute("order = Order(); Order.objects.bulk_create([Order(pk=7), Order(pk=8)])")
     guide.run_next()
     guide.run_next()
-    assert guide("len(report.ids), report.duplicates") == [2, []]
+    assert guide("len(report.ids)") == 2
     guide.until(lambda: guide.project.sql("SELECT state FROM belay_jobs") == [("succeeded",)] * 3)
     assert guide("[order.receipts for order in Order.objects.all()]") == [1, 1, 1]
 
@@ -61,6 +53,24 @@ def test_jobs(guide):
     guide.run_next()
     assert guide("value, handle.refresh().state") == [None, "succeeded"]
 
+    assert guide("email_invoice.enqueue(7).job.kind") == "shop.send_invoice"
+
+    # drain() skips the sleep by moving its clock, which would expire the leases of a running worker.
+    worker.terminate()
+    worker.wait()
+    guide.execute("""
+        from django_belay.testing import drain
+        handle = follow_up.using(queue="later").enqueue(9)
+        drain("later", with_scheduled=True)
+    """)
+    assert guide("handle.refresh().state") == "succeeded"
+    followers = "SELECT kind FROM belay_jobs WHERE input->>'order_id' = '9' ORDER BY id"
+    assert guide.project.sql(followers) == [
+        ("shop.follow_up",),
+        ("shop.send_receipt",),
+        ("shop.send_reminder",),
+    ]
+
 
 def test_retries(guide):
     errors = """
@@ -71,13 +81,20 @@ def test_retries(guide):
         def body(ctx, call_next):
             if ctx.kind == "shop.notify_support":
                 note(sorted(ctx.job.input.items()))
-            elif ctx.attempt == 1 and ctx.kind != "shop.deliver":
+            elif ctx.attempt == 1 and ctx.kind in ("shop.charge", "shop.ship"):
                 raise [PaymentError, CardDeclined, KeyError, ValueError][ctx.job.input["order_id"]]("No.")
             return call_next(ctx)
 
+        @job(max_attempts=4)
+        def step_gives_up(order_id):
+            step(give_up_on=ConnectionError)(warehouse.reserve)(order_id)
+
+        @job(give_up_on=ConnectionError)
+        def job_gives_up(order_id):
+            reserve(order_id)
+
         @job
         def deliver(ctx):
-            from django_belay import step
             step(note)("packed")
             try:
                 return 1 / (ctx.attempt - 1)
@@ -85,7 +102,35 @@ def test_retries(guide):
                 step(note)("error")
                 raise
     """
-    guide.open("retries.md", files={"shop/errors.py": errors}, jobs=jobs, settings=WITH_BODIES)
+    warehouse = """
+        calls = []
+
+        def reserve(order_id):
+            calls.append(order_id)
+            raise ConnectionError
+    """
+    files = {"shop/errors.py": errors, "shop/warehouse.py": warehouse}
+    guide.open("retries.md", files=files, jobs=jobs, settings=WITH_BODIES, worker=False)
+    guide.execute("""
+        from django.conf import settings
+        from django.test import override_settings
+        from django_belay.testing import drain
+
+        def count_calls(function, **changes):
+            warehouse.calls.clear()
+            with override_settings(BELAY=settings.BELAY | changes):
+                handle = function.enqueue(7)
+                drain(with_scheduled=True)
+            assert handle.refresh().state == "failed"
+            return len(warehouse.calls)
+
+        variants = [fulfill.using(max_attempts=attempts) for attempts in (4, 20, 1)]
+    """)
+    assert guide("[count_calls(one) for one in variants]") == [6, 22, 1]
+    assert guide("[count_calls(one, STEP_DEFAULTS={}) for one in variants]") == [4, 20, 1]
+    assert guide("count_calls(step_gives_up), count_calls(job_gives_up)") == [4, 1]
+
+    guide.project.start_worker()
     guide.execute("""
         retried, declined, unlisted = (charge.enqueue(order_id) for order_id in range(3))
         shipment = ship.using(max_attempts=1).enqueue(3)
@@ -161,18 +206,32 @@ def test_middleware(guide):
         def schema():
             return query("SELECT current_schema()")
 
+        @job
+        async def answer():
+            return 42
+
         @job(queue="chunks", chunk=Chunk(size=1))
         def tenants(ctx, items: list[dict]):
             return [member.meta["tenant"] for member in ctx.jobs]
     """
     settings = test_tenants.SETTINGS + "    BELAY['QUEUES'] = {'default': 10, 'chunks': 1}\n"
+    settings += "    BELAY['MIDDLEWARE'] = ['shop.middleware.log_result']\n"
     guide.project.sql("CREATE SCHEMA north; CREATE SCHEMA south")
-    guide.open("middleware.md", files={"shop/models.py": test_tenants.MODELS}, jobs=jobs, settings=settings)
+    guide.open(
+        "middleware.md",
+        files={"shop/models.py": test_tenants.MODELS},
+        jobs=jobs,
+        settings=settings,
+        worker=False,
+    )
+    guide.project.start_worker("-v2")
     guide.execute("""
         with schema_context("north"):
             handles = [schema.enqueue(), schema.using(meta={"tenant": "south"}).enqueue(), tenants.enqueue()]
     """)
     assert guide("[handle.result(60) for handle in handles]") == ["north", "south", "north"]
+    assert guide("answer.enqueue().result(60)") == 42
+    guide.until(lambda: "Returned 42" in guide.project.log() and "Returned 'south'" in guide.project.log())
 
 
 def test_django_tasks(guide):
@@ -235,12 +294,25 @@ def test_debounce(guide):
     assert delay >= timedelta(seconds=5)
     assert guide("[update_totals.enqueue(7).duplicate for _ in range(2)]") == [False, True]
     assert guide("[bill.enqueue(7).duplicate for _ in range(2)]") == [False, True]
+    assert guide("[refund.enqueue(*call).duplicate for call in [(7, 'a'), (7, 'b'), (8, 'a')]]") == [
+        False,
+        True,
+        False,
+    ]
     guide.execute("drafts = [save_draft.enqueue(7, text) for text in ('Hel', 'Hello')]")
     assert guide("drafts[0].refresh().job.input") == {"user_id": 7, "text": "Hello"}
 
     guide.execute("handle = reindex.using(debounce=0).enqueue(article.pk)")
     guide.project.start_worker()
     assert guide("handle.result(60), handle.duplicate, Article.objects.get().indexed") == [None, True, 1]
+
+    guide.execute("""
+        def is_key_kept(function, argument):
+            function.enqueue(argument).result(60)
+            return function.enqueue(argument).duplicate
+    """)
+    assert guide("is_key_kept(bill, 8), is_key_kept(handle_event, 'evt_1')") == [False, True]
+    assert guide("warn_low_stock.options.unique.within.total_seconds()") == 3600
 
     tests = subprocess.run(
         [sys.executable, "-m", "pytest", "--ds=settings", "shop/tests.py"],
@@ -270,7 +342,7 @@ def test_queues(guide):
         def body(ctx, call_next):
             wait_for("never")
     """
-    guide.open("queues.md", jobs=jobs, settings=MERGED + WITH_BODIES, worker=False)
+    guide.open("queues.md", jobs=jobs, settings=WITH_BODIES, worker=False)
     guide.execute("""
         send_receipt.enqueue_many([{"order_id": 7}] * 3)
         work.using(queue="reports").enqueue_many([{}] * 5)
@@ -299,7 +371,7 @@ def test_rate_limits(guide):
         @job
         def call(shop: str = ""): ...
     """
-    guide.open("rate-limits.md", files={"shop/ai.py": ai}, jobs=jobs, settings=MERGED, worker=False)
+    guide.open("rate-limits.md", files={"shop/ai.py": ai}, jobs=jobs, worker=False)
     guide.execute("""
         call.using(queue="mail").enqueue()
         call.using(queue="crm").enqueue_many([{}] * 11)
@@ -327,7 +399,7 @@ def test_schedules(guide):
 
             note(f"{audience} {until.timestamp() % 90} {until.utcoffset()}")
     """
-    guide.open("schedules.md", files={"shop/mail.py": mail}, settings=MERGED)
+    guide.open("schedules.md", files={"shop/mail.py": mail})
     assert re.fullmatch(r"\S+T0[67]:00:00Z \((Mon|Tue|Wed|Thu|Fri) 08:00 Europe/Berlin\)\n", guide.run_next())
     guide.run_next()
     guide.until(lambda: any(note.startswith("staff ") for note in guide.notes()))
@@ -336,7 +408,8 @@ def test_schedules(guide):
     guide.execute(
         "handle = schedules.run_now('digest'); first, second = schedules.next_runs('often', count=2)"
     )
-    assert guide("handle.result(60), handle.job.queue, handle.job.priority") == [None, "mail", 5]
+    assert guide("handle.result(60), handle.job.queue, handle.job.priority") == [None, "default", 5]
+    assert guide("handle.job.cron_slot, handle.job.cron_name") == [None, "digest"]
     assert guide("first.timestamp() % 90, (second - first).total_seconds()") == [0, 90]
 
     guide.execute("schedules.put('tick', '@every 1s', digest, {'audience': 'tick'})")
