@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -18,8 +19,13 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
+from django_belay import conf
 from django_belay.contract.encryption import decrypt_if_needed
+from django_belay.engine.supervisor import main as supervisor
+from django_belay.management.processes import template
+from django_belay.problems import alerts
 from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.rpc.owner import SHUTDOWN_TIMEOUT_S
 from tests.integration.repository.tutorial import matches
 from tests.integration.workers import stop_owner
 from tests.prerequisites import missing_tool
@@ -38,6 +44,7 @@ ADMIN = """
     STATIC_URL, STATIC_ROOT = "static/", BASE_DIR / "static"
 """
 KEY = bytes(range(32))
+SQLITE = "DATABASES['default'] = dict(ENGINE='django.db.backends.sqlite3', NAME=BASE_DIR / 'db.sqlite3')"
 
 
 def adapt(guide, page, replacements):
@@ -48,6 +55,11 @@ def adapt(guide, page, replacements):
         text = text.replace(old, str(new))
     guide.project.write(page, text)
     return guide.project.path / page
+
+
+def set_aside(guide, page, start, replacements=None):
+    """Adapt a page so that the settings block that begins with ``start`` is written to later.py."""
+    return adapt(guide, page, {f'settings.py"\n{start}': f'later.py"\n{start}', **(replacements or {})})
 
 
 def start_documented_worker(project, page):
@@ -119,7 +131,7 @@ def test_alerts(guide, project, chat):
         urlpatterns = [path("admin/", admin.site.urls)]
     """
     # The handler replaces the email, so its setting is applied later.
-    page = adapt(guide, "alerts.md", {'settings.py"\nBELAY = {"ALERTS": {': 'chat.py"\nBELAY = {"ALERTS": {'})
+    page = set_aside(guide, "alerts.md", 'BELAY["ALERTS"] = {')
     guide.open(page, jobs=jobs, settings=settings, files={"urls.py": urls}, worker=False)
     guide.execute("handle = payout.enqueue()")
     project.work()  # With the short delay below, a job that waits for the worker to start would be a problem too.
@@ -136,7 +148,7 @@ def test_alerts(guide, project, chat):
     ), text
     assert "secret" not in text
 
-    add_settings(project, "import chat\nBELAY['ALERTS'] |= chat.BELAY['ALERTS']")
+    add_settings(project, (project.path / "later.py").read_text() + "BELAY['ALERTS']['DELAY'] = 0.2")
     guide.execute("call_command('belay_jobs', 'dismiss', str(handle.id))")
     project.start_worker()
     guide.until(lambda: any("Resolved: 1 shop.payout job failed." in text for text in chat))
@@ -169,6 +181,11 @@ def test_commands(guide, project):
         rows = project.sql(f"SELECT {column} FROM belay_jobs WHERE id = ANY(%s) ORDER BY id", list(ids))
         return [value for (value,) in rows]
 
+    guide.job_id = 1
+    output = guide.run_next()
+    assert output.count("shop.fetch") >= 4
+    assert "ValueError" in output
+
     guide.run_next()
     assert select("state", 1, 2, 3) == ["ready", "failed", "failed"]
 
@@ -192,6 +209,30 @@ def test_commands(guide, project):
     assert select("input::text LIKE '%%Ada%%'", 7, 8, 9) == [False] * 3
 
 
+def test_deploy_allows_for_the_slowest_shutdown():
+    defaults = conf.read({})[0]
+    waits_s = {
+        "worker processes": supervisor.STOP_MARGIN_S + supervisor.TICK_S,
+        "six loops and the last heartbeat, at a second each": 7,
+        "Celery's scheduler": 3,
+        "alerts": alerts.STOP_S,
+        "handing over the alerts": defaults.postgres.connect_timeout + defaults.postgres.statement_timeout,
+        "closing the storage, which takes longest for a journal owner": SHUTDOWN_TIMEOUT_S,
+        "the process that --preload forks from": template.TIMEOUT_S,
+    }
+    text = (GUIDES / "deploy.md").read_text()
+    margin_s = int(re.search(r"at least (\d+) seconds longer", text)[1])
+    assert margin_s > sum(waits_s.values())
+    assert f"`SHUTDOWN_GRACE` of {defaults.shutdown_grace_s:g} seconds" in text
+    for pattern in (r"stop_grace_period: (\d+)s", r"GracePeriodSeconds: (\d+)", r"TimeoutStopSec=(\d+)"):
+        assert min(map(int, re.findall(pattern, text))) >= defaults.shutdown_grace_s + margin_s
+
+
+def find_commands(project, name):
+    """Return the commands in a YAML file of the project."""
+    return [json.loads(text) for text in re.findall(r"command: (\[.*)", (project.path / name).read_text())]
+
+
 def test_deploy(guide, project):
     jobs = """
         from django_belay import JobContext
@@ -202,13 +243,13 @@ def test_deploy(guide, project):
             note("running")
             wait_for("finish")
     """
-    replacements = {"/tmp/alive": "./alive", "/srv/shop/venv/bin/": "", "settings.py": "journal_settings.py"}
-    page = adapt(guide, "deploy.md", replacements)
+    replacements = {"/tmp/alive": "./alive", "/srv/shop/venv/bin/": ""}
+    page = set_aside(guide, "deploy.md", 'BELAY["STORAGE"]', replacements)
     guide.open(page, jobs=jobs, settings="BELAY['SHUTDOWN_GRACE'] = 0.1", worker=False)
     unit = configparser.ConfigParser()
     unit.read(project.path / "shop-worker.service")
-    service, pod = unit["Service"], find_blocks(page, "yaml")[0]
-    command, probe = map(json.loads, re.findall(r"command: (\[.*)", pod))
+    service = unit["Service"]
+    command, probe = find_commands(project, "worker.yaml")
     options = {"cwd": project.path, "env": project.environment}
 
     def is_alive():
@@ -227,18 +268,29 @@ def test_deploy(guide, project):
 
     project.write("finish")
     assert find_blocks(page, "console")[0] == f"$ {service['ExecStart']}\n"
-    start_documented_worker(project, page)
+    assert find_commands(project, "compose.yaml")[0] == service["ExecStart"].split()
+    worker = start_documented_worker(project, page)
     guide.until(lambda: project.sql("SELECT state, attempt FROM belay_jobs") == [("succeeded", 1)])
     assert project.notes() == ["step", "running", "running"]
+    stop(worker)
+
+    project.sql("""
+        INSERT INTO belay_jobs (kind, queue, state, input, max_attempts, ready_at, inserted_at, finished_at)
+        SELECT 'shop.report', 'default', state, '{}', 1, at, at, at
+        FROM unnest(ARRAY['succeeded', 'failed', 'cancelled']) state, unnest(ARRAY[6, 29, 31]) days,
+            LATERAL (SELECT now() - days * interval '1 day' AS at) times
+    """)
+    project.manage("belay_sweeper")
+    kept = project.sql("SELECT state, count(*) FROM belay_jobs WHERE id > 1 GROUP BY state")
+    assert dict(kept) == {"succeeded": 2, "failed": 3, "cancelled": 1}
 
 
 def test_deploy_with_the_journal(guide, project):
-    sqlite = "DATABASES['default'] = dict(ENGINE='django.db.backends.sqlite3', NAME=BASE_DIR / 'db.sqlite3')"
     page = adapt(guide, "deploy.md", {"/srv/shop/venv/bin/": "", "True}": 'True, "durability": "write"}'})
-    guide.open(page, jobs=ADD, settings=sqlite, worker=False)
+    guide.open(page, jobs=ADD, settings=SQLITE, worker=False)
     unit = configparser.ConfigParser()
     unit.read(project.path / "shop-journal.service")
-    command = json.loads(re.search(r"command: (\[.*)", find_blocks(page, "yaml")[1])[1])
+    command = find_commands(project, "compose.yaml")[1]
     assert command[-1] == "{ExecStartPre} && exec {ExecStart}".format_map(unit["Service"])
     journal = JournalDirectory(project.path / "db.sqlite3.belay")
 
@@ -283,6 +335,12 @@ def test_elixir(guide, project):
     assert decrypt_if_needed(input, [KEY]) == {"to": 7}
     assert guide("handle.result()") == "sent"
 
+    guide.run_next()
+    assert project.sql("SELECT queue, input FROM belay_jobs WHERE kind = 'MyApp.Resize' ORDER BY id") == [
+        ("elixir", {"width": 200, "image": 1}),
+        ("elixir", {"width": 200, "image": 2}),
+    ]
+
 
 def test_encryption(guide, project):
     project.environment["BELAY_KEY"] = KEY.hex()
@@ -301,11 +359,11 @@ def test_encryption(guide, project):
 
 @pytest.mark.usefixtures("stop_owners")
 def test_journal(guide, project):
-    sqlite = "DATABASES['default'] = dict(ENGINE='django.db.backends.sqlite3', NAME=BASE_DIR / 'db.sqlite3')"
     # STORAGE replaces the default journal, so it is applied last.
-    replacements = {"/var/lib/shop": project.path, 'settings.py"\nBELAY': 'elsewhere.py"\nBELAY'}
-    page = adapt(guide, "journal.md", replacements)
-    guide.open(page, jobs=ADD, settings=sqlite, worker=False)
+    page = set_aside(
+        guide, "journal.md", "BELAY", {"/var/lib/shop": project.path, "timeout_s=2": "timeout_s=90"}
+    )
+    guide.open(page, jobs=ADD, settings=SQLITE, worker=False)
     guide.run_next()
     worker = start_documented_worker(project, page)
     assert guide("add.enqueue().result(timeout=90)") == 3
@@ -316,14 +374,19 @@ def test_journal(guide, project):
     assert guide("connection.settings_dict['OPTIONS']['transaction_mode']") == "IMMEDIATE"
     guide.run_next()
 
+    guide.job_id = guide("add.enqueue().id")
+    guide.run_next()
+    assert guide("cancelled") == 1
+
     guide.execute("unfinished = add.enqueue(); connection.close()")
     (project.path / "db.sqlite3").unlink()
     project.manage("migrate")
     assert "belay_journal adopt" in project.manage("belay_enqueue", "shop.add", check=False).stderr
     guide.run_next()
-    assert [job["state"] for job in project.jobs()] == ["succeeded", "cancelled"]
+    assert [job["state"] for job in project.jobs()] == ["succeeded", "cancelled", "cancelled"]
 
-    add_settings(project, "from elsewhere import BELAY\nBELAY['STORAGE']['OPTIONS']['durability'] = 'write'")
+    add_settings(project, (project.path / "later.py").read_text())
+    add_settings(project, "BELAY['STORAGE']['OPTIONS']['durability'] = 'write'")
     project.manage("belay_enqueue", "shop.add")
     assert (project.path / "belay/store").is_dir()
 
@@ -341,30 +404,70 @@ def test_journal_recovery(guide, project, request):
     settings = f"BELAY['STORAGE'] = {storage!r}; DATABASES = {{'default': {database!r}}}"
     guide.open(adapt(guide, "journal-recovery.md", changes), jobs=ADD, settings=settings, worker=False)
     guide.execute("add.enqueue(); add.enqueue(); connection.close()")
-    segment = max(project.path.glob("var/belay/store/**/segments/*.tay"))
-    os.truncate(segment, segment.stat().st_size - 5)
-    damaged = project.manage("belay_journal", "verify", "var/belay/store", check=False)
-    assert damaged.returncode == 1
-    assert "salvage --replace" in damaged.stderr
-
-    guide.run_next()
     assert "jobs: 2\n" in guide.run_next()
     project.python("add.enqueue(6)")  # This job is in neither copy.
     guide.run_next()
+    list_jobs = "print([(one.state, one.job.input.get('a', 1)) for one in client.list_jobs()])"
+    restored = str([("ready", 5), ("ready", 1), ("ready", 1)])
+    assert project.python(list_jobs) == restored
+
+    def append_to_last_segment(data):
+        with max(project.path.glob("var/belay/store/**/segments/*.tay")).open("ab") as segment:
+            segment.write(data)
+
+    append_to_last_segment(bytes(100))  # An interrupted write
+    damaged = project.manage("belay_journal", "verify", "var/belay/store", check=False)
+    assert damaged.returncode == 1
+    assert "salvage --replace" in damaged.stderr
+    guide.run_next()
+    assert list(project.path.glob("var/belay/store.damaged-*"))
     assert "verify: ok" in guide.run_next()
-    jobs = project.python("print([(one.state, one.job.input.get('a', 1)) for one in client.list_jobs()])")
-    assert jobs == str([("ready", 5), ("ready", 1), ("ready", 1)])
+
+    append_to_last_segment(b"damage" * 100)
+    assert project.manage("belay_journal", "salvage", "--replace", check=False).returncode == 1
+    assert "bytes behind: 600" in guide.run_next()
+    assert project.python(list_jobs) == restored
+
+
+@pytest.mark.usefixtures("stop_owners")
+def test_move_to_postgresql(guide, project):
+    guide.open("move-to-postgresql.md", jobs=ADD, settings=SQLITE, worker=False)
+    project.python("add.enqueue()")
+    project.work()
+    project.python("add.enqueue(a=5)")
+    list_ids = "print([one.id for one in client.list_jobs()])"
+    ids = project.python(list_ids)
+    stop_owner(project.path / "db.sqlite3.belay")
+    guide.run_next()
+
+    add_settings(project, f"DATABASES['default'] = {project.database!r}")
+    guide.run_rest()
+    assert project.python(list_ids) == ids
+    assert project.sql("SELECT state FROM belay_jobs ORDER BY id") == [("succeeded",), ("ready",)]
+    assert project.manage("belay_journal", "import", "jobs.belay", check=False).returncode == 1
+    project.work()
+    assert [job["result"] for job in project.jobs()] == [3, 7]
 
 
 def test_postgresql(guide, project):
     # The test's server stands for the pooler and for the second host. The first host is down.
     host, port = project.database["HOST"], project.database["PORT"]
     hosts = {'"pgbouncer"': f'"{host}"', "6432": port, "db1,db2": f"{project.path},{host}"}
-    page = adapt(guide, "postgresql.md", hosts)
-    guide.open(page, jobs=ADD, worker=False)
+    dsn = f"host={host} port='{port}' dbname={project.database['NAME']} user={project.database['USER']}"
+    page = adapt(guide, "postgresql.md", hosts | {"host=db1 dbname=shop user=shop": dsn})
+    routers = """
+        class ReplicaRouter:
+            def db_for_read(self, model, **hints):
+                return "replica"
+    """
+    guide.open(page, jobs=ADD, files={"shop/routers.py": routers}, worker=False)
     guide.run_next()
     start_documented_worker(project, page)
     assert guide("add.enqueue().result(timeout=90)") == 3
+    guide.execute("from django_belay.models import Job")
+    assert guide("Job.objects.all().db") == "default"
+    listening = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND query ILIKE 'LISTEN%'"
+    guide.until(lambda: project.sql(listening))
 
     index = drop_an_index(project)
     plan, applied = guide.run_next().splitlines()
@@ -376,6 +479,37 @@ def test_postgresql(guide, project):
         output = guide.run_next()
         assert matches(re.sub(r"\d+([,.]\d+)?", "…", find_blocks(page, "text")[0]), output), output
         assert f"process {report.info.backend_pid}" in output
+
+
+def test_troubleshooting(guide, project):
+    jobs = """
+        @job(max_attempts=1)
+        def payout():
+            raise ValueError
+    """
+    guide.open("troubleshooting.md", jobs=jobs, worker=False)
+    guide.job_id = guide("payout.enqueue().id")
+    project.work()
+    output = guide.run_next()
+    assert "1 shop.payout job failed." in output
+    assert "ValueError" in output
+
+
+def test_workers(guide, project):
+    jobs = """
+        @job
+        def hold():
+            note(os.getpid())
+            wait_for("finish")
+    """
+    guide.open("workers.md", jobs=jobs, worker=False)
+    guide.execute("for _ in range(41): hold.enqueue()")
+    worker = start_documented_worker(project, "workers.md")
+    guide.until(lambda: len(project.notes()) >= 40)
+    assert list(Counter(project.notes()).values()) == [20, 20]
+    assert re.search(r"\b5\b.* connections", project.log()), project.log()
+    project.write("finish")
+    stop(worker)
 
 
 @pytest.mark.full
