@@ -23,7 +23,10 @@ from typing import Any, Final
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from soak.bench.idle import children, pss_mib
+from django_belay.storage.base import ClaimRound, Demand
+from django_belay.storage.postgres.pool import PoolOptions, PoolSession
+from django_belay.storage.postgres.session import Transaction
+from django_belay.storage.postgres.store import PostgresStore
 from soak.bench.site import bench_site, start_worker
 
 #: The maximum ratio of each metric's final value to its initial value.
@@ -110,6 +113,18 @@ class Sampler:
         return int(row[0])
 
 
+def pss_mib(pid: int) -> float:
+    """Return the proportional set size of a process in MiB."""
+    for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
+        if line.startswith("Pss:"):
+            return int(line.split()[1]) / 1024
+    raise AssertionError(f"/proc/{pid}/smaps_rollup has no Pss line.")
+
+
+def children(pid: int) -> list[int]:
+    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+
+
 def _process_exists(pid: int) -> bool:
     return Path(f"/proc/{pid}/smaps_rollup").exists()
 
@@ -138,13 +153,49 @@ def insert_jobs(connection: psycopg.Connection[Any], state: str, count: int, *, 
     connection.execute(_INSERT, {**values, "ready_at": now if state == "ready" else None})
 
 
+class _RollBack(Exception):
+    pass
+
+
+class _OneTransaction:
+    """A session that runs every operation in one transaction, which the benchmark rolls back."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        self.run = transaction.run
+        self._transaction = transaction
+
+    @contextmanager
+    def transaction(self) -> Iterator[Transaction]:
+        yield self._transaction
+
+    def is_joined(self) -> bool:
+        return True
+
+    def pause(self, seconds: float) -> None:
+        raise AssertionError("A benchmarked claim should never wait or retry.")
+
+    def close(self) -> None:
+        pass
+
+
+def time_rolled_back(session: PoolSession, operation: Callable[[Any], int], *, expect: int) -> float:
+    """Return the median duration of an operation in milliseconds, excluding BEGIN and ROLLBACK."""
+    durations = []
+    for _ in range(15):
+        try:
+            with session.transaction() as transaction:
+                before = time.perf_counter()
+                count = operation(_OneTransaction(transaction))
+                durations.append(time.perf_counter() - before)
+                assert count == expect, (count, expect)
+                raise _RollBack
+        except _RollBack:
+            pass
+    return statistics.median(durations[5:]) * 1000
+
+
 def claim_probe(dsn: str, queues: int) -> Callable[[], float]:
     """Return a function that times a rolled-back claim over every tenth queue, in milliseconds."""
-    from django_belay.storage.base import ClaimRound, Demand
-    from django_belay.storage.postgres.pool import PoolOptions, PoolSession
-    from django_belay.storage.postgres.store import PostgresStore
-    from soak.bench.claim import measure
-
     session = PoolSession(conninfo_to_dict(dsn), PoolOptions(size=1, application_name="probe"))
     demands = [Demand(queue=f"q{number}", take=1) for number in range(0, queues, 10)]
 
@@ -153,7 +204,7 @@ def claim_probe(dsn: str, queues: int) -> Callable[[], float]:
         round_ = ClaimRound(leased_by="probe:1", lease_until=now + timedelta(seconds=30))
         return len(PostgresStore(inner).claim(round_, demands=demands, limited=[], now=now).jobs)
 
-    return lambda: measure(session, claim, expect=len(demands), times=15)
+    return lambda: time_rolled_back(session, claim, expect=len(demands))
 
 
 def check_stability(samples: Sequence[Sample]) -> list[str]:

@@ -9,11 +9,13 @@ import argparse
 import html
 import json
 import os
+import random
 import re
 import statistics
 import tempfile
 import time
 import uuid
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -22,11 +24,18 @@ from typing import Any
 
 import psycopg
 
-from soak.bench.rollups import PAGE_QUERIES, fill_rollups
+from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
+from django_belay.storage.base.rollups import RETENTION_S, TOTAL, Rollup
 from soak.bench.site import add_postgres_option, bench_site
 
 REPEATS = 7
 LONG_HISTORY = 10_000
+ROLLUP_KINDS = 60
+#: The query strings of the history page.
+PAGE_QUERIES = (
+    "period=hour", "period=day", "period=yesterday", "period=month",
+    "period=month&queue=queue0", "period=month&kind=shop.kind0",
+)  # fmt: skip
 #: For each long job, the name of its nth step.
 STEP_NAMES: dict[str, Callable[[int], str]] = {
     "alternating": lambda number: f"{('read', 'write')[number % 2]}#{number}",
@@ -86,7 +95,7 @@ SELECT 'shop.job_1', 'queue_' || n %% 200, s.state, 1, s.at, s.at,
        CASE WHEN s.state IN ('succeeded', 'failed') THEN s.at END,
        CASE WHEN s.state = 'running' THEN %(now)s::timestamptz + interval '1 h' END,
        CASE WHEN s.state = 'running' THEN 'node:1' END
-  FROM generate_series(1, 100000) AS n
+  FROM generate_series(1, %(count)s::int) AS n
  CROSS JOIN LATERAL (
    SELECT (ARRAY['ready', 'ready', 'ready', 'succeeded', 'succeeded', 'succeeded', 'awaiting', 'held', 'failed',
                  CASE WHEN n %% 100 = 9 THEN 'running' ELSE 'ready' END])[1 + n / 200 %% 10] AS state,
@@ -204,6 +213,32 @@ def fill(dsn: str, rows: int, now: datetime) -> None:
         print(f"Created {rows:,} jobs in {time.perf_counter() - before:.0f} s.", flush=True)
 
 
+def sample_counts(seed: int) -> Counter[str]:
+    """Return the counters of 200 runs whose durations spread over a few orders of magnitude."""
+    generator = random.Random(seed)
+    counts = Counter(succeeded=190, retried=8, failed=2, usd_micros=generator.randrange(10**5), tokens=5_000)
+    counts.update(WAIT_TIME.bucket(generator.lognormvariate(-2, 1.5)) for _ in range(200))
+    counts.update(RUN_TIME.bucket(generator.lognormvariate(0, 1)) for _ in range(200))
+    return counts
+
+
+def fill_rollups() -> None:
+    """Store every roll-up that is kept if each kind runs in each queue all the time."""
+    from django_belay import db
+
+    storage = db.storage_for_client().storage
+    store, now = db.rollup_store(storage), int(time.time())
+    series = [(f"queue{queue}", f"shop.kind{kind}") for queue in range(5) for kind in range(ROLLUP_KINDS)]
+    series += [(queue, TOTAL) for queue in {queue for queue, _ in series}] + [(TOTAL, TOTAL)]
+    samples = [sample_counts(seed) for seed in range(101)]
+    periods = [
+        (size, start) for size, kept_s in RETENTION_S.items() for start in range(now - now % size, now - kept_s, -size)
+    ]  # fmt: skip
+    for batch, period in enumerate(periods):
+        rollups = [Rollup(*period, *key, random.choice(samples)) for key in series]
+        store.add(rollups, writer=f"bench-{now}", batch=batch, now=now)
+
+
 def find_samples(dsn: str) -> list[int]:
     """Return the IDs of a failed, a ready and a waiting job."""
     with psycopg.connect(dsn) as connection:
@@ -213,10 +248,10 @@ def find_samples(dsn: str) -> list[int]:
         return [job_id for (job_id,) in rows]
 
 
-def fill_queues(dsn: str, now: datetime) -> None:
+def fill_queues(dsn: str, count: int, now: datetime) -> None:
     with psycopg.connect(dsn, autocommit=True) as connection:
         for statement in (QUEUES, STEPS):
-            connection.execute(statement.encode(), {"now": now})
+            connection.execute(statement.encode(), {"now": now, "count": count})
         for table in ("belay_jobs", "belay_steps"):
             connection.execute(f"VACUUM ANALYZE {table}".encode())
 
@@ -304,7 +339,7 @@ def main() -> None:
         ]
         for name, query in (*pages, *(("history", query) for query in PAGE_QUERIES), ("overview", "")):
             report_page(browser, name, query, f"{name} {query}")
-        fill_queues(dsn, datetime.now(UTC))
+        fill_queues(dsn, args.rows // 30, datetime.now(UTC))
         report_page(browser, "overview", "", "overview of 200 queues")
         report_confirmation(browser)
         report_long_jobs(browser)
@@ -316,13 +351,15 @@ def main() -> None:
 
 def report(browser: Any, now: datetime, rows: int) -> None:
     """Measure and print each job list page."""
-    older = ""
+    older, slowest_ms = "", 0.0
     for name, query in queries(now, rows):
         page = measure(browser, "/admin/belay/job/", query.format(older=older))
         next_link = re.search(r'href="\?([^"]+)" rel="next"', page.text)
         older = html.unescape(next_link[1]) if next_link else ""
         job_count = len(re.findall(r"/\d+/change/", page.text))
         print_line(name, page, f", jobs: {job_count:2}")
+        slowest_ms = max(slowest_ms, statistics.median(page.durations))
+    print(f"{'slowest job list':<42} {slowest_ms:6.0f} ms")
 
 
 def report_page(browser: Any, name: str, query: str, label: str) -> None:

@@ -1,4 +1,4 @@
-"""Compare a job of 10,000 steps with one of 1,000, and child jobs with and without a shared budget."""
+"""Compare a job of 10,000 steps with one of 1,000. A step's cost should not grow with the history."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from django_belay import Budget
-from soak.bench.served import journal_site
-from soak.bench.site import add_postgres_option, bench_site, start_worker
+from soak.bench.site import add_postgres_option, bench_site, journal_site, start_worker
 
 CONCURRENCY = 20
 
@@ -39,7 +37,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--storage", choices=["postgres", "journal"], default="postgres")
     parser.add_argument("--steps", type=int, default=1_000, help="the length of the shorter job")
-    parser.add_argument("--children", type=int, nargs="*", default=[500, 5_000])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--dir", help="where to create the journal")
     add_postgres_option(parser)
@@ -47,7 +44,7 @@ def main() -> None:
     with ExitStack() as stack:
         if args.storage == "journal":
             directory = stack.enter_context(tempfile.TemporaryDirectory(dir=args.dir))
-            stack.enter_context(journal_site(Path(directory), "sync", CONCURRENCY))
+            stack.enter_context(journal_site(Path(directory), CONCURRENCY))
         else:
             options = {"QUEUES": {"bench": CONCURRENCY}}
             stack.enter_context(bench_site("belay_bench_long_jobs", options, force=args.postgres))
@@ -59,10 +56,6 @@ def main() -> None:
         for name, job in (("ctx.step", jobs.steps), ("@step", jobs.decorated_steps)):
             time_job(job, 100)  # Warm up the worker.
             compare(f"{name}, {short:,} and {long:,} steps", (job, short), (job, long), args.rounds)
-        for count in args.children:
-            shared = jobs.paid_parent.using(budget=Budget(tokens=count, include_children=True))
-            label = f"{count:,} children, without and with a shared budget"
-            compare(label, (jobs.paid_parent, count), (shared, count), args.rounds)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Measure a site on SQLite and the journal while its worker and the journal owner are restarted and killed.
 
 The exit status is 1 if a request fails or is more than 0.5 s slower than usual, or if a call is lost, doubled
-or delivered without a commit. See docs/internals/soak.md.
+or delivered without a commit. See docs/internals/benchmarks.md.
 """
 
 from __future__ import annotations

@@ -5,14 +5,14 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
-
-import psycopg
 
 from django_belay.testing.postgres import SOURCES, find_postgres
 from soak.database import fresh_database, kept_database
@@ -54,6 +54,34 @@ def bench_site(
             connections.close_all()
 
 
+@contextmanager
+def journal_site(directory: Path, concurrency: int, settings: str = "soak.bench.settings") -> Iterator[None]:
+    """Set up Django with a new journal, and stop the journal owner on exit."""
+    options = {"directory": str(directory / "belay"), "validated_filesystem": True}
+    storage = {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(directory / "db.sqlite3")}
+    os.environ["DJANGO_SETTINGS_MODULE"] = settings
+    os.environ["BELAY_BENCH_DATABASE"] = json.dumps(database)
+    os.environ["BELAY_BENCH_OPTIONS"] = json.dumps({"QUEUES": {"bench": concurrency}, "STORAGE": storage})
+    import django
+
+    django.setup()
+    try:
+        yield
+    finally:
+        _stop_owner(directory / "belay")
+
+
+def _stop_owner(directory: Path) -> None:
+    from django_belay.storage.journal.rpc.directory import JournalDirectory
+
+    if (pid := JournalDirectory(directory).find_owner()) is not None:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+        while JournalDirectory(directory).is_locked():  # The caller is about to delete its files.
+            time.sleep(0.05)
+
+
 def start_worker(*arguments: str) -> subprocess.Popen[bytes]:
     """Start ``belay_worker`` in a subprocess."""
     return subprocess.Popen(
@@ -61,19 +89,3 @@ def start_worker(*arguments: str) -> subprocess.Popen[bytes]:
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
-
-
-def time_drain(dsn: str, expected: int, *, concurrency: int = 100, processes: int = 1) -> float:
-    """Run all enqueued jobs, and return the seconds from the first start to the last finish."""
-    with psycopg.connect(dsn, autocommit=True) as connection:
-        connection.execute("VACUUM ANALYZE belay_jobs")
-    limits = ["--queue", f"bench={concurrency}", "--concurrency", str(concurrency)]
-    code = start_worker("--until-empty", *limits, "--processes", str(processes)).wait(timeout=900)
-    with psycopg.connect(dsn) as connection:
-        row = connection.execute(
-            "SELECT count(*) FILTER (WHERE state = 'succeeded'),"
-            " extract(epoch FROM max(finished_at) - min(started_at)) FROM belay_jobs"
-        ).fetchone()
-    assert row is not None
-    assert (code, row[0]) == (0, expected), (code, row[0])
-    return float(row[1])

@@ -24,13 +24,14 @@ from typing import Any
 import psycopg
 from django.core.management import call_command
 
-from soak.bench.served import OwnerProcess, journal_site
-from soak.bench.site import add_postgres_option, bench_site, start_worker
+from soak.bench.large_journal import OwnerProcess
+from soak.bench.site import add_postgres_option, bench_site, journal_site, start_worker
 from soak.bench.waiting_jobs import KINDS, fill
 
 OPTIONS = {"QUEUES": {"bench": 10}}
 SETTINGS = "soak.bench.admin_settings"
 REPEATS = 7
+MIN_SWEEPS = 500
 #: Long enough for the first sweep to end, and for polling to slow to its idle rate.
 WARM_UP_S = 10
 
@@ -161,7 +162,7 @@ def report_rotation(meter: Meter, jobs: int, top: int) -> None:
     from django_belay.management.processes.hooks import build_services
     from django_belay.storage.postgres.sweeps import PAGE_SIZE
 
-    count = max(jobs // PAGE_SIZE, 500)
+    count = max(jobs // PAGE_SIZE, MIN_SWEEPS)
     with closing(db.storage_for_worker()) as storage, meter.measure() as costs:
         sweeper = Sweeper(build_services(storage, conf.worker_options(), signal_hooks()))
         for _ in range(count):
@@ -221,7 +222,7 @@ def measure_journal(args: argparse.Namespace, directory: Path) -> None:
         exporter.start()
         exporter.join()
         assert exporter.exitcode == 0
-    with journal_site(directory, "sync", OPTIONS["QUEUES"]["bench"], SETTINGS):
+    with journal_site(directory, OPTIONS["QUEUES"]["bench"], SETTINGS):
         if is_new:
             call_command("migrate", verbosity=0)
             call_command("belay_journal", "import", str(export), stdout=StringIO())
