@@ -14,9 +14,9 @@ from soak.bench.peers.deployment import DISTANT, PERSISTENT
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.measurements import check_acks, drain
 from soak.bench.peers.results import RESULTS, Results
-from soak.bench.peers.scenarios import SCENARIOS, schedule, with_baselines
+from soak.bench.peers.scenarios import SCENARIOS, schedule
 from soak.bench.peers.servers import MeasurementError
-from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS, PROCRASTINATE, PSYCOPG, TASKS_DB
+from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS
 from soak.bench.site import ROOT
 
 OURS, PEER = BELAY.name, ASYNCPG.name
@@ -51,69 +51,53 @@ def test_latency_percentiles_pool_all_runs() -> None:
     assert results.summary("latency", OURS, "p99") == (297, 99, 299)
 
 
-def test_shapes_show_their_share_beside_the_peers() -> None:
-    runs = [{"rate": 400, "percent": 40}, {"rate": 900, "percent": 30}, {"rate": 500, "percent": 55}]
-    cases = {OURS: runs, OURS + DISTANT: rates(70), PEER + DISTANT: [{"rate": 60, "percent": 6}]}
-    text = page.render(make_results({"global": cases}))
-    assert f"| `global` | 500 (400–900) **40%** | – | {PEER}: – |" in text
-    assert f"| `global` | 70 | {PEER}: 60 **6%** |" in text
+def test_workloads_are_shown_at_both_distances() -> None:
+    cases = {OURS: rates(400, 900, 500), OURS + DISTANT: rates(70), PEER + DISTANT: rates(60)}
+    text = page.render(make_results({"global": cases, "calls": {OURS: [{"call_ms": 12.5}]}}))
+    assert f"| Global limit (jobs/s) | {OURS} | 500 (400–900) | 70 |" in text
+    assert f"|  | {PEER} | – | 60 |" in text
+    assert f"| Sequential calls (ms) | {OURS} | 12.5 | – |" in text
 
 
-def test_empty_slot_time_is_derived_from_the_rate() -> None:
-    text = page.render(make_results({"io": {OURS: rates(250, 400, 320)}}))
-    assert "| django_belay | 11.2 (5–20) |" in text
-
-
-def test_long_jobs_are_compared_with_dbos_at_the_same_distance() -> None:
-    times = {OURS: (4, 6), DBOS.name: (8, 8), OURS + DISTANT: (10, 30), DBOS.name + DISTANT: (40, 20)}
-    cases = {label: [{"short": short, "long": long}] for label, (short, long) in times.items()}
-    text = page.render(make_results({"chat": cases, "calls": {OURS: cases[OURS]}}))
-    assert f"| `chat` | {OURS} | 4 | 6 | 1.50 | 0.50 | 0.75 |" in text
-    assert f"| `chat` | {OURS}{DISTANT} | 10 | 30 | 3.00 | 0.25 | 1.50 |" in text
-    assert f"| `calls` | {OURS} | 4 | 6 | 1.50 | – | – |" in text
-    assert f"| `polls` | {OURS} | – | – | – | – | – |" in text
-
-
-def test_long_job_that_skips_work_fails_the_measurement() -> None:
-    with pytest.raises(RuntimeError, match="wrong reply"):
-        probe.time_items("chat", 3, 0, request=lambda number: None, result=lambda: 3)
+def test_job_that_skips_calls_fails_the_measurement() -> None:
     with pytest.raises(RuntimeError, match="wrong result"):
-        probe.time_items("calls", 3, 0, request=lambda number: None, result=lambda: 1)
+        probe.time_calls(lambda count: 1, 3)
 
 
-def test_every_shape_has_a_baseline_that_is_measured_first() -> None:
-    assert with_baselines(["paid", "noisy-10k"]) == ["drain-10", "steps", "paid", "io", "noisy-10k"]
-    for name, scenario in SCENARIOS.items():
-        if scenario.baseline:
-            assert with_baselines([name])[-2:] == [scenario.baseline, name]
-            assert scenario.cases.keys() <= SCENARIOS[scenario.baseline].cases.keys()
-
-
-def test_readme_quotes_the_orm_rates_with_persistent_connections() -> None:
-    cases = {OURS: rates(900), OURS + PERSISTENT: rates(600)}
-    for peer, rate in ((CELERY, 1200), (PROCRASTINATE, 300), (TASKS_DB, 200)):
-        cases |= {peer.name: rates(100), peer.name + PERSISTENT: rates(rate)}
-    text = " ".join(readme.render(make_results({"orm": cases}), readme.PATH.read_text("utf-8")).split())
-    assert "0.5 times that of Celery (Redis), 2.0 times that of Procrastinate and 3.0 times" in text
-    assert "no-op jobs" not in text
+def test_readme_quotes_persistent_connections_and_the_fewest_successful_runs() -> None:
+    orm = {
+        OURS: rates(900, 900, 900),
+        OURS + PERSISTENT: rates(600, 600, 600),
+        CELERY.name: rates(100, 100, 100),
+        CELERY.name + PERSISTENT: [*rates(1100, 1300), {"error": "Crashed."}],
+    }
+    scenarios = {
+        "drain-10": {OURS: rates(3000, 3040, 9000), PEER: rates(4000, 4000, 4000)},
+        "steps": {OURS: rates(900, 900, 900), DBOS.name: rates(300, 300, 300)},
+    }
+    original = readme.PATH.read_text("utf-8")
+    text = " ".join(readme.render(make_results(scenarios | {"orm": orm}), original).split())
+    assert "about 3,000 no-op jobs per second at the default concurrency, or 0.76 times" in text
+    assert "0.50 times the rate of Celery" in text
+    assert "3.00 times the rate of DBOS. These are medians of 2 runs." in text
+    assert "no-op jobs" not in readme.render(make_results(scenarios), original)
 
 
 def test_sizing_guide_is_computed() -> None:
-    constant = {"rate": 100, "rows": 2**14, "table_mib": 8, "autovacuums": 1, "worker_rss": 50}
-    one, two, four = (
-        [{"rate": rate, "total_pss": 30 + 40 * count, "connections": 3 * count}]
-        for count, rate in ((1, 500), (2, 950), (4, 1000))
-    )
+    constant = {"rate": 100, "rows": 2**14, "table_mib": 8}
+    by_processes = {
+        str(count): [{"rate": rate, "total_pss": 30 + 40 * count, "connections": 3 * count}]
+        for count, rate in ((1, 180), (2, 320), (4, 400))
+    }
     scenarios = {
-        "drain-100": {OURS: one},
-        "drain-2x100": {OURS: two},
-        "scaling": {"4": four},
-        "scaling-io": {"1": rates(180), "2": rates(320), "4": rates(400)},
+        "drain-100": {OURS: rates(500)},
+        "drain-2x100": {OURS: rates(950)},
+        "scaling-io": by_processes,
         "sustained": {OURS: [{"minute": n, "ran": 6000 * n, "pruned": 3000 * n, **constant} for n in (1, 2)]},
     }
     text = page.render(make_results(scenarios))
     assert "add at least 25% for overhead. This held up to 320 jobs/s" in text
-    assert "500 jobs/s in one process, and at most 1,000 jobs/s in several" in text
+    assert "500 jobs/s in one process, and at 950 jobs/s in two" in text
     assert "30 MiB per worker plus 40 MiB per worker process" in text
     assert "held 12 connections, or 3.0 per process" in text
     assert "ran 100 jobs/s and pruned 50 jobs/s" in text
@@ -121,7 +105,9 @@ def test_sizing_guide_is_computed() -> None:
 
 
 def test_repeating_a_scenario_replaces_only_its_results(tmp_path: Path) -> None:
-    make_results({name: {OURS: rates(1)} for name in ("orm", "async", "steps")}).save(tmp_path / "saved.json")
+    make_results({name: {OURS: rates(1)} for name in ("orm", "global", "steps")}).save(
+        tmp_path / "saved.json"
+    )
     results = Results.load(tmp_path / "saved.json")
     results.begin("orm", SETUP | {"Commit": "bbb", "Scale": "0.5"})
     results.begin_run("orm", cases=3)
@@ -164,7 +150,7 @@ def test_bars_are_proportional_to_the_medians() -> None:
 
 def test_systems_alternate_and_the_sustained_run_is_last() -> None:
     *order, last = schedule(["latency", "sustained"], runs=2)
-    assert [cases for _, cases in order] == [[OURS, PEER, PSYCOPG.name], [PEER, PSYCOPG.name, OURS]]
+    assert [cases for _, cases in order] == [[OURS, PEER], [PEER, OURS]]
     assert last == ("sustained", [OURS])
 
 

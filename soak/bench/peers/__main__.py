@@ -13,7 +13,7 @@ from soak.bench.peers import page, readme
 from soak.bench.peers.environments import output
 from soak.bench.peers.results import RESULTS, Results
 from soak.bench.peers.runner import run
-from soak.bench.peers.scenarios import SCENARIOS, with_baselines
+from soak.bench.peers.scenarios import SCENARIOS
 from soak.bench.peers.systems import CELERY
 from soak.bench.site import ROOT
 
@@ -32,7 +32,7 @@ def parse_arguments() -> argparse.Namespace:
         choices=SCENARIOS,
         default=list(SCENARIOS),
         metavar="SCENARIO",
-        help="measure these scenarios and their baselines, and keep the others' saved results: %(choices)s",
+        help="measure these scenarios, and keep the others' saved results: %(choices)s",
     )
     add(
         "--skip",
@@ -43,7 +43,7 @@ def parse_arguments() -> argparse.Namespace:
         help="keep their saved results",
     )
     add("--minutes", type=float, default=math.inf, help="make only as many runs as fit in this time")
-    add("--runs", type=int, default=5, help="the number of runs (default: 5)")
+    add("--runs", type=int, default=3, help="the number of runs (default: 3)")
     add("--scale", type=float, default=1, help="multiply durations and backlogs by this, at least 0.1")
     add("--render", action="store_true", help="only generate the page from the saved results")
     add("--results", type=Path, default=RESULTS, help="the file for the results (default: %(default)s)")
@@ -51,7 +51,7 @@ def parse_arguments() -> argparse.Namespace:
         "--output", type=Path, default=PAGES, help="write the page and chart here, and leave the README alone"
     )
     args = parser.parse_args()
-    args.names = with_baselines([name for name in args.only if name not in args.skip])
+    args.names = [name for name in SCENARIOS if name in args.only and name not in args.skip]
     systems = [case.system for name in args.names for case in SCENARIOS[name].cases.values()]
     if args.runs < 1 or args.scale < 0.1:
         parser.error("--runs must be at least 1 and --scale at least 0.1.")

@@ -9,7 +9,7 @@ from soak.bench.peers.comparisons import CHARTED, Comparison
 from soak.bench.peers.results import Results, format_number
 from soak.bench.peers.systems import BELAY
 
-PANEL_WIDTH, PANEL_HEIGHT, ROW_HEIGHT, MARGIN = 400, 110, 22, 16
+PANEL_WIDTH, PANEL_HEIGHT, ROW_HEIGHT, MARGIN = 400, 124, 22, 16
 BAR_LEFT, BAR_WIDTH = 138, 190
 # The chart has its own background, because a page's theme can differ from the browser's.
 STYLE = """

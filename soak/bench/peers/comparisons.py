@@ -5,40 +5,46 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from soak.bench.peers.deployment import PERSISTENT
-from soak.bench.peers.results import PERCENTILES, Results, Summary
-from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS, PROCRASTINATE, PSYCOPG, TASKS_DB, System
+from soak.bench.peers.results import Results, Summary
+from soak.bench.peers.systems import ASYNCPG, BELAY, CELERY, DBOS, PROCRASTINATE, TASKS_DB, System
 
 
 @dataclass(frozen=True)
 class Comparison:
     title: str
     scenario: str
-    peers: tuple[System, ...] = (ASYNCPG, PSYCOPG)
+    peers: tuple[System, ...] = (ASYNCPG,)
     metric: str = "rate"
     unit: str = "jobs/s"
-    peer_scenario: str | None = None
     variant: str = ""  # The suffix of the cases' labels.
 
     @property
     def lower_is_better(self) -> bool:
-        return self.metric in PERCENTILES
+        return self.unit == "ms"
 
     @property
     def systems(self) -> tuple[System, ...]:
         return (BELAY, *self.peers)
 
     def summary(self, results: Results, system: System) -> Summary | None:
-        scenario = self.scenario if system is BELAY else self.peer_scenario or self.scenario
-        return results.summary(scenario, system.name + self.variant, self.metric)
+        return results.summary(self.scenario, system.name + self.variant, self.metric)
 
 
-DRAINS = (
-    Comparison("Drain, concurrency 10", "drain-10"),
-    Comparison("Drain, concurrency 100", "drain-100"),
-    Comparison("Drain, 2 processes, concurrency 100", "drain-2x100"),
-    Comparison("Async jobs, concurrency 100", "async", peer_scenario="drain-100"),
+PLAIN = Comparison("No-op jobs", "drain-10", (ASYNCPG, CELERY, DBOS))
+STEPS = Comparison("Steps", "steps", (DBOS,), unit="steps/s")
+#: The workloads that are also measured on the journal, and with distant servers.
+WORKLOADS = (
+    PLAIN,
+    Comparison("Global limit", "global"),
+    Comparison("Limit per tenant", "tenants", (DBOS,)),
+    STEPS,
+    Comparison("Workflows", "small-flows", (CELERY,)),
+    Comparison("Child jobs", "children", (DBOS,)),
+    Comparison("Sequential calls", "calls", (DBOS,), metric="call_ms", unit="ms"),
 )
-CLIENTS = (
+WITH_PGQUEUER = (
+    Comparison("Concurrency 100", "drain-100"),
+    Comparison("Concurrency 100, two processes", "drain-2x100"),
     Comparison("Single enqueue", "enqueue", metric="single"),
     Comparison("Bulk enqueue", "enqueue", metric="bulk"),
     Comparison("Idle start latency, p50", "latency", metric="p50", unit="ms"),
@@ -47,11 +53,4 @@ CLIENTS = (
 ORM = Comparison(
     "ORM jobs, persistent connections", "orm", (CELERY, PROCRASTINATE, TASKS_DB), variant=PERSISTENT
 )
-CHARTED = (
-    *DRAINS,
-    *CLIENTS,
-    Comparison("Steps", "steps", (DBOS,), unit="steps/s"),
-    Comparison("Child jobs", "children", (DBOS,)),
-    Comparison("Workflows of two jobs", "small-flows", (CELERY,)),
-    ORM,
-)
+CHARTED = (ORM, *WORKLOADS)

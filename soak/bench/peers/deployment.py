@@ -26,7 +26,7 @@ from django_belay.storage.journal.rpc.directory import JournalDirectory
 from soak.bench.peers import servers
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.servers import HOST, MeasurementError
-from soak.bench.peers.systems import BELAY, CELERY, DRIVERS, JOURNAL, RAW_SQL, System
+from soak.bench.peers.systems import CELERY, DRIVERS, JOURNAL, System
 from soak.bench.site import ROOT
 from soak.distance import Distance
 from soak.proxy import dial
@@ -36,7 +36,6 @@ DISTANT, PERSISTENT = f", {DISTANCE_MS} ms away", ", persistent connections"
 LIMITS: Mapping[str, Mapping[str, Any]] = {
     "": {},
     "global": {"global_limit": 10},
-    "rate": {"rate": {"allowed": probe.RATE_LIMIT, "period": 60}},
     "tenant": {"global_limit": probe.TENANT_LIMIT, "partition": ["input", "tenant"]},
 }
 
@@ -60,12 +59,12 @@ class Case:
 
     @property
     def ticks_per_job(self) -> int:
-        return probe.STEPS if self.job in ("steps", "paid", "messages") else 1
+        return probe.STEPS if self.job == "steps" else 1
 
     @property
     def template(self) -> tuple[str, str, int]:
         """Return a key that is equal for cases that start from the same stored data."""
-        return (BELAY if self.system is RAW_SQL else self.system).name, self.job, self.backlog
+        return self.system.name, self.job, self.backlog
 
 
 @dataclass
@@ -178,7 +177,7 @@ class Testbed:
             shutil.rmtree(self.directory / name, ignore_errors=True)
 
     def _build_template(self, case: Case) -> str:
-        case = replace(case, system=BELAY if case.system is RAW_SQL else case.system, is_distant=False)
+        case = replace(case, is_distant=False)
         name = uuid4().hex[:8]
         (self.directory / name).mkdir()
         self._execute("CREATE DATABASE {}", name)

@@ -7,9 +7,6 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-import psutil
-import psycopg
-
 from soak.bench.peers.deployment import Deployment
 from soak.bench.peers.drivers import probe
 from soak.bench.peers.servers import MeasurementError
@@ -22,12 +19,9 @@ MAX_WARM_UP_S = 3.0
 DRAIN_S = 2.0
 ENQUEUE_S = 1.0
 LATENCY_JOBS = 80
-SHORT_JOB_ITEMS = {"chat": 30, "calls": 50, "polls": 30}
-SHORT_JOB_REPEATS = 3
-LONG_JOB_FACTOR = 10
-SUSTAINED_MINUTES = 10
-SNAPSHOT_S = 60
-SNAPSHOT_WINDOW_S = 10
+CALLS_PER_JOB = 50
+CALLING_JOBS = 3
+SUSTAINED_MINUTES = 6
 MIB = 2**20
 
 CONNECTIONS = """
@@ -64,28 +58,6 @@ def drain(deployment: Deployment, scale: float) -> Iterator[Metrics]:
     yield {"rate": (last - first) / (end - start), **_usage(deployment)}
 
 
-def snapshot(deployment: Deployment, scale: float) -> Iterator[Metrics]:
-    """Measure a drain before another session opens a transaction, and again once that has been open for a while."""
-    window, limit = SNAPSHOT_WINDOW_S * scale, 0.98 * deployment.case.backlog
-
-    def rate() -> float:
-        (start, first), (end, last) = _sample(deployment), _observe(deployment, window, limit)
-        if last >= limit:
-            raise MeasurementError("The backlog ran out.")
-        return (last - first) / (end - start)
-
-    deployment.start_workers()
-    time.sleep(WARM_UP_S)
-    before = rate()
-    with psycopg.connect(deployment.environment["BENCH_DSN"]) as report:
-        report.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
-        report.execute("SELECT count(*) FROM pg_class")
-        time.sleep(SNAPSHOT_S * scale - window)
-        after = rate()
-    _check_work(deployment, _sample(deployment)[1])
-    yield {"rate": after, "percent": 100 * after / before}
-
-
 def _check_work(deployment: Deployment, ticks: int) -> None:
     case = deployment.case
     if case.system is CELERY:
@@ -94,7 +66,7 @@ def _check_work(deployment: Deployment, ticks: int) -> None:
     else:
         slots = case.concurrency * case.processes
         check_acks(ticks // case.ticks_per_job, deployment.count_succeeded(), slots=slots)
-    if case.job in ("orm", "aorm") and deployment.count("SELECT sum(value) FROM drivers_counter") < ticks:
+    if case.job == "orm" and deployment.count("SELECT sum(value) FROM drivers_counter") < ticks:
         raise MeasurementError("Some of the jobs' writes are missing.")
     if case.is_persistent and deployment.count(SESSIONS) > 50 + 0.05 * ticks:
         raise MeasurementError("The connections were not persistent.")
@@ -122,15 +94,12 @@ def latency(deployment: Deployment, scale: float) -> Iterator[Metrics]:
     yield {"latencies": probe.read_latencies(deployment.directory)[probe.WARM_UP_CALLS :]}
 
 
-def long_job(deployment: Deployment, scale: float) -> Iterator[Metrics]:
-    """Measure the milliseconds per item of a short job and a long one, after a short job as a warm-up."""
-    name = deployment.case.job
-    items = round(SHORT_JOB_ITEMS[name] * scale)
+def calls(deployment: Deployment, scale: float) -> Iterator[Metrics]:
+    """Measure the milliseconds per call of a job that calls child jobs in turn, after one such job as a warm-up."""
     if deployment.case.system is not DBOS:  # Its client runs the workflows.
         deployment.start_workers()
-    counts = [items] * (1 + SHORT_JOB_REPEATS) + [items * LONG_JOB_FACTOR]
-    _, *short, long = deployment.call("long_jobs", name, counts, timeout=60 + sum(counts))
-    yield {"short": statistics.median(short), "long": long}
+    _, *times = deployment.call("time_calls", 1 + CALLING_JOBS, round(CALLS_PER_JOB * scale))
+    yield {"call_ms": statistics.median(times)}
 
 
 def sustained(deployment: Deployment, scale: float) -> Iterator[Metrics]:
@@ -149,8 +118,6 @@ def sustained(deployment: Deployment, scale: float) -> Iterator[Metrics]:
             "table_mib": size / MIB,
             "pruned": pruned,
             "rows": deployment.case.backlog + last - pruned,
-            "autovacuums": vacuums,
-            "worker_rss": _usage(deployment)["worker_rss"],
         }
         start, first = end, last
     if deployment.count(UNSUCCESSFUL) > deployment.case.backlog + 2 * probe.BATCH:
@@ -175,18 +142,9 @@ def _observe(deployment: Deployment, seconds: float, limit: float) -> tuple[floa
 
 
 def _usage(deployment: Deployment) -> Metrics:
-    """Return the number of connections, and the memory in MiB of the largest worker process and its parent."""
-    memory = {
-        process.pid: process.memory_full_info()
-        for root in deployment.processes
-        for process in (root, *root.children(recursive=True))
-    }
-    worker = max(deployment.counters(), key=lambda pid: memory[pid].rss)
-    usage = {
+    """Return the number of connections, and the memory of all processes in MiB."""
+    processes = [each for root in deployment.processes for each in (root, *root.children(recursive=True))]
+    return {
         "connections": deployment.count(CONNECTIONS),
-        "total_pss": sum(info.pss for info in memory.values()) / MIB,
+        "total_pss": sum(process.memory_full_info().pss for process in processes) / MIB,
     }
-    for role, pid in (("worker", worker), ("supervisor", psutil.Process(worker).ppid())):
-        if pid in memory:
-            usage |= {f"{role}_rss": memory[pid].rss / MIB, f"{role}_pss": memory[pid].pss / MIB}
-    return usage

@@ -24,7 +24,7 @@ from soak.bench.peers.environments import install, output, versions
 from soak.bench.peers.measurements import Metrics
 from soak.bench.peers.results import Results, format_number
 from soak.bench.peers.scenarios import SCENARIOS, Scenario, schedule
-from soak.bench.peers.systems import BELAY, CELERY, JOURNAL, RAW_SQL, System
+from soak.bench.peers.systems import BELAY, CELERY, JOURNAL, System
 from soak.bench.site import ROOT
 
 
@@ -55,7 +55,6 @@ def run(
         for done, total in testbed.build_templates(cases):
             report(f"Filled {done} of {total} backlogs")
         durations: dict[str, float] = {}
-        rates: dict[tuple[str | None, str], float | None] = {}  # From each case's latest run.
         for name, labels in schedule(names, runs):
             scenario, run_start = SCENARIOS[name], time.monotonic()
             if run_start + durations.get(name, 0) > start + 60 * minutes:
@@ -69,9 +68,6 @@ def run(
             results.begin_run(name, len(labels))
             for label in labels:
                 for metrics in _measure(testbed, scenario, label, scale):
-                    rate = rates[name, label] = metrics.get("rate")
-                    if rate and (baseline := rates.get((scenario.baseline, label))):
-                        metrics["percent"] = 100 * rate / baseline
                     results.add(name, label, metrics)
                     results.save(path)
                     number = results.scenarios[name]["setup"]["Runs"]
@@ -100,11 +96,7 @@ def _describe_metrics(metrics: Metrics) -> str:
         return f"FAILED: {metrics['error']}"
     if "latencies" in metrics:
         return f"p50 {statistics.median(metrics['latencies']):.1f} ms"
-    return ", ".join(
-        f"{name} {format_number(value)}"
-        for name, value in metrics.items()
-        if not name.endswith(("_pss", "_rss"))
-    )
+    return ", ".join(f"{name} {format_number(value)}" for name, value in metrics.items())
 
 
 def _describe_machine(testbed: Testbed) -> dict[str, str]:
@@ -129,7 +121,7 @@ def _describe_systems(testbed: Testbed, systems: Sequence[System]) -> dict[str, 
     described = {
         system.name: versions(system, testbed.interpreters[system.name])
         for system in systems
-        if system not in (JOURNAL, RAW_SQL)
+        if system is not JOURNAL
     }
     if CELERY in systems:
         described["Redis"] = output("redis-server", "--version").partition("v=")[2].split()[0]

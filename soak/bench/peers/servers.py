@@ -15,7 +15,7 @@ from django_belay.testing.embedded import start_cluster
 from soak.clusters import start_version
 
 HOST = "127.0.0.1"
-MAX_CONNECTIONS = 210  # Sixteen worker processes and their supervisor may open 199.
+MAX_CONNECTIONS = 210  # Enough for the upper limits of every worker process and their supervisor.
 
 
 class MeasurementError(Exception):

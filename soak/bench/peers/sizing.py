@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from soak.bench.peers.drivers.probe import IO_WAIT_S
 from soak.bench.peers.results import Results
-from soak.bench.peers.scenarios import DRAINS_BY_PROCESSES, SCENARIOS
+from soak.bench.peers.scenarios import PROCESSES, SCENARIOS
 from soak.bench.peers.systems import BELAY
 
 
@@ -16,16 +16,13 @@ def advice(results: Results) -> Iterator[str]:
     yield from _database(results)
 
 
-def _by_processes(results: Results, scenario: str, metric: str) -> dict[int, float]:
-    summaries = {int(count): results.summary(scenario, count, metric) for count in SCENARIOS[scenario].cases}
-    if scenario == "scaling":
-        for count, drain in DRAINS_BY_PROCESSES.items():
-            summaries[count] = results.summary(drain, BELAY.name, metric)
+def _by_processes(results: Results, metric: str) -> dict[int, float]:
+    summaries = {count: results.summary("scaling-io", str(count), metric) for count in PROCESSES}
     return {count: summary.value for count, summary in summaries.items() if summary}
 
 
 def _processes(results: Results) -> Iterator[str]:
-    if rates := _by_processes(results, "scaling-io", "rate"):
+    if rates := _by_processes(results, "rate"):
         ideal = SCENARIOS["scaling-io"].cases["1"].concurrency / IO_WAIT_S
         shares = {count: rate / (count * ideal) for count, rate in rates.items()}
         linear = max(count for count, share in shares.items() if share >= 0.85 * max(shares.values()))
@@ -34,25 +31,25 @@ def _processes(results: Results) -> Iterator[str]:
             f"the total concurrency, then add at least {max(0, 1 / shares[linear] - 1):.0%} for overhead. This held up to "
             f"{rates[linear]:,.0f} jobs/s with `--processes {linear}`. The highest rate was {max(rates.values()):,.0f} jobs/s."
         )
-    rates = _by_processes(results, "scaling", "rate")
-    if (single := rates.pop(1, None)) and rates:
+    one, two = (results.summary(name, BELAY.name) for name in ("drain-100", "drain-2x100"))
+    if one and two:
         yield (
-            f"**Processes.** No-op jobs ran at {single:,.0f} jobs/s in one process, and at most {max(rates.values()):,.0f} "
-            "jobs/s in several. Add processes for CPU-bound work only while there are idle cores."
+            f"**Processes.** No-op jobs ran at {one.value:,.0f} jobs/s in one process, and at {two.value:,.0f} "
+            "jobs/s in two. Add processes for CPU-bound work only while there are idle cores."
         )
-    if len(memory := _by_processes(results, "scaling", "total_pss")) > 1:
+    if len(memory := _by_processes(results, "total_pss")) > 1:
         slope, intercept = statistics.linear_regression(list(memory), list(memory.values()))
         yield (
             f"**Memory.** Allow {intercept:.0f} MiB per worker plus {slope:.0f} MiB per worker process, "
             "and add your project's own memory use to each, or once with "
-            "[`--preload`](../reference/workers.md#load-the-project-once)."
+            "[`--preload`](../how-to/workers.md)."
         )
-    if connections := _by_processes(results, "scaling", "connections"):
+    if connections := _by_processes(results, "connections"):
         count = max(connections)
         yield (
-            f"**Connections.** A worker running no-op jobs with `--processes {count}` held {connections[count]:.0f} connections, "
-            f"or {connections[count] / count:.1f} per process. Other workloads use more, so set "
-            "`max_connections` from the [upper limits](../reference/postgresql.md#connections)."
+            f"**Connections.** A worker with `--processes {count}` held {connections[count]:.0f} connections, "
+            f"or {connections[count] / count:.1f} per process. Jobs that use the ORM need more, so set "
+            "`max_connections` from the [upper limits](../how-to/postgresql.md)."
         )
 
 

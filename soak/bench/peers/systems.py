@@ -14,7 +14,6 @@ from soak.bench.site import ROOT
 
 DRIVERS = "soak.bench.peers.drivers"
 DJANGO = ("Django", "psycopg[binary]")
-PGQUEUER = ("pgqueuer==1.6.0", "uvloop", "typer<0.29")  # "pgq run" fails to start with Typer 0.29.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,18 +39,15 @@ BELAY = System(
     apps=("django_belay",),
 )
 JOURNAL = replace(BELAY, name="django_belay (journal)")
-RAW_SQL = replace(
-    BELAY, name="Raw SQL", driver="raw_sql", worker=f"{DRIVERS} raw_sql work {{concurrency}}", apps=None
-)
 ASYNCPG = System(
     name="PGQueuer (asyncpg)",
-    requirements=(*PGQUEUER, "asyncpg"),
+    # "pgq run" fails to start with Typer 0.29.
+    requirements=("pgqueuer==1.6.0", "uvloop", "typer<0.29", "asyncpg"),
     driver="pgqueuer_app",
     worker=f"pgqueuer run {DRIVERS}.pgqueuer_app:create --batch-size {{concurrency}}",
     succeeded_sql="SELECT count(*) FROM pgqueuer_log WHERE status = 'successful'",
     enqueued_sql="SELECT count(*) FROM pgqueuer",
 )
-PSYCOPG = replace(ASYNCPG, name="PGQueuer (psycopg)", requirements=(*PGQUEUER, "psycopg[binary]"))
 CELERY = System(
     name="Celery (Redis)",
     requirements=("celery[redis]==5.7.0", *DJANGO),

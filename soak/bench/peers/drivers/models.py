@@ -16,7 +16,7 @@ class Counter(models.Model):
 
 def create_tables(job: str) -> None:
     call_command("migrate", run_syncdb=True, verbosity=0)
-    if job in ("orm", "aorm"):
+    if job == "orm":
         Counter.objects.bulk_create(Counter(pk=pk) for pk in range(probe.ORM_ROWS))
 
 
@@ -24,11 +24,4 @@ def increment(number: int) -> None:
     counter = Counter.objects.get(pk=number % probe.ORM_ROWS)
     counter.value += 1
     counter.save()
-    probe.tick()
-
-
-async def aincrement(number: int) -> None:
-    counter = await Counter.objects.aget(pk=number % probe.ORM_ROWS)
-    counter.value += 1
-    await counter.asave()
     probe.tick()

@@ -1,12 +1,12 @@
-"""The PGQueuer driver. It uses whichever database library its environment has."""
+"""The PGQueuer driver."""
 
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from importlib.util import find_spec
 
+import asyncpg
 from pgqueuer import PgQueuer
-from pgqueuer.db import AsyncpgDriver, Driver, PsycopgDriver
+from pgqueuer.db import AsyncpgDriver, Driver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
@@ -14,13 +14,7 @@ from soak.bench.peers.drivers import probe
 
 
 async def _connect() -> Driver:
-    if find_spec("asyncpg"):
-        import asyncpg
-
-        return AsyncpgDriver(await asyncpg.connect(os.environ["BENCH_DSN"]))
-    import psycopg
-
-    return PsycopgDriver(await psycopg.AsyncConnection.connect(os.environ["BENCH_DSN"], autocommit=True))
+    return AsyncpgDriver(await asyncpg.connect(os.environ["BENCH_DSN"]))
 
 
 @asynccontextmanager

@@ -17,16 +17,10 @@ BATCH = 500
 STEPS = 10
 ORM_ROWS = 10_000
 IO_WAIT_S = 0.05
-SHORT_WAIT_S = 0.02
 CHILDREN = 3
 TENANTS = 1_000
-QUIET_TENANTS = 10_000
 TENANT_LIMIT = 2
-RATE_LIMIT = 10**7  # Per minute.
 WARM_UP_CALLS = 40  # Enough for new connections to open and for their plans to be cached.
-CHAT_PAUSE_S = 0.02
-ANSWER_BYTES = 10_000
-POLL_SLEEP_S = 0.05
 GATE = "gate"
 LATENCIES = "latencies"
 
@@ -63,14 +57,6 @@ def batches(count: int) -> Iterator[range]:
     return (range(start, min(count, start + BATCH)) for start in range(0, count, BATCH))
 
 
-def tenants(job: str, count: int) -> list[int]:
-    """Return each job's tenant. In a noisy backlog, one tenant's jobs are ahead of all the others."""
-    if job == "tenants":
-        return [number % TENANTS for number in range(count)]
-    quiet = max(count // 2, min(QUIET_TENANTS, count * 5 // 6))
-    return [0] * (count - quiet) + [number % QUIET_TENANTS for number in range(quiet)]
-
-
 def timed_batches(seconds: float, result: dict[str, float]) -> Iterator[int]:
     """Yield the sizes of single enqueues, then of bulk enqueues, and store their rates in ``result``."""
     result["enqueued"] = 0
@@ -104,27 +90,9 @@ def read_latencies(directory: Path) -> list[float]:
     return [float(line) for line in (directory / LATENCIES).read_text().split()]
 
 
-def make_answer() -> str:
-    """Return a chat step's result. It is random, so that it compresses poorly."""
-    return os.urandom(ANSWER_BYTES // 2).hex()
-
-
-def time_items(
-    name: str, count: int, started: float, request: Callable[[int], object], result: Callable[[], object]
-) -> float:
-    """Drive a long job and return its milliseconds per item without the pauses and sleeps.
-
-    ``request`` sends the job a message and returns the reply. ``result`` waits for the job to finish.
-    """
-    replying = 0.0
-    for number in range(count if name == "chat" else 0):
-        time.sleep(CHAT_PAUSE_S)
-        sent = time.perf_counter()
-        if request(number) != ANSWER_BYTES:
-            raise RuntimeError(f"Message {number} has the wrong reply.")
-        replying += time.perf_counter() - sent
-    if result() != sum(range(count)):
+def time_calls(run: Callable[[int], object], count: int) -> float:
+    """Run a job that adds up the results of ``count`` child jobs, and return its milliseconds per call."""
+    started = time.perf_counter()
+    if run(count) != sum(range(count)):
         raise RuntimeError("The job has the wrong result.")
-    elapsed = time.perf_counter() - started
-    seconds = {"chat": replying, "calls": elapsed, "polls": elapsed - count * POLL_SLEEP_S}[name]
-    return 1000 * seconds / count
+    return 1000 * (time.perf_counter() - started) / count
