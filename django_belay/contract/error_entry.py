@@ -17,6 +17,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.legacy import STORED_CLASS_PATHS
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import State
+from django_belay.contract.tracebacks import format_traceback
 from django_belay.exceptions import BudgetExceeded, JobCancelled, JobError, JobFailed
 from django_belay.utils.masking import MASK, clean_text, is_secret_name, mask_and_truncate
 
@@ -32,7 +33,6 @@ OMITTED: Final = "omitted"
 MARKS: Final = ("dismissed", "expected")
 
 _STEPS: Final = "_belay_steps"
-_MAX_FRAMES: Final = 50
 _NOT_A_LOCATION: Final = sys.stdlib_module_names | {"", "django_belay"}
 _MAX_INT: Final = 2**63
 
@@ -40,18 +40,18 @@ _MAX_INT: Final = 2**63
 def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str, JSON]:
     """Return the error entry for an attempt that raised an exception.
 
-    ``error`` is the exception's message, or its type if the message is empty. ``traceback`` is the last
-    4 KiB of the traceback. Likely secrets are masked in both.
+    ``error`` is the exception's message, or its type if the message is empty. ``traceback`` is
+    abridged to 4 KiB. Likely secrets are masked in both.
     """
     kind = _type_name(type(error))
     message = _try_format("message", lambda: str(error))
-    trace = _try_format("traceback", lambda: "".join(traceback.format_exception(error, limit=-_MAX_FRAMES)))
+    trace = _try_format("traceback", lambda: format_traceback(error, max_bytes=TRACEBACK_BYTES))
     return {
         "error": mask_and_truncate(message or kind, max_bytes=ERROR_BYTES),
         "attempt": attempt,
         "type": kind,
         "at": iso(at),
-        "traceback": mask_and_truncate(trace, max_bytes=TRACEBACK_BYTES, keep_end=True),
+        "traceback": trace,
         **_bases_field(type(error)),
         **_location_field(error),
         **step_field(error),

@@ -5,16 +5,17 @@ A replay stops at the first operation with no recorded result, such as a new ste
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeAlias, cast
 
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
+from django_belay.contract.error_entry import TRACEBACK_BYTES
 from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
+from django_belay.contract.tracebacks import format_traceback
 from django_belay.engine.durable.attempt import Attempt
 from django_belay.engine.durable.history.index import History
 from django_belay.engine.durable.history.steps import RecordedValue, Steps
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
 ReplayOutcome: TypeAlias = Literal["done", "blocked", "raised", "cancelled", "failed", "snoozed"]
 
 _HOLDER: Final = "replay"
-_MAX_FRAMES: Final = 20
 # The storage methods that a replay may call. Any other method is treated as a write.
 _READS: Final = frozenset(
     {
@@ -93,7 +93,7 @@ class Replay:
         matches: Whether ``value`` equals the stored result, or ``None`` if there is nothing to compare.
         blocked: The operation at which the replay stopped, with attributes ``on``, ``name`` and ``detail``.
         error: The exception's type and message, or the reason for cancelling, failing or snoozing.
-        trace: The last frames of the exception's traceback.
+        trace: The exception's traceback, abridged like a stored one.
         read: The names of the recorded steps that the code used, in order of use.
         unread: The names of the recorded steps that the code did not use, in recorded order. Spawns, sleeps,
             waits and cleared signals appear under reserved names such as ``$spawn:pages``.
@@ -191,7 +191,7 @@ def _perform(result: Replay, code: Callable[[], Any], attempt: Attempt, storage:
         raise
     except BaseException as error:
         result.ending, result.error = "raised", f"{type(error).__name__}: {error}"
-        result.trace = "".join(traceback.format_exception(error, limit=-_MAX_FRAMES))
+        result.trace = format_traceback(error, max_bytes=TRACEBACK_BYTES)
 
 
 def _block(result: Replay, blocked: Blocked) -> None:
