@@ -107,7 +107,15 @@ class Deferred(Generic[T]):
         return f"<Deferred {self._description}: {state}>"
 
 
-class JoiningDeferred(Deferred[T]):
+class DeferredOperation(Deferred[T]):
+    """An operation that its caller did not ask to defer, so it also takes effect in a ``TestCase``."""
+
+    @property
+    def is_running(self) -> bool:
+        return self._work is None and not self._is_done
+
+
+class JoiningDeferred(DeferredOperation[T]):
     """A deferred journal write that the PostgreSQL backend would make inside the transaction.
 
     It runs before the project's ``on_commit()`` callbacks, because they may expect the write to be visible
@@ -154,6 +162,12 @@ def list_pending_writes(connection: Any, *, outside: str | None = "") -> list[Jo
     """Return the writes that wait for the commit, in order, except those inside the savepoint ``outside``."""
     callbacks: list[Any] = list_commit_callbacks(connection, outside=outside)
     return [item.__self__ for item in callbacks if _is_joining(item) and not item.__self__.is_done]
+
+
+def list_pending_operations(connection: Any, *, outside: str | None = "") -> list[DeferredOperation[Any]]:
+    """Like ``list_pending_writes()``, but include the actions that wait for the commit on both backends."""
+    owners = (getattr(item, "__self__", None) for item in list_commit_callbacks(connection, outside=outside))
+    return [owner for owner in owners if isinstance(owner, DeferredOperation) and not owner.is_done]
 
 
 def _is_joining(callback: object) -> bool:

@@ -18,8 +18,8 @@ from django_belay.contract.actions import Action, Cancel, Erase
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.validation import check_number
-from django_belay.db import storage_for_client
-from django_belay.deferred import Deferred, JoiningDeferred
+from django_belay.db import storage_for_client, testcase_commits
+from django_belay.deferred import Deferred, DeferredOperation, JoiningDeferred
 from django_belay.engine.durable.running_job import find_running_job
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput
 from django_belay.parsing import ParseError, parse_id
@@ -237,7 +237,8 @@ def after_commit(work: Callable[[], T], *, description: str, run_first: bool = F
     session = storage_for_client().session
     if not session.is_in_callers_transaction():
         return work()
-    deferred = JoiningDeferred if run_first else Deferred
+    deferred = JoiningDeferred if run_first else DeferredOperation
+    testcase_commits.watch(session.connection)
     return deferred.until_commit(work, using=session.alias, description=description)
 
 

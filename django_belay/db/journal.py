@@ -19,10 +19,9 @@ from typing import Any, Self, cast
 from django.core.signals import setting_changed
 
 from django_belay import conf, db
-from django_belay._compat.django import find_callers_savepoint
 from django_belay.contract.actions import Cancel, Unfreeze
 from django_belay.contract.workflow_graph import duplicate_workflow_error
-from django_belay.db import InsertCallback, Insertion, journal_connection
+from django_belay.db import InsertCallback, Insertion, journal_connection, testcase_commits
 from django_belay.db.database_tie import TiedStore, database_tie
 from django_belay.db.outbox import table
 from django_belay.db.outbox.client import Outbox
@@ -111,11 +110,8 @@ class JournalClient:
 
         Its transaction never commits, but on PostgreSQL the test would see these writes.
         """
-        connection = self.session.connection
-        if self.session.count_test_blocks() and (savepoint := find_callers_savepoint(connection)) is not None:
-            for deferred in list_pending_writes(connection, outside=savepoint):
-                self.storage  # noqa: B018 - the temporary journal first saves the writes of setUpTestData()
-                deferred.run()
+        if self.session.count_test_blocks():
+            testcase_commits.apply_committed(self.session.connection, lambda: self.storage)
         return self
 
 

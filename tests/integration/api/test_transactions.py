@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 from django.db import connection, transaction
@@ -14,8 +15,9 @@ from django_belay import client, db
 from django_belay.contract.outcome import Failed
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError, JobNotFound, StillDeferred
-from django_belay.models import Signal
+from django_belay.models import Job, Signal
 from django_belay.storage.base import Controlled, NewStep
+from django_belay.testing import BelayTestMixin, run_inline
 from tests.app import jobs
 from tests.integration.lookups import count
 from tests.integration.manual_worker import claim, park, run, storage
@@ -173,7 +175,7 @@ def test_joining_does_not_change_isolation_level() -> None:
     assert not [query for query in queries if "ISOLATION" in query["sql"] or "SAVEPOINT" in query["sql"]]
 
 
-class TestCaseTests(TestCase):
+class TestCaseTests(BelayTestMixin, TestCase):
     """TestCase's atomic blocks never commit, so they do not defer operations."""
 
     def test_operations_are_immediate(self) -> None:
@@ -191,6 +193,66 @@ class TestCaseTests(TestCase):
             result = job.cancel()
             assert isinstance(result, Deferred)
         assert job.refresh().state == "cancelled"
+
+    def test_actions_take_effect_in_order_at_the_end_of_the_outermost_block(self) -> None:
+        job = jobs.echo.enqueue(1)
+        with transaction.atomic():
+            with transaction.atomic():
+                results = [job.cancel(), job.retry(), job.move(priority=3), job.freeze()]
+            assert job.refresh().state == "ready"
+        assert [result.get().state for result in results] == ["cancelled", "ready", "ready", "paused"]
+        assert job.refresh().job.priority == 3
+        assert connection.execute_wrappers == []
+
+    def test_signal_wakes_its_job_at_the_end_of_the_block(self) -> None:
+        job = jobs.echo.enqueue(1)
+        park("go")
+        with transaction.atomic():
+            woken = job.signal("go")
+        assert woken.get() == [job.id]
+
+    def test_action_follows_the_enqueue_in_its_block(self) -> None:
+        with transaction.atomic():
+            job = jobs.echo.enqueue(1)
+            result = job.cancel()
+        assert result.get().done
+
+    def test_block_without_a_savepoint(self) -> None:
+        """``Model.delete()`` sends its signals in such a block."""
+        job = jobs.echo.enqueue(1)
+        with transaction.atomic(savepoint=False):
+            job.cancel()
+        assert Job.objects.get(pk=job.id).state == "cancelled"
+
+    def test_rolled_back_actions_have_no_effect(self) -> None:
+        kept, inner, outer = (jobs.echo.enqueue(number) for number in range(3))
+        with transaction.atomic():
+            kept.cancel()
+            with suppress(Rollback), transaction.atomic():
+                inner.cancel()
+                raise Rollback
+        with suppress(Rollback), transaction.atomic():
+            with transaction.atomic():
+                outer.cancel()
+            with transaction.atomic(savepoint=False):
+                outer.freeze()
+                raise Rollback
+        assert [job.refresh().state for job in (kept, inner, outer)] == ["cancelled", "ready", "ready"]
+
+    def test_job_that_runs_inside_the_block_does_not_lose_the_action(self) -> None:
+        later = jobs.echo.using(run_after="1h").enqueue(1)
+        with transaction.atomic(), run_inline():
+            result = later.cancel()
+            jobs.echo.enqueue(2)
+            assert not result.is_done
+        assert result.get().done
+
+    def test_callbacks_of_the_project_still_wait_for_a_commit(self) -> None:
+        with transaction.atomic():
+            transaction.on_commit(self.fail)
+            deferred = jobs.echo.enqueue_on_commit(1)
+            jobs.echo.enqueue(2).cancel()
+        assert not deferred.is_done
 
 
 @pytest.mark.postgres
