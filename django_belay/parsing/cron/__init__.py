@@ -2,8 +2,8 @@
 
 An expression is an alias such as ``@daily``, or five fields: minute, hour, day of the month, month and day of
 the week. Each field is ``*`` or a list of numbers and ranges, and ``*`` and ranges can have a step. Months
-and weekdays can use English names, whose ranges can wrap around, as in ``SAT-SUN``. Seconds, years, ``L``,
-``W``, ``#``, ``?`` and ``@reboot`` are not supported.
+and weekdays can use English names, whose ranges can wrap around, as in ``SAT-SUN``. The day of the month can
+list ``L``, the month's last day. Seconds, years, ``W``, ``#``, ``?`` and ``@reboot`` are not supported.
 
 If both day fields are restricted, a date must match either of them, or both if the day of
 the week starts with ``&``.
@@ -14,7 +14,10 @@ When the time zone's UTC offset changes, as for daylight saving time:
   first minute after the change, and a repeated time runs only at its first occurrence.
 * Any other schedule runs at every actual minute whose local time matches.
 
-An expression such as ``@every 1h30m`` is an interval. The contract has no intervals, so other SDKs skip them.
+An expression such as ``@every 1h30m`` is an interval.
+
+Intervals, ``&`` and ``L`` are extensions. They are stored as written, so that a scheduler that does not know them
+finds the expression invalid. ``28-31`` in place of ``L`` would make it enqueue jobs on the wrong days.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ CRON_ALIASES = {
 MAX_EXPRESSION = 500
 
 _INTERVAL_PREFIX = "@every"
+_LAST_DAY = "L"
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNIT_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
@@ -64,8 +68,8 @@ MAX_CAUGHT_UP = 100
 
 _SYNTAX_HINT = (
     "Use five fields (minute, hour, day of the month, month, day of the week) containing *, numbers, "
-    f"ranges, lists or steps such as */5 or 8-18/2, or use one of {', '.join(CRON_ALIASES)}, "
-    "or an interval such as @every 90s."
+    f"ranges, lists or steps such as */5 or 8-18/2. {_LAST_DAY} is the last day of the month. "
+    f"Or use one of {', '.join(CRON_ALIASES)}, or an interval such as @every 90s."
 )
 
 
@@ -78,6 +82,7 @@ class _Field:
     maximum: int
     names: tuple[str, ...] = ()
     first_named: int = 0
+    has_last_day: bool = False
 
     @property
     def all_values(self) -> range:
@@ -98,7 +103,7 @@ _DAYS = ("SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATU
 _FIELDS = (
     _Field(name="minute", minimum=0, maximum=59),
     _Field(name="hour", minimum=0, maximum=23),
-    _Field(name="day of the month", minimum=1, maximum=31),
+    _Field(name="day of the month", minimum=1, maximum=31, has_last_day=True),
     _Field(name="month", minimum=1, maximum=12, names=_MONTHS, first_named=1),
     _Field(name="day of the week", minimum=0, maximum=7, names=_DAYS),
 )
@@ -290,6 +295,8 @@ def _parse_field(field: _Field, text: str, expression: str) -> frozenset[int]:
 
 def _parse_item(field: _Field, item: str) -> Sequence[int]:
     """Return the values matched by one comma-separated item. Raise ``ValueError`` if it is invalid."""
+    if field.has_last_day and item == _LAST_DAY:
+        return [CronSim.LAST]
     base, has_step, step = item.partition("/")
     low, is_range, high = base.partition("-")
     values: Sequence[int]
@@ -334,7 +341,9 @@ def _normalize_field(text: str, numbers: frozenset[int]) -> str:
     When both day fields are restricted, a date may match either field. cronsim treats any field that starts
     with ``*`` as unrestricted, but ``*/2`` must count as a restriction here.
     """
-    return "*" if text == "*" else ",".join(map(str, sorted(numbers)))
+    if text == "*":
+        return text
+    return ",".join(_LAST_DAY if number == CronSim.LAST else str(number) for number in sorted(numbers))
 
 
 def _is_fixed(texts: list[str], values: list[frozenset[int]]) -> bool:

@@ -299,6 +299,29 @@ def test_after_is_exclusive_and_until_is_inclusive(expression: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("expression", "zone", "expected"),
+    [
+        (
+            "0 18 L * *",
+            None,
+            ["2032-01-31 18:00", "2032-02-29 18:00", "2032-03-31 18:00", "2032-04-30 18:00"],
+        ),
+        ("0 0 l 2 *", None, ["2032-02-29 00:00", "2033-02-28 00:00"]),
+        ("0 0 15,30,L 2 *", None, ["2032-02-15 00:00", "2032-02-29 00:00", "2033-02-15 00:00"]),
+        ("0 0 L * MON", None, ["2032-01-26 00:00", "2032-01-31 00:00", "2032-02-02 00:00"]),
+        ("0 0 L * &MON", None, ["2032-05-31 00:00", "2033-01-31 00:00"]),
+        # The clocks go back on October 31, 2032.
+        ("30 2 L 10,11 *", "Europe/Berlin", ["2032-10-31 00:30", "2032-11-30 01:30"]),
+        ("0 */12 L 10 *", "Europe/Berlin", ["2032-10-30 22:00", "2032-10-31 11:00"]),
+    ],
+)
+def test_last_day_of_the_month(expression: str, zone: str | None, expected: list[str]) -> None:
+    schedule, slots = parse_schedule(expression, zone), list(map(at, expected))
+    assert list(islice(schedule.after(at("2032-01-25 00:00")), len(slots))) == slots
+    assert list(islice(schedule.until(slots[-1]), len(slots))) == slots[::-1]
+
+
+@pytest.mark.parametrize(
     ("expression", "message"),
     [
         ("", "expected 5 fields, got 0"),
@@ -311,7 +334,11 @@ def test_after_is_exclusive_and_until_is_inclusive(expression: str) -> None:
         ("* * 0 * *", "day of the month field '0', '0' is not in the range 1-31"),
         ("* * * 13 *", "'13' is not in the range 1-12 or JAN-DEC"),
         ("* * * * 8", "'8' is not in the range 0-7 or SUN-SAT"),
-        ("* * L * *", "day of the month field 'L'"),
+        ("* * L-1 * *", "day of the month field 'L-1'"),
+        ("* * 28-L * *", "day of the month field '28-L'"),
+        ("* * L/2 * *", "day of the month field 'L/2'"),
+        ("* * LW * *", "day of the month field 'LW'"),
+        ("* * * * L", "day of the week field 'L'"),
         ("* * 15W * *", "day of the month field '15W'"),
         ("* * ? * *", "day of the month"),
         ("* * * * 5#2", "day of the week field '5#2'"),
