@@ -5,6 +5,7 @@ These are warnings, because a project works until such a function is first neede
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -15,6 +16,10 @@ from django_belay.engine.execution.on_failure import select_arguments
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.inputs.signatures import read_signature
 from django_belay.registry import JobDefinition
+
+_KEY_OPTIONS = ("unique", "debounce", "serial", "partition_key")
+#: The name in a placeholder such as ``{order_id}``, ``{order.id}`` or ``%(order_id)s``.
+_PLACEHOLDER = re.compile(r"(?:\{|%\()\s*(\w+)")
 
 
 def check_call(label: str, function: Any, /, *args: str, **kwargs: None) -> Iterator[checks.CheckMessage]:
@@ -34,14 +39,32 @@ def check_call(label: str, function: Any, /, *args: str, **kwargs: None) -> Iter
 
 
 def check_options(job: JobDefinition) -> Iterator[checks.CheckMessage]:
-    """Report a job's ``backoff`` and key functions."""
+    """Report a job's ``backoff`` and keys."""
     options, parameters = job.options, job.codec.call_signature.parameters
     yield from check_call(f"The backoff of job {job.kind!r}", options.backoff, "attempt")
-    for name in ("unique", "debounce", "serial", "partition_key"):
+    for name in _KEY_OPTIONS:
         key = getattr(option := getattr(options, name), "key", option)
+        if isinstance(key, str):
+            yield from _check_constant_key(job, name, key)
         if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters.values()):
             arguments = dict.fromkeys([*job.codec.parameters, *parameters])
             yield from check_call(f"The {name} function of job {job.kind!r}", key, **arguments)
+
+
+def _check_constant_key(job: JobDefinition, option: str, key: str) -> Iterator[checks.CheckMessage]:
+    """Report a key that names a parameter, by itself or in a placeholder. A key is never filled in."""
+    parameters = {*job.codec.parameters, *job.codec.call_signature.parameters}
+    names = [name for name in dict.fromkeys([key, *_PLACEHOLDER.findall(key)]) if name in parameters]
+    if names:
+        placeholders = [f"{{{name}}}" for name in names]
+        example = key if "{" in key else ":".join([job.kind, *placeholders])  # All kinds share their keys.
+        yield checks.Warning(
+            f"The key {key!r} in the {option} option of job {job.kind!r} is a constant, so all calls share it, "
+            f"whatever their {' and '.join(names)}.",
+            hint=f"To get a key per call, use a function as the key: lambda {', '.join(names)}: f{example!r}. "
+            "If all calls should share the key, silence this check.",
+            id="belay.W043",
+        )
 
 
 def check_failure_handler(job: JobDefinition, handler: JobDefinition) -> Iterator[checks.CheckMessage]:

@@ -14,7 +14,7 @@ from django.db import ConnectionHandler
 from django.test import override_settings
 
 import django_belay
-from django_belay import checks, job, registry, steps
+from django_belay import Unique, checks, job, registry, steps
 from django_belay._api import cron_job
 from django_belay.checks import check_belay
 from django_belay.databases import with_belay_index
@@ -393,6 +393,29 @@ def test_failure_handler_that_cannot_be_called(handler: Any, problem: str | None
 def test_option_that_cannot_be_called(options: dict[str, Any], is_reported: bool) -> None:
     job(kind="a.main", **options)(lambda ctx, order_id, copies=1: None)
     assert ("belay.W041" in check_settings()) is is_reported
+
+
+@pytest.mark.usefixtures("empty_registry")
+@pytest.mark.parametrize(
+    ("options", "example"),
+    [
+        ({"unique": "order_id"}, "lambda order_id: f'a.main:{order_id}'"),
+        ({"unique": Unique("order_id", within="1h")}, "lambda order_id:"),
+        (
+            {"serial": "shop-{shop.pk}-{order_id:05}"},
+            "lambda shop, order_id: f'shop-{shop.pk}-{order_id:05}'",
+        ),
+        ({"debounce": Debounce(1, key="order-%(order_id)s")}, "lambda order_id:"),
+        ({"partition_key": "shop"}, "lambda shop:"),
+        ({"unique": "shop-sync", "serial": "{billing}:lock", "partition_key": "ctx"}, None),
+        ({"unique": True, "serial": "order-{order_id}".format}, None),
+    ],
+)
+def test_constant_key_that_names_a_parameter(options: dict[str, Any], example: str | None) -> None:
+    main = job(kind="a.main", **options)(lambda ctx, order_id, shop=None: None)
+    main.using(partition_key="order_id")  # This key may be data.
+    message = check_settings().get("belay.W043")
+    assert message is None if example is None else message and example in message.hint
 
 
 @pytest.mark.usefixtures("empty_registry")
