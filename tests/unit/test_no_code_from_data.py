@@ -65,6 +65,7 @@ SQL = {
     "db/job_connections/pool.py:inspect": "a module constant",
     "db/job_connections/transactions.py:_execute": "an execute wrapper, which passes on the job's own SQL",
     "db/outbox/postponed.py:_insert_after": "an execute wrapper, which passes on the project's own query",
+    "db/testcase_commits.py:_apply_around": "an execute wrapper, which passes on the project's own query",
     "db/outbox/table.py:_query": "constant strings",
     "db/outbox/table.py:add_with_timeout": "an integer, because a pragma takes no parameters",
     "db/postgres.py:_run": "packaged SQL files, with positional placeholders",
