@@ -46,6 +46,30 @@ USE = """
     note({browser.get(f"/admin/belay/{page}/").status_code for page in pages})
     note(replay_in_subprocess(handle.id))
 """
+SQLITE = """
+    DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+    from django_belay.databases import with_belay_index
+    DATABASES = with_belay_index(DATABASES, "db.sqlite3.belay")
+"""
+TESTS = """
+    from django.contrib.auth.models import User
+    from django.test import TestCase, TransactionTestCase
+    from django_belay.exceptions import ConfigurationError
+    from django_belay.testing import BelayTestMixin
+    from shop.jobs import ping
+
+    class Plain(TestCase):
+        def test_admin(self):
+            self.client.force_login(user := User.objects.create_superuser("admin"))
+            self.assertEqual(self.client.get("/admin/").status_code, 200)
+            user.delete()
+
+    class WithMixin(BelayTestMixin, TransactionTestCase):
+        def test_jobs(self):
+            for call in (ping.enqueue, self.drain):
+                with self.assertRaisesMessage(ConfigurationError, "need a POSIX system"):
+                    call()
+"""
 
 
 def create(project, settings):
@@ -73,8 +97,11 @@ def test_postgresql_client_works_and_worker_is_rejected(project):
     )
 
 
-def test_journal_is_rejected(project):
-    create(project, 'DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}')
-    assert "belay.E023" in error_of(project, "check")
+def test_journal_fails_only_where_it_is_used(project):
+    create(project, SETTINGS + SQLITE)
+    project.write("shop/tests.py", TESTS)
+    for command in (["check"], ["migrate"], ["makemigrations", "--check"], ["test", "shop"]):
+        project.manage(*command)
+    assert "belay.E023" in error_of(project, "check", "--deploy")
     for command in (["shell", "-c", "from shop.jobs import *; ping.enqueue()"], ["belay_journal", "inspect"]):
         assert "need a POSIX system" in error_of(project, *command).splitlines()[-1]

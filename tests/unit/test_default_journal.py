@@ -76,6 +76,7 @@ def test_deferred_transactions_are_reported(database, mode, warns):
     assert ("W015" in ids()) == warns
 
 
-def test_journal_is_rejected_without_posix(database, monkeypatch):
+def test_journal_without_posix_fails_only_the_deployment_check(database, monkeypatch):
     monkeypatch.delattr(os, "O_DIRECTORY")
-    assert "E023" in ids()
+    assert "E023" not in ids()
+    assert [message.id for message in checks.check_belay_deployment()] == ["belay.E023"]
