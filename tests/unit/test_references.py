@@ -36,15 +36,25 @@ def enabled_tests(path):
     }
 
 
+def read_conformance():
+    contracts = tomllib.loads((ROOT / "tests/conformance.toml").read_text(encoding="utf-8"))
+    return [*contracts["wire"], *contracts["store-v2"]]
+
+
 def test_every_contract_requirement_names_enabled_tests():
-    lines = (ROOT / "docs/internals/conformance.md").read_text(encoding="utf-8").splitlines()
-    rows = [line for line in lines if line.startswith("| ") and not line.endswith("| Tests |")]
-    assert rows
-    for row in rows:
-        for test_id in row.split("|")[-2].split("<br>"):
-            path, _, name = test_id.strip(" `").partition("::")
-            assert name.startswith("test_"), f"This row names no test: {row}"
+    for entry in read_conformance():
+        assert entry["tests"], f"This entry names no test: {entry}"
+        for test_id in entry["tests"]:
+            path, _, name = test_id.partition("::")
+            assert name.startswith("test_"), f"{test_id} is not a test."
             assert name in enabled_tests(path), f"{test_id} is missing or disabled."
+
+
+def test_every_difference_from_a_contract_is_described_and_tested():
+    page = (ROOT / "docs/internals/conformance.md").read_text(encoding="utf-8")
+    described = re.findall(r"^- \*\*(.+?)\*\*", page, re.MULTILINE)
+    tested = [entry["difference"] for entry in read_conformance() if "difference" in entry]
+    assert sorted(described) == sorted(tested)
 
 
 def test_every_threat_names_existing_tests():

@@ -42,14 +42,14 @@ def _processes(results: Results) -> Iterator[str]:
         yield (
             f"**Memory.** Allow {intercept:.0f} MiB per worker plus {slope:.0f} MiB per worker process, "
             "and add your project's own memory use to each, or once with "
-            "[`--preload`](../how-to/workers.md)."
+            "[`--preload`](../how-to/workers.md#load-the-project-once)."
         )
     if connections := _by_processes(results, "connections"):
         count = max(connections)
         yield (
             f"**Connections.** A worker with `--processes {count}` held {connections[count]:.0f} connections, "
             f"or {connections[count] / count:.1f} per process. Jobs that use the ORM need more, so set "
-            "`max_connections` from the [upper limits](../how-to/postgresql.md)."
+            "`max_connections` from the [upper limits](../how-to/workers.md#the-connection-budget)."
         )
 
 
