@@ -7,7 +7,7 @@ import inspect
 import os
 import tomllib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 from pkgutil import iter_modules
@@ -23,22 +23,25 @@ COMMANDS_HEAD = f"""# Management commands
 
 {NOTICE}
 
-Every command also accepts Django's standard options. Put them before the subcommand, as in
-`manage.py belay_cron --settings=shop.settings list`. See [Input formats](input.md) for durations, times, lists
-and JSON.
+Run these commands with `manage.py`. Some have subcommands, such as `retry` here:
 
-A command that fails prints a message and exits with a nonzero status. If its output is cut off, for example
-by `head`, it completes its changes and exits quietly with status 141.
+```console
+$ python manage.py belay_jobs retry --state failed --since 2h --dry-run
+```
+
+Put Django's standard options, such as `--settings`, before the subcommand. [Input formats](input.md) explains how to write
+durations, times, lists and JSON. A command that fails prints a message and exits with a nonzero status.
 """
 
 ERRORS_HEAD = f"""# Exceptions
 
 {NOTICE}
 
-Import these classes from `django_belay.exceptions`. Indentation shows inheritance. `Interrupt` derives from
-`BaseException`, so `except Exception` in a job does not catch it.
+Import these classes from `django_belay.exceptions`. Each indented class is a subclass of the one that it is listed under, so
+`except JobError` also catches `JobFailed`.
 
-An isolated job can also fail with [`ProcessDied`](execution.md#handle-crashes).
+If an isolated job's process crashes, the attempt fails with [`ProcessDied`](../how-to/execution.md#stop-retrying-after-a-crash),
+which you import from the same module.
 """
 
 FAILURE_MODES_HEAD = f"""# Failure modes
@@ -82,102 +85,145 @@ NOTES = {
     Trait.ERASE_ROW: "Deleted when its job is erased, unless another job can still receive it.",
     Trait.ERASE_PAYLOAD: "Emptied when its job is erased.",
 }
+#: An option that this many commands take is described once, at the top of the page.
+COMMON_AFTER = 4
+#: A longer list of choices goes in the description instead of the option's spelling.
+MAX_INLINE_CHOICES = 3
+#: How a synopsis shows a positional argument, by its ``nargs``.
+POSITIONAL_FORMS: dict[int | str | None, str] = {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
 
 
 class Argument(NamedTuple):
     spelling: str
     description: str
-    #: What a list of shared options calls it. Empty for a positional argument, which is never shared.
-    name: str
 
 
-class Section(NamedTuple):
+class Usage(NamedTuple):
     """A command or a subcommand."""
 
-    title: str
+    name: str
+    #: The name with the positional arguments.
+    synopsis: str
     description: str
     arguments: list[Argument]
 
 
 def commands_page() -> str:
-    """Describe each command and its subcommands. An option that several of them share is described once."""
+    """Describe each command and its subcommands. An argument that several of them share is described once."""
     import django_belay.management.commands as package
 
     names = sorted(
         module.name for module in iter_modules(package.__path__) if module.name.startswith("belay_")
     )
-    commands = [list(_sections(name)) for name in names]
-    options = (dict.fromkeys(one for section in command for one in section.arguments) for command in commands)
-    common = _repeated(options, times=4)
-    lines = [COMMANDS_HEAD, "## Common options\n", *_table(common)]
+    commands = [list(_usages(name)) for name in names]
+    counts = Counter(one for usages in commands for one in _takers(usages))
+    common = sorted(one for one, count in counts.items() if count >= COMMON_AFTER)
+    lines = [COMMANDS_HEAD, "## Common options\n", *_items(common), ""]
     for command, *subcommands in commands:
-        anchors = dict.fromkeys(common, "common-options")
-        lines += [f"## {command.title}\n", *_describe(command, anchors)]
-        shared = [
-            one for one in _repeated((sub.arguments for sub in subcommands), times=2) if one not in common
-        ]
-        if shared:
-            lines += ["Several subcommands share these options:\n", *_table(shared)]
-        anchors |= dict.fromkeys(shared, command.title)
-        for sub in subcommands:
-            lines += [f"### {sub.title}\n", *_describe(sub, anchors)]
+        links = _links(command.arguments, common)
+        takes = f" Takes {_join(links)}." if links else ""
+        lines += [f"## {command.name}\n", f"{command.description}{takes}\n"]
+        if own := [one for one in command.arguments if one not in common]:
+            lines += [*_items(own), ""]
+        if subcommands:
+            lines += _describe_subcommands(subcommands, common)
     return "\n".join(lines)
 
 
-def _sections(name: str) -> Iterator[Section]:
+def _describe_subcommands(subcommands: list[Usage], common: list[Argument]) -> Iterator[str]:
+    """List the subcommands with their own arguments, and then the arguments that several of them take."""
+    shared = {one: names for one, names in _takers(subcommands).items() if len(names) > 1 or one in common}
+    for sub in subcommands:
+        yield f"* `{sub.synopsis}`: {sub.description}"
+        yield from (f"    {item}" for item in _items([one for one in sub.arguments if one not in shared]))
+    yield ""
+    groups: dict[str, list[Argument]] = {}
+    for argument, names in shared.items():
+        groups.setdefault(_introduce(names, subcommands), []).append(argument)
+    for introduction, arguments in groups.items():
+        own = [one for one in arguments if one not in common]
+        takes = [*_links(arguments, common), *(["the following:"] if own else [])]
+        yield f"{introduction} {_join(takes)}{'' if own else '.'}\n"
+        if own:
+            yield from [*_items(own), ""]
+
+
+def _items(arguments: list[Argument]) -> list[str]:
+    return [f"* {one.spelling}: {one.description}" for one in arguments]
+
+
+def _links(arguments: list[Argument], common: list[Argument]) -> list[str]:
+    return [f"[{one.spelling}](#common-options)" for one in arguments if one in common]
+
+
+def _join(words: list[str]) -> str:
+    *first, last = words
+    return f"{', '.join(first)} and {last}" if first else last
+
+
+def _takers(usages: list[Usage]) -> dict[Argument, list[str]]:
+    """Map each argument to the names of the commands or subcommands that take it."""
+    takers: dict[Argument, list[str]] = {}
+    for usage in usages:
+        for argument in usage.arguments:
+            takers.setdefault(argument, []).append(usage.name)
+    return takers
+
+
+def _introduce(names: list[str], subcommands: list[Usage]) -> str:
+    """Start a sentence with the subcommands that take an argument, or with those that don't if that is shorter."""
+    others = [f"`{sub.name}`" for sub in subcommands if sub.name not in names]
+    if not others:
+        return "All subcommands take"
+    if len(others) + 2 < len(names):
+        return f"All subcommands except {_join(others)} take"
+    return f"{_join([f'`{name}`' for name in names])} {'take' if len(names) > 1 else 'takes'}"
+
+
+def _usages(name: str) -> Iterator[Usage]:
     command = import_module(f"django_belay.management.commands.{name}").Command()
     parser = command.create_parser("manage.py", name)
-    yield Section(name, _sentence(command.help), _arguments(parser))
+    yield _usage(name, command.help, parser)
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             helps = {choice.dest: choice.help for choice in action._choices_actions}
             for sub, subparser in action.choices.items():
-                yield Section(f"{name} {sub}", _sentence(helps.get(sub) or ""), _arguments(subparser))
+                yield _usage(sub, helps.get(sub) or "", subparser)
 
 
-def _arguments(parser: argparse.ArgumentParser) -> list[Argument]:
+def _usage(name: str, description: str, parser: argparse.ArgumentParser) -> Usage:
     hidden = _base_options()
-    return [
-        Argument(_spelling(action), _sentence(action.help or ""), _name(action))
+    actions = [
+        action
         for action in parser._actions
         if action.dest not in hidden and not isinstance(action, argparse._SubParsersAction)
     ]
+    positionals = [
+        POSITIONAL_FORMS.get(action.nargs, "{}").format(_value(action))
+        for action in actions
+        if not action.option_strings
+    ]
+    arguments = [Argument(_spelling(action), _help(action)) for action in actions]
+    return Usage(name, " ".join([name, *positionals]), _sentence(description), arguments)
 
 
-def _name(action: argparse.Action) -> str:
-    name = ", ".join(action.option_strings)
-    # Commands differ in their formats, so the name alone would be ambiguous.
-    return f"{name} {'|'.join(action.choices or ())}" if name == "--format" else name
-
-
-def _repeated(groups: Iterable[Iterable[Argument]], *, times: int) -> list[Argument]:
-    counts = Counter(one for group in groups for one in group if one.name)
-    return [one for one, count in counts.items() if count >= times]
-
-
-def _describe(section: Section, anchors: Mapping[Argument, str]) -> Iterator[str]:
-    """Describe a section's own arguments, and link to those that ``anchors`` places elsewhere."""
-    links = [f"[`{one.name}`](#{anchors[one]})" for one in section.arguments if one in anchors]
-    yield f"{section.description} Takes {', '.join(links)}.\n" if links else f"{section.description}\n"
-    yield from _table([one for one in section.arguments if one not in anchors])
-
-
-def _table(arguments: list[Argument]) -> Iterator[str]:
-    rows = [f"| {one.spelling} | {one.description.replace('|', chr(92) + '|')} |" for one in arguments]
-    if rows:
-        yield "\n".join(["| Argument | Description |", "|---|---|", *rows, ""])
+def _value(action: argparse.Action) -> str:
+    if action.choices is not None and len(list(action.choices)) <= MAX_INLINE_CHOICES:
+        return f"{{{','.join(map(str, action.choices))}}}"
+    metavar = action.metavar or action.dest.upper()
+    return metavar if isinstance(metavar, str) else " ".join(metavar)
 
 
 def _spelling(action: argparse.Action) -> str:
-    if action.choices is not None:
-        value = " \\| ".join(str(choice) for choice in action.choices)
-    else:
-        metavar = action.metavar or action.dest.upper()
-        value = metavar if isinstance(metavar, str) else " ".join(metavar)
-    if not action.option_strings:
-        return f"`{value}`"
-    names = ", ".join(f"`{option}`" for option in action.option_strings)
-    return names if action.nargs == 0 else f"{names} `{value}`".replace("` `", " ")
+    value = "" if action.nargs == 0 else _value(action)
+    words = [f"{name} {one}".strip() for name in action.option_strings or [""] for one in value.split("|")]
+    return " or ".join(f"`{word}`" for word in words)
+
+
+def _help(action: argparse.Action) -> str:
+    text = _sentence(action.help or "")
+    choices = [f"`{choice}`" for choice in action.choices or ()]
+    return f"{text} The values are {', '.join(choices)}." if len(choices) > MAX_INLINE_CHOICES else text
 
 
 def _base_options() -> frozenset[str]:

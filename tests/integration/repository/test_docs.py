@@ -28,23 +28,28 @@ def test_generated_page_is_up_to_date(page: str) -> None:
     assert (DOCS / page).read_text(encoding="utf-8") == generate.PAGES[page](), "run: python -m docs.generate"
 
 
-def _table_keys(heading: str) -> list[str]:
+def _table_keys(first: str, after: str) -> list[str]:
+    """Return the keys in the tables between two headings of the settings page."""
     text = (DOCS / "reference" / "settings.md").read_text(encoding="utf-8")
-    section = re.split(r"^#{1,2} ", text.partition(f"{heading}\n")[2], maxsplit=1, flags=re.M)[0]
+    section = text[text.index(f"## {first}\n") : text.index(f"## {after}\n")]
     return re.findall(r"^\| `(\w+)` \|", section, flags=re.M)
 
 
 @pytest.mark.parametrize(
-    ("heading", "keys"),
+    ("first", "after", "keys"),
     [
-        ("# Settings", conf.KEYS),
-        ("## Options of the PostgreSQL storage", conf.PostgresOptions.__slots__),
-        ("## Options of the journal storage", conf.JournalOptions.__slots__),
-        ("## Options of a job", examples.JOB_OPTIONS),
+        ("Common settings", "Job discovery", conf.KEYS),
+        (
+            "Options of the PostgreSQL storage",
+            "Options of the journal storage",
+            conf.PostgresOptions.__slots__,
+        ),
+        ("Options of the journal storage", "Options of a queue", conf.JournalOptions.__slots__),
+        ("Options of a job", "Alerts", examples.JOB_OPTIONS),
     ],
 )
-def test_settings_page_lists_every_key(heading: str, keys: Iterable[str]) -> None:
-    assert sorted(_table_keys(heading)) == sorted(keys)
+def test_settings_page_lists_every_key(first: str, after: str, keys: Iterable[str]) -> None:
+    assert sorted(_table_keys(first, after)) == sorted(keys)
 
 
 def test_relative_links_resolve() -> None:
