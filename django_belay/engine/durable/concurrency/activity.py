@@ -45,6 +45,7 @@ class BlockedCall:
         parents: The steps that cannot finish in the meantime.
         record: The name of the outcome's record, if it has one.
         waits: The waits of which one must end first.
+        ended_wait: The one that has ended.
     """
 
     future: asyncio.Future[Any] | Future[Any]
@@ -52,7 +53,7 @@ class BlockedCall:
     parents: tuple[str, ...]
     record: str | None = None
     waits: Sequence[Wait[object]] = ()
-    value: Wait[object] | None = None
+    ended_wait: Wait[object] | None = None
     since: float = field(default_factory=monotonic)
 
     @property
@@ -127,30 +128,27 @@ class JobActivity:
         return False
 
     def _get_reaction_time(self, reaction: Reaction, next_record: Step | None) -> float:
+        """Return the seconds that a task gets to handle its outcome, given what it is doing now."""
         task = reaction.task
         if task.done() or task in self.steps.values():
             return 0
-        if (
-            self._blocked_in_threads
-            and tasks.is_in_job_thread(task)
-            and get_awaited(task) is not reaction.awaited
-        ):
-            return 0  # The task's next call may be queued behind a thread that is blocked.
+        if self._blocked_in_threads and tasks.is_in_job_thread(task):
+            has_moved_on = get_awaited(task) is not reaction.awaited
+            if has_moved_on:
+                return 0  # The task's next call may be queued behind a thread that is blocked.
         gap_s = 0.0
         if next_record and next_record.inserted_at and reaction.recorded_at:
             # A replay allows as much time as passed between the two outcomes when they were recorded.
-            gap_s = min(
-                (next_record.inserted_at - reaction.recorded_at).total_seconds(), self.replay_timeout_s
-            )
+            recorded_gap = next_record.inserted_at - reaction.recorded_at
+            gap_s = min(recorded_gap.total_seconds(), self.replay_timeout_s)
         if tasks.is_in_thread(task):
             return max(gap_s, REACTION_S)
         return gap_s if gap_s > 0 and is_working(self._calls, task) else 0
 
     def may_continue(self, *, has_timeout: bool) -> bool:
         """Return whether a replay should wait for the tasks to reach the next record."""
-        is_in_step = (
-            self.has_running_step() and not self._blocked_in_threads
-        )  # Otherwise it may need the thread.
+        # If a call is blocked in a thread, the running step may need that thread.
+        is_in_step = self.has_running_step() and not self._blocked_in_threads
         if not (has_timeout or is_in_step or self._find_busy()):
             return False
         if monotonic() >= self.progressed_at + self.replay_timeout_s:
@@ -165,15 +163,15 @@ class JobActivity:
 
     def has_running_step(self) -> bool:
         """Return whether a step can make progress. It may need a lock that a blocked task holds."""
-        return any(map(self.is_running, list(self.steps))) and not (
-            self.is_overdue() and not self._find_busy()
-        )
+        if not any(map(self.is_running, list(self.steps))):
+            return False
+        is_stuck = self.is_overdue() and not self._find_busy()
+        return not is_stuck
 
     def has_unfinished_step(self, prefixes: tuple[str, ...]) -> bool:
         """Return whether a step with one of these prefixes is running, or is only queued for an outcome."""
-        queued = [
-            name for call in self.blocked_calls if call.value or not call.waits for name in call.parents[:-1]
-        ]
+        with_outcomes = [call for call in self.blocked_calls if call.ended_wait or not call.waits]
+        queued = [name for call in with_outcomes for name in call.parents[:-1]]
         running = filter(self.is_running, list(self.steps))
         return any(name.startswith(prefixes) for name in (*queued, *running))
 
@@ -190,6 +188,8 @@ class JobActivity:
             self._report_abandoned()
             return False
         needed = [task for task in busy if tasks.is_needed(self._root, task)]
+        # Garbage or a copy of the job's context can make a local lock or event seem shared. Ruling that out
+        # scans the whole heap, so do it only if no task is busy for another reason.
         is_unproven = needed and not any(map(continues_alone, needed))
         if is_unproven and collect_garbage(since=(self.progressed_at + monotonic()) / 2):
             busy &= self._find_busy(contexts=tasks.find_contexts(self._root))
@@ -198,8 +198,9 @@ class JobActivity:
     def _report_abandoned(self) -> None:
         gc.collect()
         busy = self.find_needed() & self._find_busy(contexts=tasks.find_contexts(self._root))
-        if self._calls.stop is None and (paths := sorted(map(tasks.get_path, busy))):
-            subject = f"task {paths[-1]!r}" if paths[-1] else "its code"
+        if self._calls.stop is None and busy:
+            path = max(map(tasks.get_path, busy))
+            subject = f"task {path!r}" if path else "its code"
             with suppress(ReplayDiverged):  # The coordinator stops all tasks with it.
                 self._calls.diverge(
                     f"It parked while {subject} was still busy outside a step.",

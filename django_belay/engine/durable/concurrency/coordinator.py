@@ -1,9 +1,32 @@
 """Run the concurrent tasks of a job so that every run observes the same outcomes in the same order.
 
-A task does not get the outcome of a step or a wait directly. It queues for a *call*. The coordinator gives one call
-at a time, in the order of the step history, and lets the job's code react before it gives the next. A resumed job
-therefore takes the same branches, even if its tasks race. The coordinator also ends the job's waits, and suspends the
-job once no task can continue.
+A resumed job runs its function from the start, and its recorded steps return at once. Tasks that raced in the first
+run would then finish in another order, and the job could take another branch. A task therefore does not get the
+outcome of a step or a wait directly. It is held in a ``BlockedCall``. The coordinator unblocks one call at a time, in
+the order of the step history, and lets the job's code react before it unblocks the next. The coordinator also ends
+the job's waits, and suspends the job once no task can continue.
+
+For example, where ``fetch()`` is a step that sleeps and returns its first argument::
+
+    async def compare(ctx):
+        arrived = []
+
+        async def collect(name, seconds):
+            arrived.append(await fetch(name, seconds))
+
+        await asyncio.gather(collect("slow", 0.2), collect("fast", 0))
+        await ctx.wait_signal("go")
+        return arrived
+
+1. In the first run, "fast" finishes first, so its record precedes that of "slow". The job then parks.
+2. After the signal, the task for "slow" is the first to reach its step. Its result is recorded, but the history's
+   ``position`` has not reached that record, so the call stays in the queue.
+3. The task for "fast" reaches the earlier record. The coordinator unblocks it and lets it append its result.
+4. Only then does it unblock "slow". The job returns ``["fast", "slow"]``, as it would have without parking.
+
+A job with a single task has nothing to order, so its calls are never blocked (see ``is_alone()``). Otherwise the
+coordinator has a task of its own, ``_serve()``, which repeats ``_advance()``. Start reading there. ``activity`` tells
+it what the job's tasks are doing, ``polling`` finds the next wait to end, and ``timeouts`` orders asyncio's timeouts.
 """
 
 from __future__ import annotations
@@ -18,7 +41,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 from django_belay.engine.durable.calls.blocks import block
 from django_belay.engine.durable.calls.matching import called_from_task
@@ -44,30 +67,52 @@ TIMEOUT_REFUSED = (
     "An asyncio timeout, such as asyncio.wait_for() or an AnyIO deadline, cannot fire while the job is suspended. "
     "Use the wait's own timeout argument, or race the wait against ctx.sleep() with ctx.first()."
 )
+#: A position in the queue that precedes every record.
+_FRONT = -1
+
+
+class _Queued(NamedTuple):
+    """A call that has an outcome. Calls are unblocked by position in the history, and then in order of arrival."""
+
+    position: int
+    arrival: int
+    call: BlockedCall
 
 
 class Coordinator:
-    """The turns and waits of one run in one event loop. Methods named ``*_in_thread`` are for other threads."""
+    """The blocked calls of one run in one event loop. Methods named ``*_in_thread`` are for other threads."""
 
     def __init__(self, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> None:
-        self._attempt, self._calls, self._loop = attempt, attempt.calls, loop
+        self._attempt = attempt
+        self._calls = attempt.calls
+        self._loop = loop
         self._thread = SharedThread()
-        self._order = asyncio.Lock()
-        self._short_calls: set[object] = set()
         self.activity = JobActivity(attempt.calls, loop)
-        # The records that open calls will observe.
-        self._claims: Counter[str] = Counter()
-        # The turns that have an outcome, by its position in the history, and those that have none yet.
-        self._queue: list[tuple[int, int, BlockedCall]] = []
+
+        # A blocked call is in the queue, which is a heap, if it has an outcome. Until then it is waiting.
+        self._queue: list[_Queued] = []
+        self._arrivals = itertools.count()
         self._waiting: dict[BlockedCall, None] = {}
         self._poller = self._new_poller()
-        self._numbers = itertools.count()
-        self._finishing: tuple[tuple[str, ...], float] = ((), 0.0)
-        self._is_stopping = self._has_ended = False
+        # The records that calls in progress are going to observe. The history's position does not pass them.
+        self._open_records: Counter[str] = Counter()
+        # The engine calls, such as the creation of a wait, during which nothing is unblocked. See in_order().
+        self._short_calls: set[object] = set()
+        self._short_call_lock = asyncio.Lock()
+        # The steps around the wait that ended last, and the monotonic time until which they hold up other waits.
+        self._finishing_steps: tuple[str, ...] = ()
+        self._finishing_until = 0.0
+
+        # Whether the tasks are to be unwound as soon as no step is running, and the interrupt that last did so.
+        self._is_stopping = False
         self._stopped_by: BaseException | None = None
-        self._changed = asyncio.Event()
+        self._has_ended = False
+
+        self._task: asyncio.Task[Any] | None = None  # Runs _serve().
+        self._changed = asyncio.Event()  # Wakes _serve().
         self._timeouts = Timeouts(self._calls, self.activity, self._changed.set)
-        self._task: asyncio.Task[Any] | None = None
+
+    # The calls that the job's tasks and threads make.
 
     def is_alone(self) -> bool:
         """Return whether the caller is the job's only task, so that there is nothing to order or wait for."""
@@ -80,6 +125,7 @@ class Coordinator:
         token = called_from_task.set(True)
         try:
             if caller is call_sync and self._attempt.root.live_tasks:
+                # Another task's synchronous code may be blocked in the job's thread until this call returns.
                 return await self._thread.call(function)
             return await caller(function)
         finally:
@@ -87,23 +133,24 @@ class Coordinator:
 
     @asynccontextmanager
     async def in_order(self) -> AsyncIterator[None]:
-        """Hold back all turns and other short calls, so that the block seems to take no time."""
-        self._short_calls.add(token := object())
+        """Hold back all outcomes and other short calls, so that the block seems to take no time."""
+        token = object()
+        self._short_calls.add(token)
         try:
-            async with self._order:
+            async with self._short_call_lock:
                 yield
         finally:
             self._short_calls.discard(token)
             self._note_progress()
 
     async def run_step(self, name: str, body: Callable[[], Awaitable[T]]) -> T:
-        """Await ``body``, which runs or replays a step, and then the step's call."""
+        """Await ``body``, which runs or replays a step, and return or raise once the job may observe that."""
         if self._has_ended:
             raise LeaseLost
-        record = self._find_record(name)
-        with self._open(name, record, asyncio.current_task()):
-            if self._is_early(name, record):
-                await self._take_turn(None, name)
+        record = self._get_record_name(name)
+        with self._open_step(name, record, asyncio.current_task()):
+            if self._must_await_replay(name, record):
+                await self._wait_to_observe(None, name)
             try:
                 value = await body()
             except (Park, Snooze) as request:
@@ -112,108 +159,146 @@ class Coordinator:
                 self._timeouts.note_cancelled(name)
                 raise
             except Exception:
-                await self._take_turn(record if record in self._calls.history.steps else None, name)
+                await self._wait_to_observe(self._if_recorded(record), name)
                 raise
-            await self._take_turn(record, name)
+            await self._wait_to_observe(record, name)
             return value
 
     def run_step_in_thread(self, name: str, body: Callable[[], T]) -> T:
-        record = self._find_record(name)
-        with self._open(name, record, None):
-            if self._is_early(name, record):
-                self._block_thread(self._new_turn(Future(), None, name))
+        """Like ``run_step()``, for synchronous code that one of the job's tasks has called."""
+        record = self._get_record_name(name)
+        with self._open_step(name, record, None):
+            if self._must_await_replay(name, record):
+                self._block_thread(self._new_call(Future(), None, name))
             try:
                 value = body()
             except Exception:
-                known = record if record in self._calls.history.steps else None
-                self._block_thread(self._new_turn(Future(), known, name))
+                self._block_thread(self._new_call(Future(), self._if_recorded(record), name))
                 raise
-            self._block_thread(self._new_turn(Future(), record, name))
+            self._block_thread(self._new_call(Future(), record, name))
             return value
 
-    def _find_record(self, name: str) -> str:
-        return FAILED + name if FAILED + name in self._calls.history.steps else name
+    def _get_record_name(self, step: str) -> str:
+        """Return the name of the record that has a step's outcome, or that will have it if the step succeeds."""
+        failure = FAILED + step
+        return failure if failure in self._calls.history.steps else step
 
-    def _is_early(self, name: str, record: str) -> bool:
-        """Return whether a new step must let the replay finish first, because that may cancel it."""
-        steps, history = self._calls.steps, self._calls.history
+    def _if_recorded(self, record: str) -> str | None:
+        """Return the name if the record exists. A new failure, for one, is recorded only after it is handled."""
+        return record if record in self._calls.history.steps else None
+
+    def _must_await_replay(self, step: str, record: str) -> bool:
+        """Return whether a new step must let the replay finish first, because that may cancel it.
+
+        A step can lack a record because it lost a race in an earlier run. It must then not start again.
+        """
+        steps = self._calls.steps
+        history = self._calls.history
         if record in history.steps or history.is_replayed:
             return False
-        if steps.is_read_only:  # The step's function does not run, so it cannot reach its own records.
-            steps.skip(name)
-        return steps.is_read_only or not history.nested_in(name)
+        if steps.is_read_only:
+            steps.skip(step)  # The step's function does not run, so it cannot reach its own records.
+            return True
+        # If the step's function has made records, the replay cannot finish without it.
+        return not history.nested_in(step)
 
     @block
-    def _open(self, name: str, record: str, task: asyncio.Task[Any] | None) -> Generator[None, None, None]:
+    def _open_step(
+        self, name: str, record: str, task: asyncio.Task[Any] | None
+    ) -> Generator[None, None, None]:
+        """Track a step until the job has observed its outcome. ``task`` is ``None`` in a thread."""
         self.activity.steps[name] = task
-        self._claims[record] += 1
+        self._open_records[record] += 1
         if task is None:
             self._calls.steps.has_tasks = True  # The step may finish before the event loop runs.
-            self._call_soon(self._start, tasks.find_owners(self._calls.sequence)[1:])
+            self._call_soon(self._start, self._list_creators())
         elif not self.is_alone():
-            self._start(tasks.find_owners(self._calls.sequence)[1:])
+            self._start(self._list_creators())
         try:
             yield
         finally:
             self.activity.steps.pop(name, None)
-            release(self._claims, [record])
+            release(self._open_records, [record])
             if task is not None:
                 self._note_progress()
             else:
-                # The task that called this thread must not return a suspension from gather().
-                is_subtask = len(tasks.find_owners(self._calls.sequence)) > 1
-                stop = self._calls.stop
-                self._is_stopping |= (
-                    is_subtask and isinstance(stop, Park | Snooze) and stop is not self._stopped_by
-                )
+                self._note_suspension_in_thread()
                 self._call_soon(self._note_progress)
 
-    async def _take_turn(self, record: str | None, step: str) -> None:
+    def _list_creators(self) -> list[asyncio.Task[Any]]:
+        """Return the tasks that created the calling task, innermost first."""
+        return tasks.find_owners(self._calls.sequence)[1:]
+
+    def _note_suspension_in_thread(self) -> None:
+        """Stop all tasks if a subtask's thread has suspended the job. ``gather()`` must not return that."""
+        is_subtask = bool(self._list_creators())
+        stop = self._calls.stop
+        is_new_suspension = isinstance(stop, Park | Snooze) and stop is not self._stopped_by
+        if is_subtask and is_new_suspension:
+            self._is_stopping = True
+
+    async def _wait_to_observe(self, record: str | None, step: str) -> None:
+        """Block until the history reaches a record or, without one, until it has been replayed."""
         if not self.is_alone():
-            await self._block_task(self._new_turn(self._loop.create_future(), record, step))
+            await self._block_task(self._new_call(self._loop.create_future(), record, step))
 
     async def add_wait(self, wait: Wait[object]) -> None:
-        """Block the calling task until a wait has ended and it is its call."""
-        call = self._new_turn(self._loop.create_future())
-        await self._block_task(self._set_waits(call, [wait]))
+        """Block the calling task until a wait has ended and the job may observe that."""
+        call = self._new_call(self._loop.create_future())
+        self._set_waits(call, [wait])
+        await self._block_task(call)
 
     def wait_in_thread(self, create: Callable[[], Sequence[Wait[object]]]) -> Wait[object]:
-        """Block until the first of several waits has ended and it is its call, and return that wait."""
-        self._short_calls.add(call := self._new_turn(Future()))
+        """Like ``add_wait()``, for the first of several waits to end. Return that wait."""
+        call = self._new_call(Future())
+        self._short_calls.add(call)  # Like in_order(). It lasts until the event loop runs _add().
         try:
-            self._block_thread(self._set_waits(call, create()))
+            self._set_waits(call, create())
+            self._block_thread(call)
         finally:
             self._short_calls.discard(call)
             self._call_soon(self._note_progress)
-        assert call.value is not None
-        return call.value
+        assert call.ended_wait is not None
+        return call.ended_wait
 
     async def suspend(self, request: Park | Snooze, *step: str) -> NoReturn:
         """Stop the whole job, whatever its other tasks wait for, once its running steps have finished."""
         self._calls.stop = self._calls.stop or request
         try:
-            if not (self.is_alone() or self._attempt.has_returned or self._stopped_by is self._calls.stop):
+            is_unwinding = self._attempt.has_returned or self._stopped_by is self._calls.stop
+            if not self.is_alone() and not is_unwinding:
                 self._is_stopping = True
+                # The call has no outcome to queue for. It ends when _stop() unwinds the tasks.
                 await self._block_task(
-                    self._new_turn(self._loop.create_future(), None, *step), is_queued=False
+                    self._new_call(self._loop.create_future(), None, *step), is_queued=False
                 )
             self._calls.check_stop()
             raise request
         finally:
             del request  # Its traceback refers to this frame.
 
-    def _new_turn(self, future: Any, record: str | None = None, *step: str) -> BlockedCall:
-        sequence = self._calls.sequence
-        return BlockedCall(future, tasks.find_owners(sequence), (*sequence.parents, *step), record)
+    def refuse_timeouts(self, waits: Sequence[Wait[object]]) -> None:
+        """Fail the job instead of suspending it if the caller, its only task, has set an asyncio timeout."""
+        root = self._attempt.root
+        if any(wait.name for wait in waits) and root.owner in tasks.find_timed(root):
+            self._calls.stop = ConfigurationError(TIMEOUT_REFUSED)
+            raise self._calls.stop from None
 
-    def _set_waits(self, call: BlockedCall, waits: Sequence[Wait[object]]) -> BlockedCall:
+    # Blocking and unblocking.
+
+    def _new_call(self, future: Any, record: str | None = None, *step: str) -> BlockedCall:
+        sequence = self._calls.sequence
+        owners = tasks.find_owners(sequence)
+        return BlockedCall(future, owners, parents=(*sequence.parents, *step), record=record)
+
+    def _set_waits(self, call: BlockedCall, waits: Sequence[Wait[object]]) -> None:
         for wait in waits:
             wait.is_contested = True
         if waits[0].is_recorded:
-            call.record, call.value = waits[0].name, waits[0]
+            call.record = waits[0].name
+            call.ended_wait = waits[0]
         else:
             call.waits = waits
-        return call
 
     async def _block_task(self, call: BlockedCall, *, is_queued: bool = True) -> None:
         assert isinstance(call.future, asyncio.Future)
@@ -228,6 +313,7 @@ class Coordinator:
             del call  # The traceback of its exception refers to this frame.
 
     def _block_thread(self, call: BlockedCall) -> None:
+        """Block the calling thread. Meanwhile it makes the storage calls that other tasks need it for."""
         assert isinstance(call.future, Future)
         if self._has_ended or not self._call_soon(self._add, call):
             raise LeaseLost
@@ -236,18 +322,22 @@ class Coordinator:
         try:
             while not self._thread.serve_until(call.future, POLL_S):
                 self._attempt.run.check()
-                # The job's code may block the event loop until this thread has finished.
-                if not call.waits and call not in self.activity.blocked_calls and monotonic() > deadline:
+                # The job's code may block the event loop until this thread has finished. If the loop has not
+                # even added the call in time, a call that already has its outcome continues out of order.
+                has_outcome = not call.waits
+                is_added = call in self.activity.blocked_calls
+                if has_outcome and not is_added and monotonic() > deadline:
                     return
                 if self._loop.is_closed():
                     raise LeaseLost
             call.future.result()
         finally:
             self._call_soon(self._remove, call)
-            del call
+            del call  # The traceback of its exception refers to this frame.
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> bool:
-        with suppress(RuntimeError):  # The loop is closed.
+        """Schedule a call in the event loop from any thread. Return false if the loop is closed."""
+        with suppress(RuntimeError):
             return bool(self._loop.call_soon_threadsafe(function, *args))
         return False
 
@@ -261,33 +351,43 @@ class Coordinator:
         self._start(call.owners[1:])
         self._note_progress()
 
-    def _start(self, creators: Sequence[asyncio.Task[Any]]) -> None:
-        self._calls.steps.has_tasks = True
-        self._timeouts.creators.update(creators)
-        self._changed.set()
-        if self._task is None:
-            self._timeouts.watch()
-            # A thread's variables would make sync_to_async() use an executor that is no longer served.
-            owner, variables = self._attempt.root.owner, self._attempt.variables
-            is_main_loop = isinstance(owner, asyncio.Task) and owner.get_loop() is self._loop
-            context = variables.copy() if variables and is_main_loop else copy_context()
-            # Bypass the task factory, because this is not one of the job's own tasks.
-            self._task = asyncio.Task(self._serve(), loop=self._loop, context=context)
-
     def _enqueue(self, call: BlockedCall, position: int | None = None) -> None:
+        """Queue a call that has an outcome. By default it gets its record's position, or else the last."""
         self._waiting.pop(call, None)
         if call.record is not None:
-            self._claims[call.record] += 1
+            self._open_records[call.record] += 1
         if position is None:
             position = self._calls.history.get_position(call.record)
-        heapq.heappush(self._queue, (position, next(self._numbers), call))
+        heapq.heappush(self._queue, _Queued(position, next(self._arrivals), call))
+
+    def _unblock(self, call: BlockedCall) -> None:
+        """Let a task or thread observe its outcome."""
+        history = self._calls.history
+        record = history.steps.get(call.record or "")
+        if record is not None and history.get_position(record.name) == history.position:
+            history.position += 1
+        self.activity.expect_reaction(call, record)
+        if not call.future.done():
+            call.future.set_result(None)
+        self._remove(call)
+
+    def _fail(self, call: BlockedCall, error: BaseException) -> None:
+        """Raise an exception in a blocked task or thread."""
+        self._remove(call)
+        if isinstance(error, asyncio.CancelledError) and not call.is_thread:
+            call.future.cancel()
+        elif not call.future.done():
+            call.future.set_exception(error)
 
     def _remove(self, call: BlockedCall) -> None:
-        if call in self.activity.blocked_calls:
-            self.activity.remove(call)
-            release(self._claims, [call.record] if call.record else [])
-            self._waiting.pop(call, None)
-            self._note_progress()
+        """Forget a call. If it is in the queue, ``_advance()`` drops it when it comes to the front."""
+        if call not in self.activity.blocked_calls:
+            return
+        self.activity.remove(call)
+        if call.record:
+            release(self._open_records, [call.record])
+        self._waiting.pop(call, None)
+        self._note_progress()
 
     def _note_progress(self) -> None:
         self.activity.progressed_at = monotonic()
@@ -295,14 +395,36 @@ class Coordinator:
         if self._is_stopping and not self.activity.has_running_step():
             self._stop()
 
+    # The coordinator's own task.
+
+    def _start(self, creators: Sequence[asyncio.Task[Any]]) -> None:
+        """Start or wake ``_serve()``. ``creators`` are the tasks that created the calling task."""
+        self._calls.steps.has_tasks = True
+        self._timeouts.creators.update(creators)
+        self._changed.set()
+        if self._task is not None:
+            return
+        self._timeouts.watch()
+        # A thread's variables would make sync_to_async() use an executor that is no longer served.
+        main_task = self._attempt.root.owner
+        variables = self._attempt.variables
+        is_main_loop = isinstance(main_task, asyncio.Task) and main_task.get_loop() is self._loop
+        context = variables.copy() if variables and is_main_loop else copy_context()
+        # Bypass the task factory, because this is not one of the job's own tasks.
+        self._task = asyncio.Task(self._serve(), loop=self._loop, context=context)
+
     async def _serve(self) -> None:
+        """Act for the blocked calls. While there are only running steps, keep watching for timeouts."""
         try:
-            while self.activity.blocked_calls or (self.activity.steps and not self._has_ended):
+            while self.activity.blocked_calls or self._has_open_steps():
                 await tasks.let_run(self._attempt.root, self._timeouts.watch_due)
                 self._changed.clear()
                 self._timeouts.watch()
-                idle_s = POLL_S if self.activity.steps and not self._has_ended else 0
-                if delay_s := await self._advance() if self.activity.blocked_calls else idle_s:
+                if self.activity.blocked_calls:
+                    delay_s = await self._advance()
+                else:
+                    delay_s = POLL_S if self._has_open_steps() else 0
+                if delay_s:
                     self._timeouts.follow()
                     timer = self._loop.call_later(delay_s, self._changed.set)
                     await self._changed.wait()
@@ -314,196 +436,247 @@ class Coordinator:
             self._task = None
             self._timeouts.clear()
 
+    def _has_open_steps(self) -> bool:
+        return bool(self.activity.steps) and not self._has_ended
+
     async def _advance(self) -> float:
         """Take the next action, and return how long to wait for a change before the one after it."""
         history = self._calls.history
         if self._short_calls:
             return POLL_S
-        history.advance(self._claims)
-        while self._queue and self._queue[0][2] not in self.activity.blocked_calls:
+        history.advance(self._open_records)
+        while self._queue and self._queue[0].call not in self.activity.blocked_calls:
             heapq.heappop(self._queue)
+
+        # 1. Let the job's code handle the previous outcome. It may cancel the calls that are still blocked.
         if self.activity.is_reacting(history.get_next_step()):
             return self._get_tick()
-        has_outcome = bool(self._queue) and self._queue[0][0] <= history.position
-        turns: dict[Wait[object], BlockedCall] = {}
-        is_live = history.is_replayed and not (self._calls.stop or self._attempt.has_returned)
-        if is_live and not (has_outcome and self._poller.delay_s) and not self._is_finishing():
-            turns = {wait: call for call in self._waiting for wait in call.waits}
-        if self._poller.has_work(turns) and (await self._end_wait(turns, self._poller) or not has_outcome):
-            return 0
+
+        # 2. End a wait. That adds an outcome to the history, so the recorded ones must all have been observed.
+        has_outcome = bool(self._queue) and self._queue[0].position <= history.position
+        is_over = bool(self._calls.stop) or self._attempt.has_returned
+        may_end_waits = history.is_replayed and not is_over
+        waits = self._list_waits_to_poll(has_outcome) if may_end_waits else {}
+        if self._poller.has_work(waits):
+            has_ended_wait = await self._end_wait(waits, self._poller)
+            if has_ended_wait or not has_outcome:
+                return 0
+
+        # 3. Let the job observe the next outcome.
         if has_outcome:
-            self._give(heapq.heappop(self._queue)[2])
+            self._unblock(heapq.heappop(self._queue).call)
             return 0
+
+        # 4. No call can be unblocked. Either the next record has no call yet, or there are no more records.
         if not history.is_replayed:
             return await self._handle_unreached()
+        return await self._park_if_idle(may_end_waits, len(waits))
+
+    def _list_waits_to_poll(self, has_outcome: bool) -> dict[Wait[object], BlockedCall]:
+        """Return the unfinished waits with their calls, unless something else must happen first."""
+        is_poll_due = not self._poller.delay_s
+        if has_outcome and not is_poll_due:
+            return {}
+        # A step whose wait has just ended, such as an approval, is about to win any race with these waits.
+        if monotonic() < self._finishing_until and any(map(self.activity.is_running, self._finishing_steps)):
+            return {}
+        return {wait: call for call in self._waiting for wait in call.waits}
+
+    def _get_tick(self) -> float:
+        """Return when to look at busy tasks again. The interval doubles while the job makes no progress."""
+        backoff_s = TICK_S + monotonic() - self.activity.progressed_at
+        return min(backoff_s, self._poller.delay_s or POLL_S)
+
+    def _new_poller(self) -> Poller:
+        return Poller(self._attempt.run, self._attempt.services, self._calls.steps)
+
+    async def _end_wait(
+        self, waits: dict[Wait[object], BlockedCall], poller: Poller, *, is_next: bool = False
+    ) -> bool:
+        """End the first wait that can end, and return whether one has ended or raised.
+
+        ``is_next`` puts its call at the front of the queue.
+        """
+        history = self._calls.history
+
+        def has_unobserved() -> bool:
+            return not is_next and any(name in self._open_records for name in history.list_upcoming())
+
+        wait, error = await self.call(partial(poller.end_next, waits, has_unobserved))
+        if wait is None:
+            return False
+        call = waits[wait]
+        if call not in self._waiting:  # Its task was cancelled during the poll.
+            return True
+        if isinstance(error, Park | Snooze):
+            self._calls.stop = self._calls.stop or error
+        elif error is not None:
+            self._fail(call, error)
+        else:
+            call.ended_wait = wait
+            call.record = self._if_recorded(wait.name)
+            self._finishing_steps = call.parents
+            self._finishing_until = monotonic() + POLL_S
+            # An exclusive wait has consumed something, such as a message. No other outcome may cancel it now.
+            goes_first = is_next or wait.is_exclusive
+            self._enqueue(call, _FRONT if goes_first else None)
+        return True
+
+    # A replay that has not reached its next record.
+
+    async def _handle_unreached(self) -> float:
+        """Wait for the job to reach the next record. If it cannot, make progress without that record."""
+        history = self._calls.history
+        record = history.list_upcoming(1)[0]
+        is_open = record in self._open_records
+        is_timeout = record.startswith(TIMED_OUT)
+        is_cancelling = self._calls.cleanup.is_at_cancellation()
+
+        # First, wait for whatever may still reach the record. An open record's call is normally about to queue.
+        # But a step that was cancelled waits for the cause, which has no record if it was the job's own
+        # cancellation.
+        may_await_cause = record.startswith(FAILED) and (is_cancelling or record not in history.placed)
+        if is_open and not may_await_cause:
+            return POLL_S
+        if is_timeout and self._timeouts.replay(record):
+            return self._get_tick()
+        if not is_open and self.activity.may_continue(has_timeout=self._has_timeout()):
+            return self._get_tick()
+
+        # An outcome that has no record may lead to this one: a sleep in an older history, or a failed ctx.step().
+        if await self._end_implied_wait():
+            return 0
+        unrecorded = [entry for entry in self._queue if self._may_overtake_replay(entry.call)]
+        if unrecorded and (is_cancelling or not is_open):
+            self._unblock(min(unrecorded).call)
+            return 0
+        if is_open:
+            return POLL_S
+
+        # Nothing leads to the record, so pass over it.
+        history.position += 1
+        if is_timeout:
+            history.used.add(record)
+        return 0
+
+    async def _end_implied_wait(self) -> bool:
+        """End a wait whose end the history shows only through later records, and return whether there was one."""
+        if self._calls.stop:
+            return False
+        implied = {wait: call for call in self._waiting for wait in call.waits if wait.is_implied}
+        if not implied:
+            return False
+        # A contested wait would record its end now, behind the records that followed from it.
+        for wait in implied:
+            wait.is_contested = False
+        try:
+            return await self._end_wait(implied, self._new_poller(), is_next=True)
+        finally:
+            for wait in implied:
+                wait.is_contested = True
+
+    def _may_overtake_replay(self, call: BlockedCall) -> bool:
+        """Return whether a queued call has no record, or has a new one and holds a thread."""
+        if call not in self.activity.blocked_calls:
+            return False
+        if call.record is None:
+            return True
+        return call.is_thread and not self._calls.history.is_loaded(call.record)
+
+    # Suspending and ending the run.
+
+    async def _park_if_idle(self, may_end_waits: bool, polled_waits: int) -> float:
+        """Park the job unless one of its tasks can still continue. Return a delay, like ``_advance()``."""
+        # A task that needs the job's thread cannot continue while a synchronous wait holds that thread.
         is_starving = self.activity.is_starving()
-        if (
-            self._queue
-            or self._attempt.has_returned
-            or (self.activity.has_running_step() and not is_starving)
-        ):
-            return max(self._poller.delay_s, TICK_S) if is_live and self._waiting else POLL_S
-        if self._poller.has_progressed and 0 < 2 * len(turns) < len(self._attempt.root.live_tasks):
-            self._poller.reset()  # Polling a few waits costs less than proving that many tasks are blocked.
+        must_stay = bool(self._queue) or self._attempt.has_returned
+        if must_stay or (self.activity.has_running_step() and not is_starving):
+            if may_end_waits and self._waiting:
+                return max(self._poller.delay_s, TICK_S)
+            return POLL_S
+
+        # Polling a few waits again costs less than proving that many tasks are blocked.
+        has_few_waits = 0 < 2 * polled_waits < len(self._attempt.root.live_tasks)
+        if has_few_waits and self._poller.has_progressed:
+            self._poller.reset()
             return 0
         if not is_starving and self.activity.is_busy():
             return self._get_tick()
         await self._park()
         return 0
 
-    def _get_tick(self) -> float:
-        """Return when to look at busy tasks again. The interval doubles while the job makes no progress."""
-        return min(TICK_S + monotonic() - self.activity.progressed_at, self._poller.delay_s or POLL_S)
-
-    def _give(self, call: BlockedCall) -> None:
-        history = self._calls.history
-        step = history.steps.get(call.record or "")
-        if step is not None and history.get_position(step.name) == history.position:
-            history.position += 1
-        self.activity.expect_reaction(call, step)
-        if not call.future.done():
-            call.future.set_result(None)
-        self._remove(call)
-
-    def _fail(self, call: BlockedCall, error: BaseException) -> None:
-        self._remove(call)
-        if isinstance(error, asyncio.CancelledError) and not call.is_thread:
-            call.future.cancel()
-        elif not call.future.done():
-            call.future.set_exception(error)
-
-    async def _end_wait(
-        self, turns: dict[Wait[object], BlockedCall], poller: Poller, *, is_next: bool = False
-    ) -> bool:
-        """End the first wait that can end, if any. ``is_next`` puts its call ahead of the queue."""
-        history = self._calls.history
-
-        def has_unobserved() -> bool:
-            return not is_next and any(name in self._claims for name in history.list_upcoming())
-
-        wait, error = await self.call(partial(poller.end_next, turns, has_unobserved))
-        if wait is None or (call := turns[wait]) not in self._waiting:
-            return wait is not None
-        if isinstance(error, Park | Snooze):
-            self._calls.stop = self._calls.stop or error
-        elif error is not None:
-            self._fail(call, error)
-        else:
-            call.value, call.record = wait, wait.name if wait.name in history.steps else None
-            self._finishing = (call.parents, monotonic() + POLL_S)
-            self._enqueue(call, -1 if is_next or wait.is_exclusive else None)
-        return True
-
-    def _is_finishing(self) -> bool:
-        """Return whether a step whose wait has just ended, such as an approval, is about to win a race."""
-        parents, deadline = self._finishing
-        return monotonic() < deadline and any(map(self.activity.is_running, parents))
-
-    async def _handle_unreached(self) -> float:
-        """Wait for the job to reach the next record. If it cannot, make progress without that record."""
-        history = self._calls.history
-        name = history.list_upcoming(1)[0]
-        is_claimed = name in self._claims
-        # A step that was cancelled waits for the cause, which has no record if it was the job's own cancellation.
-        is_cancelling = self._calls.cleanup.is_at_cancellation()
-        if is_claimed and not (name.startswith(FAILED) and (is_cancelling or name not in history.placed)):
-            return POLL_S
-        if name.startswith(TIMED_OUT) and self._timeouts.replay(name):
-            return self._get_tick()
-        if not is_claimed and self.activity.may_continue(has_timeout=self._has_timeout()):
-            return self._get_tick()
-        # An outcome that has no record may lead to this one: a sleep in an older history, or a failed ctx.step().
-        implied = {
-            wait: call
-            for call in self._waiting
-            for wait in call.waits
-            if wait.is_implied and not self._calls.stop
-        }
-        for wait in implied:
-            wait.is_contested = False
-        try:
-            if implied and await self._end_wait(implied, self._new_poller(), is_next=True):
-                return 0
-        finally:
-            for wait in implied:
-                wait.is_contested = True
-        new = [entry for entry in self._queue if self._is_new(entry[2])]
-        if new and (is_cancelling or not is_claimed):
-            self._give(min(new)[2])
-        elif is_claimed:
-            return POLL_S
-        else:
-            history.position += 1
-            if name.startswith(TIMED_OUT):
-                history.used.add(name)
-        return 0
-
-    def _is_new(self, call: BlockedCall) -> bool:
-        """Return whether a call can go ahead of the replay: it has no record, or a new one and holds a thread."""
-        is_new = call.record is None or (call.is_thread and not self._calls.history.is_loaded(call.record))
-        return is_new and call in self.activity.blocked_calls
-
-    def _new_poller(self) -> Poller:
-        return Poller(self._attempt.run, self._attempt.services, self._calls.steps)
-
     def _has_timeout(self) -> bool:
         """Return whether an asyncio timeout is pending around a wait. A step's backoff does not count."""
-        turns = [call for call in self._waiting if any(wait.name for wait in call.waits)]
-        owners = {task for call in turns for task in call.owners}
+        calls = [call for call in self._waiting if any(wait.name for wait in call.waits)]
+        owners = {task for call in calls for task in call.owners}
         return bool(owners) and not owners.isdisjoint(tasks.find_timed(self._attempt.root))
 
-    def refuse_timeouts(self, waits: Sequence[Wait[object]]) -> None:
-        """Fail the job instead of suspending it if the caller, its only task, has set an asyncio timeout."""
-        root = self._attempt.root
-        if any(wait.name for wait in waits) and root.owner in tasks.find_timed(root):
-            self._calls.stop = ConfigurationError(TIMEOUT_REFUSED)
-            raise self._calls.stop from None
-
     async def _park(self) -> None:
-        calls, waits = self._calls, [wait for call in self._waiting for wait in call.waits]
-
-        def prepare() -> bool:
-            calls.record_caught()
-            with self._attempt.run.engine():
-                return prepare_to_park(waits)
-
+        """Suspend the job on all its waits, unless one of them turns out to be able to end."""
+        calls = self._calls
+        waits = [wait for call in self._waiting for wait in call.waits]
         if calls.stop is None and self._has_timeout():
+            # Its timer would start again in each run, and has no identity that a later run could match.
             calls.stop = ConfigurationError(TIMEOUT_REFUSED)
         if calls.stop is None:
-            calls.mark_caught_before_parking()
-            if not await self.call(prepare):
-                self._poller.reset()
-                return
-            if self._changed.is_set() or not waits:
-                return
-            if not self.activity.has_running_step() and await in_place.wait_async(
-                self._attempt, waits, self._changed
-            ):
-                self._poller.reset()
+            if not await self._prepare_to_park(waits):
                 return
             calls.stop = self._attempt.park_on(waits)
         if self.activity.has_running_step():
+            # The step needs a thread that a wait holds. Free the threads, and stop once it has finished.
             self._is_stopping = True
-            for call in [call for call in self.activity.blocked_calls if call.is_thread]:
+            in_threads = [call for call in self.activity.blocked_calls if call.is_thread]
+            for call in in_threads:
                 self._fail(call, calls.stop)
         else:
             self._stop()
 
+    async def _prepare_to_park(self, waits: Sequence[Wait[object]]) -> bool:
+        """Record what the next run needs, and wait in place if the job may. Return whether it must still park."""
+
+        def prepare() -> bool:
+            self._calls.record_caught()
+            with self._attempt.run.engine():
+                return prepare_to_park(waits)
+
+        self._calls.mark_caught_before_parking()
+        can_park = await self.call(prepare)
+        if not can_park:
+            self._poller.reset()
+            return False
+        if self._changed.is_set() or not waits:  # A task may have continued during the storage calls.
+            return False
+        if self.activity.has_running_step():
+            return True
+        has_woken = await in_place.wait_async(self._attempt, waits, self._changed)
+        if has_woken:
+            self._poller.reset()
+        return not has_woken
+
     def _stop(self) -> None:
-        """Unwind the job's tasks. They are cancelled, because ``gather()`` could return an exception."""
-        root, stop = self._attempt.root.owner, self._calls.stop
+        """Unwind the job's tasks with the interrupt in ``calls.stop``.
+
+        Subtasks are cancelled instead of receiving it, because ``gather()`` could return an exception as a value.
+        """
+        root = self._attempt.root.owner
+        stop = self._calls.stop
         assert stop is not None
-        self._is_stopping, self._stopped_by = False, stop
+        self._is_stopping = False
+        self._stopped_by = stop
         for task in tasks.list_tasks(self._attempt.root, self._loop):
             # Keep asyncio from logging the interrupt as an exception that nothing has handled.
             task.add_done_callback(lambda task: task.cancelled() or task.exception())
-        must_cancel = isinstance(root, asyncio.Task) and root.get_loop() is self._loop
+
+        has_root_task = isinstance(root, asyncio.Task)
+        has_reached_root = False
         for call in list(self.activity.blocked_calls):
             is_root = call.owners[:1] == [root]
-            is_raised = is_root or call.is_thread or not isinstance(root, asyncio.Task)
-            self._fail(call, stop if is_raised else asyncio.CancelledError())
-            must_cancel &= not is_root
-        if must_cancel and isinstance(root, asyncio.Task):
+            has_reached_root |= is_root
+            if is_root or call.is_thread or not has_root_task:
+                self._fail(call, stop)
+            else:
+                self._fail(call, asyncio.CancelledError())
+        if isinstance(root, asyncio.Task) and root.get_loop() is self._loop and not has_reached_root:
             root.cancel()
 
     async def wait_for_steps(self, prefixes: tuple[str, ...] = ("",)) -> None:

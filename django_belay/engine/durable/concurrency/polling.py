@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import nullcontext
 from datetime import datetime
 from time import monotonic
 
@@ -25,11 +24,12 @@ class Poller:
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
         self._run, self._clock, self._steps = run, services.clock, steps
+        # The result of each wait's latest poll. A wait that is missing has to be polled.
         self._is_ready: dict[Wait[object], bool] = {}
         self._end_times: dict[Wait[object], datetime] = {}
         self._next_poll = 0.0
         self.has_progressed = False
-        self._current: Wait[object] | None = None
+        self._current: Wait[object] | None = None  # The wait whose task gets any exception.
 
     @property
     def delay_s(self) -> float:
@@ -62,27 +62,43 @@ class Poller:
     def _end_next(
         self, waits: Collection[Wait[object]], has_unobserved: Callable[[], bool]
     ) -> Wait[object] | None:
-        known, is_due = self._is_ready, not self.delay_s
-        self.has_progressed &= not is_due
-        self._is_ready = {
-            wait: known[wait] for wait in waits if known.get(wait) or (wait in known and not is_due)
-        }
-        fresh = {wait for wait in waits if wait not in self._is_ready and self._poll(wait)}
-        now = self._clock.now()
-        delays = [
-            (wait.deadline - now).total_seconds() for wait in waits if wait.deadline and wait.deadline > now
-        ]
-        self._next_poll = monotonic() + min([POLL_S if is_due else self.delay_s, *delays])
-        if not (ready := [wait for wait in waits if self._is_ready[wait]]):
+        just_found = self._poll_waits(waits)
+        ready = [wait for wait in waits if self._is_ready[wait]]
+        if not ready:
             return None
-        first = self._current = ready[0] if len(ready) == 1 else min(ready, key=self._get_end_time)
-        with self._steps.write_lock if first.is_exclusive else nullcontext():
-            if first.is_exclusive and (has_unobserved() or not (first in fresh or self._poll(first))):
-                return None
+        first = ready[0] if len(ready) == 1 else min(ready, key=self._get_end_time)
+        self._current = first
+        if first.is_exclusive:
+            with self._steps.write_lock:
+                if has_unobserved():
+                    return None
+                # Another wait may have consumed what an earlier poll found.
+                if first not in just_found and not self._poll(first):
+                    return None
+                first.record()
+        else:
             first.record()
         self._end_times.pop(first, None)
         self.has_progressed = True
         return first
+
+    def _poll_waits(self, waits: Collection[Wait[object]]) -> set[Wait[object]]:
+        """Poll the new waits and, if it is time, all that were not ready. Return those that have become ready."""
+        is_due = not self.delay_s
+        known = self._is_ready
+        if is_due:
+            self.has_progressed = False
+            self._is_ready = {wait: True for wait in waits if known.get(wait)}
+        else:
+            self._is_ready = {wait: known[wait] for wait in waits if wait in known}
+        just_found = {wait for wait in waits if wait not in self._is_ready and self._poll(wait)}
+
+        now = self._clock.now()
+        deadlines = [wait.deadline for wait in waits if wait.deadline and wait.deadline > now]
+        delays_s = [(deadline - now).total_seconds() for deadline in deadlines]
+        delays_s.append(POLL_S if is_due else self.delay_s)
+        self._next_poll = monotonic() + min(delays_s)
+        return just_found
 
     def _poll(self, wait: Wait[object]) -> bool:
         self._current = wait
