@@ -2,13 +2,39 @@
 
 A job with cleanup code gets ``Cancel`` only *instead of* a call that has no recorded outcome. It therefore sees
 every step that has finished, and a replay gets ``Cancel`` at the same call without a record of which one it was.
+After that, only its cleanup code may make new calls. For example, where ``book()`` and ``release()`` are steps::
+
+    def trip(ctx):
+        booked = []
+        try:
+            booked.append(book("flight"))
+            ctx.wait_signal("paid")
+            booked.append(book("hotel"))
+        except Cancel:
+            for item in booked:
+                release(item)
+            raise
+
+Before its first call, the job records the ``NEEDED`` marker, which says that it has cleanup code. There are then two
+ways to be cancelled, and each releases the flight once and never books the hotel:
+
+- While ``book("flight")`` is running. The step returns normally, so ``booked`` has the flight, and the job gets
+  ``Cancel`` instead of the wait. ``release()`` may run because the handler calls it. ``STARTED`` is recorded first,
+  so that a retry cannot continue as if the flight were still booked.
+- While the job is parked. The contract cancels it at once, without running any code (§8.6). A sweeper finds the
+  marker and enqueues a *cleanup job*, which runs ``trip()`` on the cancelled job's history. ``book("flight")``
+  returns its recorded result, the wait has no outcome and raises ``Cancel``, and the handler runs as above.
+
+A job without known cleanup code gets ``Cancel`` from whichever status check finds the request.
+``Steps.defers_cancel`` selects between the two rules. ``records/cleanup.py`` defines the markers, ``cleanup_code``
+and ``stack`` recognize cleanup code, and ``progress`` limits how far a cleanup job replays.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -18,7 +44,7 @@ from typing import Any, NoReturn
 from django_belay._compat.event_loop import list_frames
 from django_belay.contract import envelope
 from django_belay.contract.error_entry import step_field
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.state import is_terminal
 from django_belay.engine.durable.calls.sequences import CallSequence, find_handled, is_handling
@@ -58,6 +84,7 @@ from django_belay.storage.base import NewStep
 
 # Whether the code that began the current durable call was handling the cancellation. Threads inherit this.
 _is_handling: ContextVar[bool] = ContextVar("belay_is_handling", default=False)
+_CHECK_BY_HAND = "Check what is left to undo, and use ctx.on_abort() instead."
 
 
 class Cleanup:
@@ -67,25 +94,38 @@ class Cleanup:
         job: The job whose code is running. In a cleanup job, this is the cancelled one.
         is_cleanup_job: Whether the run replays a cancelled job.
         is_due: Whether every task is blocked, so that the next one can get ``Cancel``.
+        has_started: Whether this run has recorded ``STARTED``.
         tasks: The tasks that have to unwind before the run ends.
         refused: The markers to record, because the job suspended inside a block with durable cleanup.
     """
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
-        self._run, self._services, self._steps = run, services, steps
+        self._run = run
+        self._services = services
+        self._steps = steps
         self.job = run.job
-        self._recorded_reason: str | None = None
-        self._is_replayable = True
-        self.is_cleanup_job = run.job.kind.startswith(CLEANUP) and not is_compensating(run.job)
-        self._is_delivered = self.is_due = self.has_started = False
-        self.tasks: set[asyncio.Task[Any]] = set()
-        self.refused: set[str] = set()
-        self._may_mark = not (run.job.kind.startswith(CLEANUP) or steps.is_read_only)
-        self._markers: set[str] = set()
-        self._stops_at: str | None = None
-        # The number of the cancellation, and the records that precede it.
+        has_cleanup_kind = run.job.kind.startswith(CLEANUP)
+        self.is_cleanup_job = has_cleanup_kind and not is_compensating(run.job)
+        # Each cancellation of a job is numbered by the entry that it adds to the job's errors.
         self._number = Cancellation.latest(run.job.id, run.job.errors).number + 1
-        self._before: dict[str, None] = {}
+
+        self._is_delivered = False
+        self.is_due = False
+        self.has_started = False
+        self.tasks: set[asyncio.Task[Any]] = set()
+
+        # Markers prepare for a cleanup job, which neither a cleanup job nor a read-only replay ever gets.
+        self._may_mark = not (has_cleanup_kind or steps.is_read_only)
+        self._markers: set[str] = set()
+        self.refused: set[str] = set()
+        # False if the job was interrupted outside its steps, where a replay could not get Cancel.
+        self._is_replayable = True
+
+        # In a cleanup job: the cancelled job's reason, its records from before any cleanup, and the call whose
+        # record is ignored (see find_stop()).
+        self._recorded_reason: str | None = None
+        self._records_before: dict[str, None] = {}
+        self._stops_at: str | None = None
 
     @property
     def reason(self) -> str:
@@ -93,6 +133,7 @@ class Cleanup:
 
     @property
     def is_requested(self) -> bool:
+        """Whether the job's code is to get ``Cancel``, or has got it."""
         return self.is_cleanup_job or self._steps.is_cancel_requested
 
     @property
@@ -109,21 +150,22 @@ class Cleanup:
         """Prepare to resume the job, or raise the reason why it cannot resume. This blocks."""
         if self.is_cleanup_job:
             self._load_cancelled_job()
-        elif not self._steps.history.steps.keys().isdisjoint(CLEANED_UP):
+            return
+        records = self._steps.history.steps
+        if not records.keys().isdisjoint(CLEANED_UP):
             raise Fail(
                 "The job ran its cleanup, so it cannot continue. "
                 "Fork it from the first step that the cleanup undid."
             )
-        elif UNDONE in self._steps.history.steps:
-            handled = find_handled_error(self.job, list(self._steps.history.steps.values()))
+        if UNDONE in records:
+            handled = find_handled_error(self.job, list(records.values()))
             assert handled is not None
             raise Fail(
                 f"The job's exception handler {handled.action}. {handled.advise(self.job.id)} {RETRY_HINT}"
             )
-        else:
-            self._steps.defers_cancel = NEEDED in self._steps.history.steps
-            if DECLARED in self._steps.history.steps:
-                self._end_earlier_blocks()
+        self._steps.defers_cancel = NEEDED in records
+        if DECLARED in records:
+            self._end_earlier_blocks()
 
     def _end_earlier_blocks(self) -> None:
         """Record how the blocks of a run that died have ended, before this run adds to the history."""
@@ -133,34 +175,34 @@ class Cleanup:
 
     def _load_cancelled_job(self) -> None:
         """Put the cancelled job's history in front of the cleanup job's own."""
-        own, storage, retry = self._run.job, self._services.storage, self._steps.retry
-        if (cancellation := Cancellation.handled_by(own.kind, own.unique_key)) is None:
+        own = self._run.job
+        storage = self._services.storage
+        cancellation = Cancellation.handled_by(own.kind, own.unique_key)
+        if cancellation is None:
             raise Fail("Only a sweeper can enqueue a cleanup job.")
-        job_id, self._number = cancellation
+        job_id = cancellation.job_id
+        self._number = cancellation.number
+
         # Read the row last, so that it shows whether the steps had been erased or pruned.
-        steps, job = retry(lambda: (storage.get_steps(job_id), storage.get_job(job_id)))
+        steps, job = self._steps.retry(lambda: (storage.get_steps(job_id), storage.get_job(job_id)))
         check_input_not_erased(job_id, job.input)
-        started = next((read_value(step) for step in steps if step.name == STARTED), None)
-        is_current = job.state == "cancelled" and Cancellation.latest(job_id, job.errors) == cancellation
-        is_wanted = is_current if started is None else cancellation.continues(started, job.errors)
-        if job.state == "succeeded" or not is_wanted:
-            raise Cancel("the job was retried")
-        if any(step.name == INTERRUPTED for step in steps):
-            raise Fail(
-                "The job was interrupted outside its steps, so its unfinished cleanup cannot be replayed. "
-                "Check what is left to undo, and use ctx.on_abort() instead."
-            )
+        _check_cleanup_can_run(cancellation, job, steps)
         match job.errors:
             case [*_, {"reason": str(reason)}]:
                 self._recorded_reason = reason
-        if (stop := find_stop(job, steps)) is not None:
-            self._stops_at, steps = steps[stop].name, steps[:stop]
-        # A step that was backing off gets Cancel at once.
-        before = takewhile(lambda step: step.name != STARTED, steps)
-        dropped = {step.name for step in before if step.name.startswith(RETRY)}
-        steps = [step for step in steps if step.name not in dropped]
-        self._before = dict.fromkeys(takewhile(lambda name: name != STARTED, (step.name for step in steps)))
-        self._run.prefetched_steps = [*steps, *retry(lambda: storage.get_steps(own.id))]
+
+        stop = find_stop(job, steps)
+        if stop is not None:
+            self._stops_at = steps[stop].name
+            steps = steps[:stop]
+        # Without the records of its failed attempts, a step that was backing off gets Cancel at once.
+        before_cleanup = [step.name for step in takewhile(lambda step: step.name != STARTED, steps)]
+        backoffs = {name for name in before_cleanup if name.startswith(RETRY)}
+        self._records_before = dict.fromkeys(name for name in before_cleanup if name not in backoffs)
+        steps = [step for step in steps if step.name not in backoffs]
+
+        own_steps = self._steps.retry(lambda: storage.get_steps(own.id))
+        self._run.prefetched_steps = [*steps, *own_steps]
         self.job = replace(job, attempt=own.attempt, max_attempts=own.max_attempts)
 
     def _accept_interruption(self) -> None:
@@ -171,33 +213,52 @@ class Cleanup:
         """
         if self._run.pending is not Interrupted or not self._may_mark:
             return
-        if (error := find_handled((Interrupted, asyncio.CancelledError))) is None:
+        error = find_handled((Interrupted, asyncio.CancelledError))
+        if error is None:
             return
-        history, steps = self._steps.history, step_field(error).get("steps", ())
-        markers = filter(None, (history.steps.get(REACHED + step) for step in steps))
-        if not (history.is_replaying() or any(map(read_value, markers))) and self._run.allow_cleanup():
-            self._steps.is_cancel_requested = self._is_delivered = True
-            self._is_replayable = bool(steps)
+        history = self._steps.history
+        interrupted_steps = step_field(error).get("steps", ())
+        if history.is_replaying() or any(map(self._is_cleanup_step, interrupted_steps)):
+            return
+        if self._run.allow_cleanup():
+            self._steps.is_cancel_requested = True
+            self._is_delivered = True
+            self._is_replayable = bool(interrupted_steps)
+
+    def _is_cleanup_step(self, step: str) -> bool:
+        """Return whether ``mark_step()`` has recorded that cleanup code called a step."""
+        marker = self._steps.history.steps.get(REACHED + step)
+        return marker is not None and bool(read_value(marker))
 
     def begin_call(self) -> None:
         """Note the start of a durable call."""
         self._accept_interruption()
-        steps = self._steps
-        if self.is_requested:
-            self.check_abandoned()
-            self._is_delivered, steps.defers_cancel = self.is_delivered, not self.is_cleanup_job
-            _is_handling.set(is_handling((Cancel, asyncio.CancelledError) if self.is_delivered else Cancel))
+        if not self.is_requested:
+            return
+        self.check_abandoned()
+        # From now on, status checks do not raise: the handler's own calls must be able to run. In a cleanup job,
+        # they concern the cleanup job itself. Save is_delivered first, because it depends on defers_cancel.
+        self._is_delivered = self.is_delivered
+        self._steps.defers_cancel = not self.is_cleanup_job
+        # Once one task has received Cancel, the tasks that it cancels are unwinding too.
+        cancellations = (Cancel, asyncio.CancelledError) if self.is_delivered else Cancel
+        _is_handling.set(is_handling(cancellations))
 
     def find_markers(self, sequence: CallSequence) -> list[str]:
         """Return the ``NEEDED`` records to write before a durable call, if the code around it has cleanup."""
         if self.is_requested or not self._may_mark:
             return []
-        depth, may_declare = stack.examine(sequence)
-        self._steps.defers_cancel |= may_declare or has_compensations(self._run.definition.function)
-        if depth is None and not has_cleanup(self._run.definition.function):
+        function = self._run.definition.function
+        handler_depth, may_declare = stack.examine(sequence)
+        if may_declare or has_compensations(function):
+            self._steps.defers_cancel = True
+        if handler_depth is None and not has_cleanup(function):
             return []
         self._steps.defers_cancel = True
-        wanted = {NEEDED, *(f"{NEEDED}:{step}" for step in sequence.parents[: depth or 0])} - self._markers
+
+        # A cleanup job can only reach a handler inside a step by running that step again. See holds_cleanup().
+        steps_around_handler = sequence.parents[: handler_depth or 0]
+        wanted = {NEEDED, *(f"{NEEDED}:{step}" for step in steps_around_handler)} - self._markers
         with self._run.engine():
             history = self._steps.history
         if not wanted or history.is_replaying():  # A replay relies on which record is the last.
@@ -222,77 +283,106 @@ class Cleanup:
                 self.mark(f"{REACHED}{len(steps)}")
 
     def mark(self, name: str, value: JSON = None) -> None:
+        """Record a marker, unless it exists or the run writes none. This blocks."""
         if self._may_mark and not self._run.definition.extension:  # An extension decides on its own retries.
             with self._run.engine():
                 self._record(name, value)
 
     def check_complete(self) -> None:
         """Report a cleanup job that may have missed some of the cancelled job's handlers."""
-        divergences, cure = (
-            self._steps.divergences,
-            "Check what is left to undo, and use ctx.on_abort() instead.",
-        )
-        if call := self._stops_at:
-            divergences.add(
-                f"It was cancelled in the code after {call!r}, so its cleanup had to stop before that call.",
-                cure,
+        report = self._steps.divergences.add
+        if self._stops_at:
+            report(
+                f"It was cancelled in the code after {self._stops_at!r}, so its cleanup had to stop before that "
+                "call.",
+                _CHECK_BY_HAND,
             )
-        elif call := self._steps.history.find_unreached():
-            divergences.add(f"Its cleanup did not reach {call!r}, which the cancelled job reached.", cure)
-        elif not (self._is_delivered or self.has_started or STARTED in self._steps.history.steps):
-            divergences.add("Its cleanup did not reach the call at which it was cancelled.", cure)
+            return
+        history = self._steps.history
+        unreached = history.find_unreached()
+        if unreached:
+            report(
+                f"Its cleanup did not reach {unreached!r}, which the cancelled job reached.", _CHECK_BY_HAND
+            )
+        elif not (self._is_delivered or self.has_started or STARTED in history.steps):
+            report("Its cleanup did not reach the call at which it was cancelled.", _CHECK_BY_HAND)
 
     def note_refusal(self, sequence: CallSequence) -> None:
-        """Note a durable call that was refused because the job is suspending."""
+        """Note a durable call that was refused because the job is suspending.
+
+        Parking unwinds the job, so this finds ``finally`` blocks that are not evident from the job's source.
+        """
         if self._may_mark and (sys.exception() is not None or self.is_caller(sequence)):
             self.refused.update([NEEDED], (f"{NEEDED}:{step}" for step in sequence.parents))
 
     def is_caller(self, sequence: CallSequence) -> bool:
         """Return whether the code that began the current durable call is cleanup code."""
-        if _is_handling.get() or any(outer.handles_cancel for outer in find_sequence(sequence).chain()):
+        if _is_handling.get():
             return True
-        package = get_package(self._run.definition.function)
-        owners = [list(list_frames(task.get_coro())) for task in find_owners(sequence)]
-        own = [*stack.list_own_frames(), *chain(*owners[:1])]
-        # An outer task is also leaving a block while its TaskGroup does ordinary work.
-        is_leaving = any(caller.f_code.co_name in EXIT_METHODS for caller in own)
+        if any(outer.handles_cancel for outer in find_sequence(sequence).chain()):
+            return True
+
+        # Without an exception, the call may still be in a finally block or an __exit__() method.
+        task_stacks = [list(list_frames(task.get_coro())) for task in find_owners(sequence)]
+        own_frames = [*stack.list_own_frames(), *chain(*task_stacks[:1])]
+        # Only the caller's own task counts: an outer one is also leaving a block while its TaskGroup does
+        # ordinary work.
+        if any(frame.f_code.co_name in EXIT_METHODS for frame in own_frames):
+            return True
         # Once the job has received Cancel, an outer task may be unwinding although this one started earlier.
-        outer = () if self._is_delivered else owners[1:]
-        return is_leaving or any(is_unwinding(caller, package) for caller in chain(own, *outer))
+        outer_stacks = () if self._is_delivered else task_stacks[1:]
+        package = get_package(self._run.definition.function)
+        return any(is_unwinding(frame, package) for frame in chain(own_frames, *outer_stacks))
 
     def holds_cleanup(self, step: str, function: Callable[..., Any]) -> bool:
         """Return whether an unfinished step must run again, because the job was cancelled inside its cleanup."""
-        if step == self._stops_at or not any(
-            name in self._before for name in self._steps.history.nested_in(step)
-        ):
+        if step == self._stops_at:
             return False
-        return f"{NEEDED}:{step}" in self._before or has_cleanup.__wrapped__(function)
+        has_made_calls = any(name in self._records_before for name in self._steps.history.nested_in(step))
+        if not has_made_calls:
+            return False
+        return f"{NEEDED}:{step}" in self._records_before or has_cleanup.__wrapped__(function)
 
     def replay_error(self, step: str) -> None:
         """Raise the exception of a ``ctx.step()`` call that the cancelled job handled, instead of repeating it."""
-        if ERROR + step in self._before and ERROR + step not in self._steps.history.used:
+        record = ERROR + step
+        if record in self._records_before and record not in self._steps.history.used:
             self._steps.skip(step)
-            raise decode_exception(read_value(self._steps.find(ERROR + step)))  # type: ignore[arg-type]
+            raise decode_exception(read_value(self._steps.find(record)))  # type: ignore[arg-type]
 
     def is_past(self, wait: Wait[object], sequence: CallSequence) -> bool:
-        """Return whether the cancelled job got past a wait without recording its outcome."""
-        later = (name for name in self._steps.history.unused() if name in self._before)
-        return wait.is_implied and not find_owners(sequence)[1:] and any(later)
+        """Return whether the cancelled job got past a wait without recording its outcome.
+
+        Its later records show that, unless the caller is a subtask: they could then belong to another task.
+        """
+        if not wait.is_implied or len(find_owners(sequence)) > 1:
+            return False
+        return any(name in self._records_before for name in self._steps.history.unused())
 
     def is_at_cancellation(self) -> bool:
-        """Return whether concurrent tasks have replayed all that they can without getting ``Cancel``."""
+        """Return whether concurrent tasks have replayed all that they can without getting ``Cancel``.
+
+        The remaining records were made by an earlier try at the cleanup.
+        """
         history = self._steps.history
-        return self.is_cleanup_job and history.position >= len(self._before) and not history.is_replayed
+        if not self.is_cleanup_job or history.is_replayed:
+            return False
+        return history.position >= len(self._records_before)
 
     def deliver(self) -> NoReturn:
-        self._is_delivered, self.is_due = True, False
+        """Raise ``Cancel`` in the job's code."""
+        self._is_delivered = True
+        self.is_due = False
         if not self.is_cleanup_job:  # It only replays another job's cancellation.
             self._run.advance_cancel(CancelStage.RAISED)
         raise Cancel(self.reason)
 
     @property
     def must_start(self) -> bool:
-        return not self.has_started and (self.is_cleanup_job or (self.is_delivered and self._may_mark))
+        """Whether ``start()`` has anything to record."""
+        if self.has_started:
+            return False
+        return self.is_cleanup_job or (self.is_delivered and self._may_mark)
 
     def start(self) -> None:
         """Record that the cleanup is about to undo the job's work, so that a retry cannot continue. This blocks."""
@@ -310,17 +400,20 @@ class Cleanup:
         self.has_started = True
 
     def _start_for_cancelled_job(self) -> None:
-        services, step = self._services, NewStep(name=STARTED, value=envelope.encode(self._number))
+        """Record ``STARTED`` in the cancelled job's history. Snooze if that job has been retried meanwhile."""
+        services = self._services
+        step = NewStep(name=STARTED, value=envelope.encode(self._number))
         written = self._steps.retry(
             lambda: services.storage.put_step(self.job.id, step, now=services.clock.now())
         )
-        if not is_terminal(written.status.state) or written.status.state == "succeeded":
+        state = written.status.state
+        if not is_terminal(state) or state == "succeeded":
             raise Snooze(services.clock.now() + timedelta(seconds=services.options.sweep_interval_s))
 
     def finish(self, *, is_done: bool) -> None:
         """Record whether the job needs a cleanup job if it ends as cancelled. This blocks."""
         with self._run.engine():
-            self._steps.defers_cancel = True
+            self._steps.defers_cancel = True  # The status that these writes return must not raise Cancel.
             for name in sorted(self.refused):
                 self._record(name)
             if is_done and NEEDED in self._steps.history.steps:
@@ -329,6 +422,22 @@ class Cleanup:
     def _record(self, name: str, value: JSON = None) -> None:
         if name not in self._steps.history.steps:
             self._steps.record(name, Header().wrap(value))
+
+
+def _check_cleanup_can_run(cancellation: Cancellation, job: Job, steps: Sequence[Step]) -> None:
+    """End a cleanup job whose cancellation is out of date, or whose job's cleanup cannot be replayed."""
+    started = next((read_value(step) for step in steps if step.name == STARTED), None)
+    if started is None:
+        is_wanted = job.state == "cancelled" and Cancellation.latest(job.id, job.errors) == cancellation
+    else:  # A cleanup that has started must finish, because a retry cannot continue the job.
+        is_wanted = cancellation.continues(started, job.errors)
+    if job.state == "succeeded" or not is_wanted:
+        raise Cancel("the job was retried")
+    if any(step.name == INTERRUPTED for step in steps):
+        raise Fail(
+            "The job was interrupted outside its steps, so its unfinished cleanup cannot be replayed. "
+            + _CHECK_BY_HAND
+        )
 
 
 class CancelWait(Wait[NoReturn]):
@@ -341,7 +450,8 @@ class CancelWait(Wait[NoReturn]):
     is_cancelled = is_implied = is_exclusive = True
 
     def __init__(self, cleanup: Cleanup, sequence: CallSequence) -> None:
-        self._cleanup, owners = cleanup, find_owners(sequence)
+        owners = find_owners(sequence)
+        self._cleanup = cleanup
         self._depth = len(owners)
         cleanup.tasks.update(owners)
 
@@ -349,6 +459,7 @@ class CancelWait(Wait[NoReturn]):
         return self._cleanup.is_due or self._cleanup.is_at_cancellation()
 
     def prepare_to_park(self, *, is_alone: bool) -> bool:
+        """Make the next poll succeed, so that the job gets ``Cancel`` instead of parking."""
         self._cleanup.is_due = True
         return True
 
