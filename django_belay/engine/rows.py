@@ -1,4 +1,18 @@
-"""Build job rows from inputs and options, for enqueue calls, child jobs and schedules (§5.1)."""
+"""Build job rows from inputs and options, for enqueue calls, child jobs and schedules (§5.1).
+
+``RowBuilder`` turns a job's options into the columns of a ``NewJob``. It reads nothing from storage. For example::
+
+    @job(unique=lambda order_id: f"ship-{order_id}", serial=lambda order_id: f"order-{order_id}")
+    def ship(order_id: int): ...
+
+For ``ship.enqueue(7)``, the row has the input ``{"order_id": 7}`` and the unique key ``"ship-7"``. Its ``meta`` has a
+digest of ``"order-7"``, and its state is ``held`` until no earlier job has that serial key. The serial key is in
+``meta`` because a job can be both serial and unique, and a child job needs the unique key for its spawn.
+
+The same call can have had another key before a kind was renamed, an encryption key was rotated or the package was
+upgraded. An unfinished job may still hold that *former* key, and the call must then match it. Each key therefore
+carries its former keys (``with_former()``), and ``keep_former_keys()`` chooses among them just before the insert.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +20,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from django_belay.contract.encryption import encrypt
@@ -38,7 +51,7 @@ def collect_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
                 f"{source!r} must return a dictionary, got {type(values).__name__}", path="META"
             )
         meta.update(values)
-    return meta and check_json(meta, path="META")
+    return check_json(meta, path="META") if meta else {}
 
 
 @dataclass(slots=True)
@@ -58,7 +71,8 @@ def wrap_insert(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterat
     pending = PendingInsert(jobs)
     with ExitStack() as stack:
         for source in sources:
-            if around_insert := getattr(source, "around_insert", None):
+            around_insert = getattr(source, "around_insert", None)
+            if around_insert:
                 stack.enter_context(around_insert(pending))
         yield pending
 
@@ -83,33 +97,33 @@ class RowBuilder:
         self._limits = limits
         self._options = options
         self._now = now
+
+        given_meta: Mapping[str, JSON] = {}
+        if options.meta:
+            given_meta = normalize_json(dict(options.meta), JsonRules.envelope())  # Resolves lazy strings.
+        meta = copy_meta({**collect_meta(meta_sources), **given_meta})
         budget = options.budget
-        meta = options.meta and normalize_json(dict(options.meta), JsonRules.envelope())  # For lazy strings.
+        if budget and budget.include_children:
+            meta[SHARED_KEY] = True
         self._shared: dict[str, Any] = {
             "kind": kind,
             "queue": options.queue,
-            "meta": copy_meta({**collect_meta(meta_sources), **meta}),
+            "meta": meta,
             "priority": options.priority,
-            "max_attempts": options.max_attempts or self._limits.max_attempts,
+            "max_attempts": options.max_attempts or limits.max_attempts,
             "ready_at": _ready_at(options.run_after, now),
             "budget_usd_micros": budget.usd_micros if budget else None,
             "budget_tokens": budget.tokens if budget else None,
         }
-        if budget and budget.include_children:
-            self._shared["meta"][SHARED_KEY] = True
-        self._keys = CallKeys(
-            kind, registry, self._shared["meta"], limits, encrypted=options.encrypted, decode=decode
-        )
+        self._keys = CallKeys(kind, registry, meta, limits, encrypted=options.encrypted, decode=decode)
+
+        # If the queue is partitioned by an argument, claims read it from the stored input (§6). It must then be
+        # added to an input that is encrypted or that omits a default.
         partition = limits.partitions.get(options.queue)
-        self._partition = partition if partition and partition.column == "input" else None
-        self._is_plain = not (
-            options.unique
-            or options.debounce
-            or options.serial
-            or options.partition_key
-            or options.encrypted
-            or self._partition
-        )
+        self._input_partition = partition if partition and partition.column == "input" else None
+        has_key = options.unique or options.debounce or options.serial or options.partition_key
+        changes_input = options.encrypted or self._input_partition
+        self._is_plain = not has_key and not changes_input
 
     def make(self, value: dict[str, Any], data: bytes, *, path: str = "input", **fields: Any) -> NewJob:
         """Build a row from a validated input and its JSON encoding. ``fields`` sets additional columns.
@@ -123,45 +137,68 @@ class RowBuilder:
             raise PayloadTooLarge(path, size=len(data), limit=limit, setting='BELAY["MAX_INPUT_BYTES"]')
         if self._is_plain:
             return NewJob(input=value, **self._shared, **fields)
+
         options = self._options
         stored = encrypt(data, self._limits.encryption_keys) if options.encrypted else value
-        job = NewJob(
-            input=self._keys.add_partition(self._partition, value, stored) if self._partition else stored,
-            partition_key=self._keys.evaluate("partition_key", options.partition_key, value),
-            **self._shared,
-            **fields,
-        )
-        if (unique := options.unique) and (key := self._keys.get("unique", unique.key, value)):
-            job = self._make_unique(job, unique, key, value)
-        if (debounce := options.debounce) and (key := self._keys.get("debounce", debounce.key, value)):
-            job = self._make_call(job, debounce, key, value)
-        if key := self._keys.get("serial", options.serial, value):
-            job = self._make_serial(job, key, value)
+        if self._input_partition:
+            stored = self._keys.add_partition(self._input_partition, value, stored)
+        partition_key = self._keys.evaluate("partition_key", options.partition_key, value)
+        job = NewJob(input=stored, partition_key=partition_key, **self._shared, **fields)
+        if options.unique:
+            job = self._make_unique(job, options.unique, value)
+        if options.debounce:
+            job = self._make_debounced(job, options.debounce, value)
+        if options.serial is not None:
+            job = self._make_serial(job, value)
         return job
 
-    def _make_unique(self, job: NewJob, unique: Unique, key: str, value: dict[str, Any]) -> NewJob:
-        former = self._keys.list_former_keys(unique.key, key, value)
-        if unique.within is not None:
+    # Each of these leaves the row as it is if the option's function returns None for the call.
+
+    def _make_unique(self, job: NewJob, unique: Unique, value: dict[str, Any]) -> NewJob:
+        key = self._keys.get("unique", unique.key, value)
+        if not key:
+            return job
+        former_keys = self._keys.list_former_keys(unique.key, key, value)
+        if unique.within is None:
+            job.unique_mode = unique.scope
+        else:
+            job.unique_mode = "window"
             window = to_timedelta(unique.within)
-            key, *former = (window_key(one, window=window, now=self._now) for one in (key, *former))
-        job.unique_key = with_former(key, {old: old for old in former})
-        job.unique_mode = unique.scope if unique.within is None else "window"
+            key = window_key(key, window=window, now=self._now)
+            former_keys = [window_key(old, window=window, now=self._now) for old in former_keys]
+        job.unique_key = with_former(key, {old: old for old in former_keys})
         return job
 
-    def _make_serial(self, job: NewJob, key: str, value: dict[str, Any]) -> NewJob:
-        keys = self._keys.list_former_keys(self._options.serial, key, value)
-        former = {SERIAL_LINE + digest_key(old): digest_key(old) for old in keys}
-        return join_line(replace(job, meta={**job.meta, SERIAL_KEY: with_former(digest_key(key), former)}))
+    def _make_debounced(self, job: NewJob, debounce: Debounce, value: dict[str, Any]) -> NewJob:
+        """Return the row of a call of a debounced job. See ``records/debounce.py``."""
+        key = self._keys.get("debounce", debounce.key, value)
+        if not key:
+            return job
+        delay = as_seconds(debounce.delay) or 0
+        max_delay = as_seconds(debounce.max_delay)
 
-    def _make_call(self, job: NewJob, debounce: Debounce, key: str, value: dict[str, Any]) -> NewJob:
-        call = partial(
-            make_call, delay=as_seconds(debounce.delay) or 0, max_delay=as_seconds(debounce.max_delay)
-        )
-        pairs = self._keys.list_former_kinds_and_keys(debounce.key, key, value)
-        former = [str(call(replace(job, kind=kind), old).unique_key) for kind, old in pairs]
-        job, held = call(job, key), {one: old for old in former for one in (old, current_key(old))}
-        job.unique_key = with_former(str(job.unique_key), held)
-        return job
+        # A former key is in use if either its next job or its current job exists.
+        replacements = {}
+        for old_kind, old_key in self._keys.list_former_kinds_and_keys(debounce.key, key, value):
+            old_call = make_call(replace(job, kind=old_kind), old_key, delay=delay, max_delay=max_delay)
+            old_unique_key = str(old_call.unique_key)
+            replacements[old_unique_key] = old_unique_key
+            replacements[current_key(old_unique_key)] = old_unique_key
+
+        call = make_call(job, key, delay=delay, max_delay=max_delay)
+        call.unique_key = with_former(str(call.unique_key), replacements)
+        return call
+
+    def _make_serial(self, job: NewJob, value: dict[str, Any]) -> NewJob:
+        """Return a row that waits in its serial key's line. See ``records/lines.py``."""
+        key = self._keys.get("serial", self._options.serial, value)
+        if not key:
+            return job
+        former_keys = self._keys.list_former_keys(self._options.serial, key, value)
+        # A former key is in use if its line has a job.
+        replacements = {SERIAL_LINE + digest: digest for digest in map(digest_key, former_keys)}
+        serial_key = with_former(digest_key(key), replacements)
+        return join_line(replace(job, meta={**job.meta, SERIAL_KEY: serial_key}))
 
 
 @runtime_checkable
@@ -201,7 +238,8 @@ class ChildRowBuilder:
     def __init__(self, job: ChildJob, registry: Registry, options: WorkerOptions, *, now: datetime) -> None:
         self._max_depth = options.max_depth
         self.kind, self._definition, job_options = resolve_child(job, registry)
-        if option := "unique" if job_options.unique else "debounce" if job_options.debounce else None:
+        if job_options.unique or job_options.debounce:  # The spawn needs the row's unique key.
+            option = "unique" if job_options.unique else "debounce"
             raise ConfigurationError(
                 f"Cannot spawn {self.kind} because child jobs cannot have their own {option} key. "
                 f"Remove the option, or pass job.using({option}=None) instead."
@@ -233,6 +271,7 @@ class ChildRowBuilder:
 
 
 def resolve_child(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:
+    """Return a child job's kind, its definition if its arguments can be checked against one, and its options."""
     if isinstance(job, str):
         definition = registry.find(job)
         return (job, None, JobOptions()) if definition is None else (job, definition, definition.options)
