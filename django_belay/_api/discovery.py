@@ -73,7 +73,8 @@ def import_request_code(*, runs_jobs: bool = True) -> None:
         return
     for path in settings.MIDDLEWARE:
         load(path, lambda: import_string(path))  # noqa: B023 - it is called at once
-    if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str) and urlconf:
+    urlconf = getattr(settings, "ROOT_URLCONF", None)
+    if isinstance(urlconf, str) and urlconf:
         load(urlconf, lambda: import_module(urlconf))
     load("the template tags", engines.all)
     if runs_jobs and conf.get_for_checks().celery is not None:

@@ -178,7 +178,8 @@ def _insert_with_keys(insert: Callable[..., Insertion], jobs: Sequence[NewJob], 
         job if job.unique_key else replace(job, unique_key=f"{prefix}{index}", unique_mode="always")
         for index, job in enumerate(jobs)
     ]
-    if (insertion := insert(rows)).deferred:  # The results of debounced calls change at the commit.
+    insertion = insert(rows)
+    if insertion.deferred:  # The results of debounced calls change at the commit.
         return insertion
     results = zip(jobs, insertion.results, strict=True)
     return Insertion([one if job.unique_key else replace(one, duplicate=False) for job, one in results])
@@ -213,7 +214,8 @@ def insert_rows(
         for hook in after_insert_hooks:
             hook()
 
-    if not (sources := conf.meta_sources()):
+    sources = conf.meta_sources()
+    if not sources:
         return client.insert(Enqueue(jobs, **options), now=now, then=after_insert)
     with wrap_insert(jobs, sources) as outgoing:
         insertion = client.insert(Enqueue(outgoing.jobs, **options), now=now, then=after_insert)

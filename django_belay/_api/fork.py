@@ -57,7 +57,8 @@ def prepare_fork(
         raise InvalidInput(f"Cannot fork job {job_id} because it is a cleanup job. Retry it instead.")
     if not isinstance(job.input, dict):
         raise InvalidInput(f"Cannot fork job {job_id} because its input is not a JSON object.")
-    if foreign := find_foreign_step(steps):
+    foreign = find_foreign_step(steps)
+    if foreign:
         raise InvalidInput(f"Cannot fork job {job_id} because only the Elixir SDK can read {foreign.name!r}.")
     point, kept = cut_history(job, steps, from_step, force=force)
     # The copies have no cost, because the original paid for them.
@@ -99,7 +100,8 @@ def _copy_child_outcomes(job_id: int, steps: Sequence[Step], kept: Sequence[Step
         outcomes = {child.job_id: child for child in storage_for_client().storage.child_outcomes(job_id, ids)}
         for child_id in ids:
             name, child = f"{CHILD}{child_id}", outcomes.get(child_id)
-            if value := inherited.get(name):
+            value = inherited.get(name)
+            if value:
                 yield NewStep(name=name, value=value)
             elif child and is_terminal(child.state):
                 check_result_not_erased(child_id, envelope.decode_or_opaque(child.result))

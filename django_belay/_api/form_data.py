@@ -49,7 +49,8 @@ def find_form(name: str) -> type[BaseForm]:
     """Return the loaded form class with this name. Stored data never causes an import."""
     classes = [BaseForm]
     while classes:
-        if form_name(cls := classes.pop()) == name:
+        cls = classes.pop()
+        if form_name(cls) == name:
             return cls
         classes.extend(cls.__subclasses__())
     raise ConfigurationError(
@@ -67,7 +68,8 @@ def build(
 def encode_initial(form: type[BaseForm], initial: Mapping[str, Any]) -> JSON:
     """Return initial values as JSON data. Model choices are stored by key, so showing them needs no row."""
     fields = build(form, initial).fields
-    if unknown := next((name for name in initial if name not in fields), None):
+    unknown = next((name for name in initial if name not in fields), None)
+    if unknown:
         raise ConfigurationError(f"{form.__name__} has no field {unknown!r}. {hint_for(unknown, fields)}")
     values = {
         name: field.prepare_value(value) if isinstance(field := fields[name], ModelChoiceField) else value
@@ -78,7 +80,8 @@ def encode_initial(form: type[BaseForm], initial: Mapping[str, Any]) -> JSON:
 
 def clean(form: type[BaseForm], initial: Mapping[str, Any], data: Mapping[str, Any]) -> JSON:
     """Return a form's cleaned data as JSON data, or raise ``InvalidAnswer``."""
-    if not (bound := build(form, initial, data)).is_valid():
+    bound = build(form, initial, data)
+    if not bound.is_valid():
         raise InvalidAnswer(bound)
     return envelope.decode(envelope.encode(_encode(bound.cleaned_data)))
 

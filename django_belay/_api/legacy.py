@@ -16,7 +16,8 @@ _REASON: Final = re.compile(
 
 def remove_reason(message: str) -> str:
     """Return a log message without the cancel reason that an earlier version put in it."""
-    return match[1] if (match := _REASON.match(message)) else message
+    match = _REASON.match(message)
+    return match[1] if match else message
 
 
 def erase_reasons(job_ids: Iterable[int]) -> None:
@@ -26,5 +27,6 @@ def erase_reasons(job_ids: Iterable[int]) -> None:
     entries = apps.get_model("admin", "LogEntry").objects
     of_jobs = entries.filter(content_type__app_label="belay", object_id__in=[str(pk) for pk in job_ids])
     for pk, message in list(of_jobs.filter(content_type__model="job").values_list("pk", "change_message")):
-        if (rest := remove_reason(message)) != message:
+        rest = remove_reason(message)
+        if rest != message:
             entries.filter(pk=pk).update(change_message=rest)

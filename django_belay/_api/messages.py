@@ -80,7 +80,8 @@ class Receipt:
                 "message. Wait after the atomic() block."
             )
         sent = self._get_sent()
-        if reply := _find_reply(sent):
+        reply = _find_reply(sent)
+        if reply:
             return reply
         if previous is not None and time.monotonic() < self._check_job_at:
             return previous
@@ -90,7 +91,8 @@ class Receipt:
             job = _find_recipient(sent.inbox)
         if job is not None and not is_terminal(job.state):
             return job
-        if reply := _find_reply(sent):  # It may have replied just before it finished.
+        reply = _find_reply(sent)
+        if reply:  # It may have replied just before it finished.
             return reply
         if job is None or job.state == "succeeded":
             raise NoRecipient("The job finished without replying to the message.")
@@ -110,7 +112,8 @@ def _find_recipient(inbox: Inbox) -> Job | None:
 
 
 def check_address(address: int | str) -> int | str:
-    if isinstance(address := resolve_lazy(address), str):
+    address = resolve_lazy(address)
+    if isinstance(address, str):
         check_json(address, path="unique key")
     else:
         control.check_id(address)

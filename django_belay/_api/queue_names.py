@@ -33,6 +33,7 @@ def get_spelling_warning(name: str, known: Collection[str] | None = None) -> str
     known = get_known_names() if known is None else known
     if name in known:
         return ""
-    if (match := suggest(name, known)) is not None:
+    match = suggest(name, known)
+    if match is not None:
         return _("Unknown queue “%(name)s”. Did you mean “%(match)s”?") % {"name": name, "match": match}
     return _("Unknown queue “%(name)s”. Check the spelling.") % {"name": name}

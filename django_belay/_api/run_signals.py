@@ -90,7 +90,8 @@ def send_cancellations(job_ids: Sequence[int]) -> None:
 
 def _send_cancelled(jobs: Sequence[Job]) -> None:
     for job in jobs:
-        if (extension := find_extension(job.kind)) is not None:
+        extension = find_extension(job.kind)
+        if extension is not None:
             call_hook(extension.on_cancel, job)
         call_hook(task_listeners.get(job.kind), job, "cancelled", None)
         _send_finished(job, "cancelled", "cancelled", 0.0)
@@ -123,7 +124,8 @@ def _find_doomed(storage: Storage, finished: Sequence[Job]) -> list[Job]:
         members = {(job.wf_name, job.finished_at): job for job in (*cancelled, *failed)}
         for job in reversed(doomed):
             deps = (members.get((name, job.finished_at)) for name in job.wf_deps)
-            if causes := [dep.id for dep in deps if dep is not None and dep.state not in job.wf_ignore]:
+            causes = [dep.id for dep in deps if dep is not None and dep.state not in job.wf_ignore]
+            if causes:
                 dependents[min(causes)].append(job)
     result: list[Job] = []
     while finished:

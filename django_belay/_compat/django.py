@@ -147,7 +147,8 @@ def keep_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> None:
 
 def remove_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> bool:
     """Remove an execute wrapper, and return whether it was installed."""
-    if is_installed := wrapper in connection.execute_wrappers:
+    is_installed = wrapper in connection.execute_wrappers
+    if is_installed:
         connection.execute_wrappers.remove(wrapper)
     return is_installed
 

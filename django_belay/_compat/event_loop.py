@@ -47,7 +47,8 @@ def unwrap(coroutine: Any) -> Any:
         inner = {one for one in held if inspect.getcoroutinestate(one) == inspect.CORO_CREATED} - {*seen}
         if len(inner) != 1:
             break
-        seen.append(coroutine := inner.pop())
+        coroutine = inner.pop()
+        seen.append(coroutine)
     return coroutine
 
 
@@ -94,7 +95,8 @@ def list_frames(awaitable: Any) -> Iterator[FrameType]:
 
 def walk_stack(awaitable: Any) -> Iterator[tuple[object, FrameType]]:
     """Yield a suspended coroutine and those that it awaits, each with its frame."""
-    while (current := awaitable) is not None:
+    while awaitable is not None:
+        current = awaitable
         if isinstance(awaitable, CoroutineType):
             frame, awaitable = awaitable.cr_frame, awaitable.cr_await
         elif isinstance(awaitable, AsyncGeneratorType):

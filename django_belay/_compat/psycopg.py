@@ -71,7 +71,8 @@ class BoundedConnection(psycopg.Connection[Any]):
             for index, result in enumerate(results):  # If the commit fails, there is one more result.
                 if result.status == ExecStatus.FATAL_ERROR:
                     raise error_from_result(result, encoding=self.pgconn._encoding)
-                if receive := batch[index][1]:
+                receive = batch[index][1]
+                if receive:
                     receive(result)
 
     def _exchange(self, commands: Sequence[Command]) -> Generator[Any, Any, list[PGresult]]:
@@ -86,7 +87,8 @@ class BoundedConnection(psycopg.Connection[Any]):
         yield from generators.send(pgconn)
         results: list[PGresult] = []
         while not results or results[-1].status != ExecStatus.PIPELINE_SYNC:
-            if not (received := (yield from generators.fetch_many(pgconn))):
+            received = yield from generators.fetch_many(pgconn)
+            if not received:
                 raise psycopg.OperationalError("The connection was lost.")
             results += received
         pgconn.exit_pipeline_mode()

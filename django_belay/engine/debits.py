@@ -31,21 +31,30 @@ def confirm_start(runs: Sequence[Run], services: Services) -> Iterator[Callable[
         Snooze: The runs cannot be counted, so they keep their place in the queue. If their estimates have
             stopped counting, other jobs may have used the units since.
     """
-    lead, snooze = timedelta(0), Snooze(min(run.job.ready_at or run.claimed_at for run in runs))
+    snooze = Snooze(min(run.job.ready_at or run.claimed_at for run in runs))
 
     def write(changes: _Changes, expires_at: datetime) -> None:
         try:
-            if (now := services.clock.now()) < expires_at and (debits := changes.to_list()):
+            now = services.clock.now()
+            debits = changes.to_list()
+            if debits and now < expires_at:
                 services.storage.debit_counters(debits, now=now)
         except StorageError as error:
             raise snooze from error
         if services.clock.now() >= expires_at:
             raise snooze
 
-    while late := [run for run in runs if is_late(run, services)]:
-        queue, now = late[0].job.queue, services.clock.now()
-        if (rate := (limits := services.queues.get_limits(queue)).rate) is None:
-            break
+    lead = timedelta(0)  # How far ahead of the present to count the runs.
+    while True:
+        late = [run for run in runs if is_late(run, services)]
+        if not late:
+            return
+        queue = late[0].job.queue
+        now = services.clock.now()
+        limits = services.queues.get_limits(queue)
+        rate = limits.rate
+        if rate is None:  # The limit has just been removed.
+            return
         expires_at = min(run.charged_at for run in late) + timedelta(seconds=rate.period_s)
         changes = _Changes(queue, limits, rate)
         for run in late:
@@ -93,14 +102,17 @@ class Debits:
         if changes is None:
             self._warn(resource)
             return False
-        rate, now, is_own = changes.rate, self._services.clock.now(), changes.queue == self._run.job.queue
+        rate = changes.rate
+        now = self._services.clock.now()
+        is_own = changes.queue == self._run.job.queue
         with self._run.engine():
             for index, member in enumerate(self._members):
-                units = (amount + index) // len(self._members)
+                units = (amount + index) // len(self._members)  # The shares add up to the amount.
                 if is_own:
                     unused = self._unused.get(member, rate.estimate)
                     covered = min(units, unused) if rate.strict else 0
-                    self._unused[member], units = unused - covered, units - covered
+                    self._unused[member] = unused - covered
+                    units -= covered
                 changes.add(member, units, at=now)
             if is_own and not rate.strict:
                 self._add_refunds(changes)
@@ -114,7 +126,8 @@ class Debits:
 
     def refund(self) -> None:
         """Return the part of the estimate that the run's debits did not use."""
-        if self.has_refund and (changes := self._find(None)):
+        changes = self._find(None) if self.has_refund else None
+        if changes:
             # The job has done its work, so a lost refund must not fail it.
             with suppress(StorageError):
                 self._add_refunds(changes)
@@ -126,10 +139,13 @@ class Debits:
             self._unused[member] = 0
 
     def _apply(self, changes: _Changes, now: datetime) -> None:
-        if refunded := [change for change in changes.to_list() if change[2] < 0]:
+        debits = changes.to_list()
+        refunded = [(bucket, window, amount) for bucket, window, amount in debits if amount < 0]
+        used = [(bucket, window, amount) for bucket, window, amount in debits if amount > 0]
+        if refunded:
             with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
                 self._write(changes.rate, refunded, now)
-        if used := [change for change in changes.to_list() if change[2] > 0]:
+        if used:
             write = partial(self._write, changes.rate, used, now)
             retry_during_outage(self._run, write, timeout_s=self._services.options.ack_retry_s)
 
@@ -137,7 +153,8 @@ class Debits:
         """Find the rate limit of ``resource``, or of the job's queue if it is ``None``."""
         queue, queues = self._run.job.queue, self._services.queues
         for name, rate in queues.rates(queue):
-            if name == queue if resource is None else rate.resource == resource:
+            is_match = (name == queue) if resource is None else (rate.resource == resource)
+            if is_match:
                 return _Changes(name, queues.get_limits(name), rate)
         return None
 

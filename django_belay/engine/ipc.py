@@ -104,7 +104,8 @@ class Channel:
     def receive(self) -> list[Message]:
         """Block until at least one message has arrived, and return all complete messages."""
         while True:
-            if messages := self.receive_some():
+            messages = self.receive_some()
+            if messages:
                 return messages
 
     def receive_some(self) -> list[Message]:

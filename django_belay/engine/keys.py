@@ -63,7 +63,8 @@ def list_versions(key: str) -> list[str]:
 def keep_former_keys(jobs: Sequence[NewJob], find_held: Callable[[list[str]], list[str]]) -> Sequence[NewJob]:
     """Return rows to insert, in which a call keeps its former key for as long as a job holds that key."""
     keys = (key for job in jobs for key in (job.unique_key, job.meta.get(SERIAL_KEY)))
-    if not (moved := [key for key in keys if isinstance(key, MovedKey)]):
+    moved = [key for key in keys if isinstance(key, MovedKey)]
+    if not moved:
         return jobs
     held = set(find_held([former for key in moved for former in key.former]))
 
@@ -130,7 +131,8 @@ class CallKeys:
         if option is True:
             return self._derive(self._get_kinds()[0], input, self._secrets)
         key = self.evaluate(name, option, input)
-        if key is not None and name == "unique" and (size := len(key.encode())) > MAX_KEY_BYTES:
+        size = len(key.encode()) if key is not None and name == "unique" else 0
+        if size > MAX_KEY_BYTES:
             raise InvalidInput(
                 f"the key is {size:,} bytes long, but the limit is {MAX_KEY_BYTES:,}; use a hash instead",
                 path=name,
@@ -225,14 +227,16 @@ class CallKeys:
         return self._definition.codec.decode(decrypt_if_needed(input, self._secrets))
 
     def _get_kinds(self) -> tuple[str, ...]:
-        return (found.kind, *found.aliases) if (found := self._definition) else (self._kind,)
+        definition = self._definition
+        return (definition.kind, *definition.aliases) if definition else (self._kind,)
 
     def _is_secret(self, input: dict[str, Any]) -> bool:
         return self._encrypted or is_encrypted(input)
 
     def _derive(self, kind: str, input: dict[str, Any], secrets: Sequence[Key]) -> str:
         arguments = decrypt_if_needed(input, self._secrets)
-        if definition := self._definition:
+        definition = self._definition
+        if definition:
             # Tasks and call_kind() can enqueue arguments that do not match the signature.
             with suppress(InvalidInput, TypeError):
                 arguments = definition.codec.normalize(arguments)

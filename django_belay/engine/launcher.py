@@ -57,7 +57,8 @@ class Program:
         module = next((frame.f_globals for frame, _ in stack if frame.f_code.co_name == "<module>"), {})
         if not self.name:
             self.name, self.arguments = module.get("__name__", ""), _get_original_arguments()
-            self.file = file if os.path.isfile(file := module.get("__file__") or "") else ""
+            file = module.get("__file__") or ""
+            self.file = file if os.path.isfile(file) else ""
             self.module = getattr(module.get("__spec__"), "name", "")
 
     def inherit(self) -> None:
@@ -131,7 +132,8 @@ def child_environment() -> dict[str, str]:
 
 def uses_gevent() -> bool:
     """Return whether the threads of this process have been replaced with greenlets."""
-    return bool((monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"))
+    monkey = sys.modules.get("gevent.monkey")
+    return bool(monkey and monkey.is_module_patched("threading"))
 
 
 def set_up_service_process() -> None:

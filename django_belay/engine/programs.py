@@ -114,7 +114,8 @@ def track_programs() -> None:
         popen_init(self, *args, **kwargs)
         if programs:
             programs.add(self.pid)
-        if run := active_run():
+        run = active_run()
+        if run:
             for step in run.list_timed_steps():
                 _get_programs(step).add(self.pid)
 
@@ -122,7 +123,8 @@ def track_programs() -> None:
     def start(self: BaseProcess) -> None:
         in_executor = cpython.is_executor_process(self)
         process_start(self)
-        if programs := _current_programs():
+        programs = _current_programs()
+        if programs:
             programs.add(self.pid, in_executor=in_executor)
 
     @wraps(os_system)

@@ -67,13 +67,15 @@ class QueueTable:
     def rates(self, queue: str) -> Iterator[tuple[str, Rate]]:
         """Yield the name and rate limit of each rate-limited queue, starting with ``queue``."""
         for name in (queue, *(name for name in self.served if name != queue)):
-            if (rate := self.get_limits(name).rate) is not None:
+            rate = self.get_limits(name).rate
+            if rate is not None:
                 yield name, rate
 
     def include(self, limits: Mapping[str, int]) -> None:
         """Add the queues that a worker process serves, which may have gained some while it started."""
         with self._lock:
-            if added := {name: QueueOptions(limit=limits[name]) for name in limits.keys() - self._static}:
+            added = {name: QueueOptions(limit=limits[name]) for name in limits.keys() - self._static}
+            if added:
                 self._known = {**added, **self._known}
                 self._static = {**self._static, **{name: self._known[name] for name in sorted(added)}}
                 self._rebuild(self._rows)

@@ -397,7 +397,8 @@ class AsyncRun(Run):
             task.uncancel()
 
     def _deliver(self, reason: Interruption) -> None:
-        if task := self._task:
+        task = self._task
+        if task:
             task.get_loop().call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:

@@ -58,24 +58,9 @@ def cut_history(
     job: Job, steps: Sequence[Step], name: str | None, *, force: bool = False
 ) -> tuple[str | None, list[Step]]:
     """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
-    earlier = steps
     if name is None:
-        recorded = {step.name for step in steps}
-        if cleanup.STARTED in recorded:
-            raise InvalidInput(
-                f"Job {job.id} ran its cleanup, so it may have undone earlier steps. "
-                "Fork from the first step that was undone."
-            )
-        if handled := find_handled_error(job, steps):
-            raise InvalidInput(
-                f"Name the step to fork job {job.id} from, because its exception handler {handled.action}. "
-                f"{handled.advise(job.id)} {RETRY_HINT}"
-            )
-        if failed := next((call for call in failed_steps(job) if FAILED + call in recorded), None):
-            raise InvalidInput(
-                f"Job {job.id} continued after step {failed!r} failed, so that failure is recorded. "
-                f"Fork from {failed!r} or from an earlier step that must run again."
-            )
+        _check_can_continue(job, steps)
+        earlier = steps
     else:
         points = list_points(job, steps)
         name = _resolve(job, points, name)
@@ -84,11 +69,35 @@ def cut_history(
     recorded = {step.name for step in earlier}
     # An unfinished approval starts again, because its deadline and its wake-up signal were the original's.
     unfinished = {call for call in _approvals(earlier) if recorded.isdisjoint((call, FAILED + call))}
-    for step in earlier if unfinished else ():
-        if (header := read_header(step)) and unfinished.intersection(header.parents):
-            recorded.difference_update(described_steps(step))
+    if unfinished:
+        for step in earlier:
+            header = read_header(step)
+            if header and unfinished.intersection(header.parents):
+                recorded.difference_update(described_steps(step))
     kept = [step for step in earlier if step.name in recorded and _is_kept(step, recorded)]
     return name, copy_compensations(job.id, steps, kept, force=force)
+
+
+def _check_can_continue(job: Job, steps: Sequence[Step]) -> None:
+    """Raise ``InvalidInput`` unless a fork can keep the whole history and continue after it."""
+    recorded = {step.name for step in steps}
+    if cleanup.STARTED in recorded:
+        raise InvalidInput(
+            f"Job {job.id} ran its cleanup, so it may have undone earlier steps. "
+            "Fork from the first step that was undone."
+        )
+    handled = find_handled_error(job, steps)
+    if handled:
+        raise InvalidInput(
+            f"Name the step to fork job {job.id} from, because its exception handler {handled.action}. "
+            f"{handled.advise(job.id)} {RETRY_HINT}"
+        )
+    failed = next((call for call in failed_steps(job) if FAILED + call in recorded), None)
+    if failed:
+        raise InvalidInput(
+            f"Job {job.id} continued after step {failed!r} failed, so that failure is recorded. "
+            f"Fork from {failed!r} or from an earlier step that must run again."
+        )
 
 
 def _list_earlier(steps: Sequence[Step], end: int) -> list[Step]:
@@ -129,7 +138,8 @@ def _call_name(record: str) -> str:
 
 
 def _resolve(job: Job, points: Collection[str], name: str) -> str:
-    if (call := _call_name(name)) in points:
+    call = _call_name(name)
+    if call in points:
         return call
     matches = [point for point in points if _is_short_for(name, point)]
     if len(matches) == 1:

@@ -40,7 +40,9 @@ def get_line(unique_key: str | None, serial_key: str | None) -> str | None:
 
 def get_rank(state: str, kind: str) -> int:
     """Return the rank of an unfinished serial job."""
-    return HAS_TURN if state != "held" else CLEANS_UP if kind.startswith(CLEANUP) else WAITS
+    if state != "held":
+        return HAS_TURN
+    return CLEANS_UP if kind.startswith(CLEANUP) else WAITS
 
 
 def must_rejoin(unique_key: str | None, serial_key: str | None) -> bool:

@@ -70,7 +70,8 @@ def copy_meta(meta: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _declare(place: Place, pattern: str, purpose: str, *traits: Trait, kept: Lifetime = Lifetime.JOB) -> str:
-    RECORDS.append(record := Record(place, pattern, purpose, traits, kept))
+    record = Record(place, pattern, purpose, traits, kept)
+    RECORDS.append(record)
     return record.prefix
 
 

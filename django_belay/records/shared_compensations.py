@@ -59,9 +59,10 @@ def merge_lists(steps: Iterable[Step]) -> dict[str, set[str]]:
     """Return the compensations in the ``SHARED`` and ``RELEASED`` records of several histories, by record name."""
     lists: dict[str, set[str]] = {}
     for step in steps:
-        if step.name.startswith((SHARED, RELEASED)) and isinstance(
-            value := read_value(step), list
-        ):  # or erased
+        if not step.name.startswith((SHARED, RELEASED)):
+            continue
+        value = read_value(step)
+        if isinstance(value, list):  # Otherwise it has been erased.
             lists.setdefault(step.name, set()).update(value)
     return lists
 
@@ -70,7 +71,8 @@ def list_held(lists: dict[str, set[str]]) -> set[str]:
     """Return the compensations that at least one job has not released."""
     held: set[str] = set()
     for name, compensations in lists.items():
-        if job_id := find_shared_id(name):
+        job_id = find_shared_id(name)
+        if job_id:
             held |= compensations - lists.get(f"{RELEASED}{job_id}", set())
     return held
 
@@ -105,7 +107,8 @@ def copy_compensations(
         InvalidInput: The fork would keep a compensation that has started, and ``force`` is false.
     """
     declarations = _match_declarations(steps, kept)
-    undone = {step.name for step in list_undone(steps)} & {step.name for step, _ in declarations.values()}
+    inherited = {declaration.name for declaration, _ in declarations.values()}
+    undone = inherited & {step.name for step in list_undone(steps)}
     # A signal's payload or a caught failure can also stand for something to undo, such as a payment.
     keeps_outcome = any(is_work(step.name) or step.name.startswith((AWAIT, FAILED)) for step in kept)
     has_work = any(is_work(step.name) for step in steps)

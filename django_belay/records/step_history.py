@@ -101,7 +101,8 @@ def unwrap(data: JSON) -> JSON:
 
 def plain_value(name: str, data: JSON) -> JSON:
     """Return a decoded value without its header. Reduce a stored exception to its type and masked message."""
-    match value := unwrap(data):
+    value = unwrap(data)
+    match value:
         case {"error": {"type": kind, "message": str(message)}} if name.startswith((FAILED, RETRY)):
             return {**value, "type": kind, "error": mask_secrets(message)}
     return value

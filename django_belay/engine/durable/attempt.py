@@ -243,7 +243,8 @@ class Attempt:
         """Like ``Steps.perform()``. Any transaction, such as a middleware's, is in the thread of the ORM calls."""
         call, steps = self.coordinator.call, self.steps
         transactions: Sequence[WatchedTransaction] = ()
-        if (watch := self.services.hooks.watch_transactions) and self.may_be_in_transaction:
+        watch = self.services.hooks.watch_transactions
+        if watch and self.may_be_in_transaction:
             transactions = await call(watch, in_job_thread=True)
         record = partial(steps.record_result, spec, await body(), transactions)
         return await call(record, in_job_thread=bool(transactions))
@@ -337,7 +338,8 @@ class Attempt:
         try:
             if coordinator.is_alone():
                 return (await self._finish_wait_async(create)).result()
-            await coordinator.add_wait(wait := await self._call_in_order(partial(self._create_wait, create)))
+            wait = await self._call_in_order(partial(self._create_wait, create))
+            await coordinator.add_wait(wait)
             return wait.result()
         except (Park, Snooze) as request:
             await coordinator.suspend(request)
@@ -382,7 +384,8 @@ class Attempt:
             return wait
 
     def _finish_wait(self, create: Callable[[], Wait[T]]) -> Wait[T]:
-        if not (wait := self._create_wait(create)).is_recorded:
+        wait = self._create_wait(create)
+        if not wait.is_recorded:
             self.end_first([wait])
         return wait
 
@@ -403,23 +406,29 @@ class Attempt:
 
     def end_first(self, waits: Sequence[Wait[object]]) -> Wait[object]:
         """Record and return the first of several waits to end, or suspend the job."""
-        if not in_branch.get() and (coordinator := self._find_thread_coordinator()):
+        coordinator = None if in_branch.get() else self._find_thread_coordinator()
+        if coordinator:
             return coordinator.wait_in_thread(lambda: waits)
-        while (first := self._try_to_end(waits)) is None:
+        while True:
+            first = self._try_to_end(waits)
+            if first is not None:
+                return first
             with self.run.engine():
                 sequence = find_sequence(self.calls.sequence)
                 if sequence.is_task or not is_caller(sequence) or not in_place.wait(self, waits):
                     if get_caller() is not self.root.owner:
                         self.calls.has_stopped_threads = True
                     raise self.park_on(waits)
-        return first
 
     def _try_to_end(self, waits: Sequence[Wait[object]]) -> Wait[object] | None:
         """Record and return the first wait to end, or return ``None`` once the job is ready to park."""
         if in_branch.get():
             raise leave_branch(waits)
         with self.run.engine():
-            while not (ready := [wait for wait in waits if wait.poll()]):
+            while True:
+                ready = [wait for wait in waits if wait.poll()]
+                if ready:
+                    break
                 if prepare_to_park(waits):
                     self.calls.simulate_crash()
                     return None

@@ -52,6 +52,7 @@ def _begin(attempt: Attempt) -> None:
 
 
 def _is_affected(attempt: Attempt, error: BaseException | None) -> bool:
+    """Return whether ``_finish()`` must decide how the run ends."""
     if not attempt.has_calls or attempt.run.is_interrupted or attempt.steps.is_read_only:
         return False
     cleanup = attempt.calls.cleanup
@@ -66,9 +67,13 @@ def _is_cancel(error: BaseException | None) -> bool:
 
 async def _finish_async(attempt: Attempt, error: BaseException | None) -> bool:
     """Let the other tasks unwind first, since ``gather()`` does not wait for them."""
-    calls, own = attempt.calls, asyncio.current_task()
-    while not calls.stop and (tasks := {task for task in calls.cleanup.tasks - {own} if not task.done()}):
-        await asyncio.wait(tasks)
+    calls = attempt.calls
+    own = asyncio.current_task()
+    while not calls.stop:
+        unwinding = {task for task in calls.cleanup.tasks - {own} if not task.done()}
+        if not unwinding:
+            break
+        await asyncio.wait(unwinding)
     return await attempt.coordinator.call(partial(_finish, attempt, error))
 
 
@@ -81,8 +86,11 @@ def _finish(attempt: Attempt, error: BaseException | None) -> bool:
     is_done = error is None or _is_cancel(error) or isinstance(error, asyncio.CancelledError)
     if cleanup.is_cleanup_job:
         cleanup.check_abandoned()
-        if isinstance(error, BaseExceptionGroup) and (rest := error.split(Cancel)[1]):
-            raise rest  # With a Cancel in it, the group would cancel the cleanup job instead of retrying it.
+        if isinstance(error, BaseExceptionGroup):
+            # With a Cancel in it, the group would cancel the cleanup job instead of retrying it.
+            other_errors = error.split(Cancel)[1]
+            if other_errors:
+                raise other_errors
         return not is_done
     cleanup.finish(is_done=is_done)
     if is_done and not _is_cancel(error):

@@ -81,7 +81,8 @@ class Finisher:
         try:
             return self._finish(run, results, started)
         finally:
-            if failed := [result for result in results if result.error is not None]:
+            failed = [result for result in results if result.error is not None]
+            if failed:
                 is_kept = self.keeps_tracebacks or any(result.is_kept for result in failed)
                 for result in failed:
                     _unreported.pop(id(result), None)
@@ -95,9 +96,8 @@ class Finisher:
             return []
         duration_s = time.perf_counter() - started - run.in_place_s
         for result in results:
-            if (
-                run.pending is Interrupted
-            ):  # The code may have caught it, or raised its query's error instead.
+            # The code may have caught the interruption, or raised its query's error instead.
+            if run.pending is Interrupted:
                 result.error = Cancel(CANCEL_REQUESTED)
             # An event loop reports a timeout, a shutdown or a lost lease as a cancellation.
             elif isinstance(result.error, CancelledError) and run.pending is not None:
@@ -126,12 +126,8 @@ class Finisher:
         """
         run = result.run
         is_observed = self._hooks.wants_outcome(run.job.kind) or worker_log.isEnabledFor(self._log_level)
-        if (
-            result.error is not None
-            or run.is_interrupted
-            or is_observed
-            or type(result.value) is Continuation
-        ):
+        is_plain_return = result.error is None and type(result.value) is not Continuation
+        if not is_plain_return or run.is_interrupted or is_observed:
             return []
         try:
             acks = [Ack(lease=run.lease, outcome=_success(result.value))]
@@ -279,7 +275,8 @@ def _drop_tracebacks(errors: Iterable[BaseException | None], *, keep: Iterable[B
 def _find_related(errors: Iterable[BaseException | None]) -> dict[int, BaseException]:
     pending, found = list(errors), {}
     while pending:
-        if (error := pending.pop()) is not None and id(error) not in found:
+        error = pending.pop()
+        if error is not None and id(error) not in found:
             found[id(error)] = error
             pending += error.__cause__, error.__context__
             pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()

@@ -38,7 +38,8 @@ def build_follow_ups(
     services: Services, job_id: int, kind: str, meta: JSON = None, *, error: str
 ) -> tuple[NewJob, ...]:
     """Return the ``on_failure`` job for a failed job, or an empty tuple if none can be built."""
-    if (on_failure := _get_on_failure(services, kind)) is None:
+    on_failure = _get_on_failure(services, kind)
+    if on_failure is None:
         return ()
     try:
         return (
@@ -53,7 +54,8 @@ def build_follow_ups(
 
 def build_reclaim_follow_ups(services: Services, job_id: int, kind: str) -> tuple[NewJob, ...]:
     """Return the ``on_failure`` job for an expired lease. The storage adds the ``meta``, too late for a serial key."""
-    handler = services.registry.find(name) if (name := _get_on_failure(services, kind)) else None
+    name = _get_on_failure(services, kind)
+    handler = services.registry.find(name) if name else None
     if handler and handler.options.serial:
         return _load_follow_ups(services, job_id, error="lease_expired")
     return build_follow_ups(services, job_id, kind, error="lease_expired")

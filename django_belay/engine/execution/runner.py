@@ -88,10 +88,12 @@ class Runner:
         definition = self._services.registry.find(job.kind)
         if definition is None:
             return self._snooze_unknown_kind(job, now=claimed_at)
-        if partition := self._services.queues.get_limits(job.queue).partition:
+        partition = self._services.queues.get_limits(job.queue).partition
+        if partition:
             warn_about_shared_partition(job, definition, partition)
         definition = get_definition(definition, job)
-        if (extension := definition.extension) and not job.cancel_requested:
+        extension = definition.extension
+        if extension and not job.cancel_requested:
             try:
                 definition = replace(definition, options=extension.on_claim(definition, job, claimed_at))
             except Snooze as snooze:

@@ -64,6 +64,7 @@ def _hash(value: Any, django: DjangoValues, *, is_inner: bool) -> str:
         return fingerprint(sorted(hashes.values()) if is_unordered else hashes)
     if cls is range:
         return _hash([value.start, value.stop, value.step], django, is_inner=True)
-    if parts := django.split_value(value):
+    parts = django.split_value(value)
+    if parts:
         return _hash(parts[0], django, is_inner=True)
     return fingerprint(value) if is_inner else ""

@@ -68,36 +68,59 @@ def replay_effects(
     """Move a replayed call's files as its function did, and note or report what cannot be repeated."""
     for parameter, argument in arguments.items():
         effects = (recorded.effects or {}).get(parameter, {})
-        for stream, use in zip(argument.streams, effects.get("streams", ()), strict=False):
-            if use and stream.lacks_writes(use):
-                attempt.calls.skipped_streams.add(stream, recorded.call, is_written=True)
-                _report_change(attempt, recorded.call, parameter, "Open and write the file in one step.")
-            elif use and not stream.repeat(use):
-                attempt.calls.skipped_streams.add(stream, recorded.call, is_written=False)
+        _replay_stream_use(attempt, recorded.call, parameter, argument, effects)
+        inserted = argument.list_lost_inserts(effects)
+        if inserted:
+            inserted_instances.note_replay(recorded.call, parameter, inserted)
+        _note_lost_change(attempt, function, recorded.call, parameter, argument, effects)
 
-        if instances := argument.list_lost_inserts(effects):
-            inserted_instances.note_replay(recorded.call, parameter, instances)
 
-        lost = argument.find_lost_change(effects)
-        if lost is None:
+def _replay_stream_use(
+    attempt: Attempt, step: str, parameter: str, argument: Argument, effects: Mapping[str, Any]
+) -> None:
+    for stream, use in zip(argument.streams, effects.get("streams", ()), strict=False):
+        if not use:
             continue
-        part, attributes = lost
-        if attributes and _is_global(part, function, attempt.run.definition.function):
-            continue
-        is_returned, test = "returned" in effects, attempt.services.crash_test
-        if is_returned:  # The job should use the result in place of the whole argument.
-            part, attributes = argument.value, []
-        if attributes and not is_model(part):  # Such as a counter on self.
-            hint = f"Return the new value of {attributes[0]!r} or, if it is a cache, start its name with an underscore."
-            _report_change(attempt, recorded.call, parameter, hint)
-        elif test and test.is_read_later(part, attributes, is_returned=is_returned):
-            _report_change(attempt, recorded.call, parameter, _DATA_HINT)
-        else:
-            with attempt.calls.numbering_lock:
-                changes = attempt.calls.lost_changes
-                changes[id(part)] = LostChange(recorded.call, parameter, part)
-                if len(changes) > MAX_LOST_CHANGES:
-                    del changes[next(iter(changes))]
+        if stream.lacks_writes(use):
+            attempt.calls.skipped_streams.add(stream, step, is_written=True)
+            _report_change(attempt, step, parameter, "Open and write the file in one step.")
+        elif not stream.repeat(use):
+            attempt.calls.skipped_streams.add(stream, step, is_written=False)
+
+
+def _note_lost_change(
+    attempt: Attempt,
+    function: Callable[..., Any],
+    step: str,
+    parameter: str,
+    argument: Argument,
+    effects: Mapping[str, Any],
+) -> None:
+    """Report a change that the argument lacks, or remember it in case a later step gets the same object."""
+    lost = argument.find_lost_change(effects)
+    if lost is None:
+        return
+    part, attributes = lost
+    if attributes and _is_global(part, function, attempt.run.definition.function):
+        return
+    is_returned = "returned" in effects
+    if is_returned:  # The job should use the result in place of the whole argument.
+        part = argument.value
+        attributes = []
+
+    test = attempt.services.crash_test
+    if attributes and not is_model(part):  # Such as a counter on self.
+        hint = f"Return the new value of {attributes[0]!r} or, if it is a cache, start its name with an underscore."
+        _report_change(attempt, step, parameter, hint)
+    elif test and test.is_read_later(part, attributes, is_returned=is_returned):
+        _report_change(attempt, step, parameter, _DATA_HINT)
+    else:
+        with attempt.calls.numbering_lock:
+            changes = attempt.calls.lost_changes
+            changes[id(part)] = LostChange(step, parameter, part)
+            if len(changes) > MAX_LOST_CHANGES:
+                oldest = next(iter(changes))
+                del changes[oldest]
 
 
 def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Argument]) -> None:
@@ -119,10 +142,12 @@ def check_before_running(attempt: Attempt, step: str, arguments: Mapping[str, Ar
                 )
                 raise calls.stop
         for part, _ in (*argument.containers, *argument.watched):
-            if change := calls.lost_changes.get(id(part)):
+            change = calls.lost_changes.get(id(part))
+            if change:
                 _report_change(attempt, change.step, change.parameter, _DATA_HINT)
         # A worker doesn't report a lost key, because the step may not need it.
-        if attempt.services.crash_test and (lost_key := inserted_instances.find_problem(argument)):
+        lost_key = inserted_instances.find_problem(argument) if attempt.services.crash_test else None
+        if lost_key:
             calls.diverge(lost_key, inserted_instances.CURE)
 
 

@@ -64,7 +64,8 @@ class ChildCall:
         attempt, calls = self._attempt, self._attempt.calls
         with calls.durable(), attempt.run.engine():
             name, digests = calls.qualify(self._name), self._list_digests()
-            if (record := attempt.steps.find(CALLED + name)) is None:
+            record = attempt.steps.find(CALLED + name)
+            if record is None:
                 path_checks.check_new_call(calls, f"a call of {self._job.definition.kind}")
                 value = {"step": SPAWN + name, "number": 1, "input": digests[0]}
                 record = attempt.steps.record_step(

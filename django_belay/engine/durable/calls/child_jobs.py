@@ -73,7 +73,8 @@ class ChildJobs:
             self._steps.track_name(step_name)
             ids = read_ids(self._steps.history.steps[step_name])
             # A failover can lose the children of an earlier spawn and give their IDs to this one's.
-            if lost := [n for n in ids if self._calls.spawn_of_child.setdefault(n, name) != name]:
+            lost = [n for n in ids if self._calls.spawn_of_child.setdefault(n, name) != name]
+            if lost:
                 self.raise_gone(lost)
             return ids
 

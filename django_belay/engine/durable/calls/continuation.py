@@ -28,7 +28,8 @@ def continue_as_new(attempt: Attempt, arguments: Mapping[str, Any]) -> NoReturn:
     """Raise ``Continue`` with the next job, or ``ConfigurationError`` if this job cannot have one."""
     with attempt.calls.durable(), attempt.run.engine():
         attempt.calls.check_cancel()
-        if obstacle := _find_obstacle(attempt):
+        obstacle = _find_obstacle(attempt)
+        if obstacle:
             raise ConfigurationError(f"Job {attempt.run.job.id} cannot continue as a new job {obstacle}.")
         row, watch = _build_row(attempt, arguments), attempt.services.hooks.watch_transactions
         rollbacks = [transaction.on_commit(lambda: None) for transaction in (watch() if watch else ())]
@@ -81,7 +82,8 @@ def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
     inbox, meta = Inbox.of(job), dict(job.meta) if isinstance(job.meta, dict) else {}
     meta.pop(ORIGIN_KEY, None)
     meta[FIRST_KEY] = inbox.first_id
-    if state := attempt.steps.retry(lambda: services.storage.find_signal([job_scope(job.id)], STATE_SIGNAL)):
+    state = attempt.steps.retry(lambda: services.storage.find_signal([job_scope(job.id)], STATE_SIGNAL))
+    if state:
         meta[STATE_SIGNAL] = state.payload
     options = JobOptions(
         queue=job.queue,
@@ -96,7 +98,8 @@ def _build_row(attempt: Attempt, arguments: Mapping[str, Any]) -> NewJob:
     value, data = definition.codec.encode_json(
         (), definition.codec.wrap_arguments(arguments), path="input", max_depth=services.options.max_depth
     )
-    if callable(serial := definition.options.serial) and SERIAL_KEY in meta:
+    serial = definition.options.serial
+    if callable(serial) and SERIAL_KEY in meta:
         keys = CallKeys(definition.kind, services.registry, meta, services.options, encrypted=False)
         old, new = (list_versions(keys.get("serial", serial, one) or "") for one in (job.input, value))
         is_computed = meta[SERIAL_KEY] in map(digest_key, old)  # Otherwise using() has chosen the key.

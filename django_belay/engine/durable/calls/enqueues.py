@@ -42,28 +42,42 @@ def get_effects(attempt: Attempt) -> SideEffects | None:
 
 def list_identities(attempt: Attempt, jobs: Sequence[NewJob], random_id: str | None) -> list[str]:
     """Return the identity to record for an enqueue, followed by those that an earlier run may have recorded."""
-    services, is_first = attempt.services, attempt.run.is_first
-    sources, is_secret = services.options.meta_sources, any(is_encrypted(job.input) for job in jobs)
+    services = attempt.services
+    is_secret = any(is_encrypted(job.input) for job in jobs)
     if is_secret or services.options.partitions:
         jobs = [_restore_input(job, services.options.encryption_keys) for job in jobs]
-    descriptions = []
-    if attempt.steps.history.version != 1:
-        captured = {name for source in sources for name in source()}
-        kept = services.options.identity_meta or ()
-        for identity in (kept, ()) if kept else ((),):  # The record may be older than the setting.
-            descriptions.append([_describe_row(job, services.registry, captured, identity) for job in jobs])
-    if not is_first:
-        traced = legacy.list_traced_keys(sources)
-        descriptions.append([legacy.describe_row(job, _get_key(job), traced) for job in jobs])
+    descriptions = _list_descriptions(attempt, jobs)
+
+    # A spelling has one name for each kind in the call: its current one or an alias. A first run has no records
+    # to find, so it only needs the current names.
+    is_first = attempt.run.is_first
     names = {kind: list_kinds(services, kind) for kind in dict.fromkeys(job.kind for job in jobs)}
     spellings = islice(product(*names.values()), 1 if is_first else MAX_SPELLINGS)
     identities = []
     for rows, spelling in product(descriptions, spellings):
         kinds = dict(zip(names, spelling, strict=True))
         text = json_text([[kinds[job.kind], *row] for job, row in zip(jobs, rows, strict=True)])
-        text = text.replace(json_text(random_id), "") if random_id else text
+        if random_id:
+            text = text.replace(json_text(random_id), "")
         identities += list_digests(services, text, is_secret=is_secret)
     return identities[:1] if is_first else identities
+
+
+def _list_descriptions(attempt: Attempt, jobs: Sequence[NewJob]) -> list[list[list[JSON]]]:
+    """Describe the rows by each rule that may have recorded them, starting with the rule to record them by."""
+    services = attempt.services
+    sources = services.options.meta_sources
+    descriptions = []
+    if attempt.steps.history.version != 1:
+        captured = {name for source in sources for name in source()}
+        identity = services.options.identity_meta or ()
+        descriptions.append([_describe_row(job, services.registry, captured, identity) for job in jobs])
+        if identity:  # The record may be older than the IDENTITY_META setting.
+            descriptions.append([_describe_row(job, services.registry, captured, ()) for job in jobs])
+    if not attempt.run.is_first:
+        traced = legacy.list_traced_keys(sources)
+        descriptions.append([legacy.describe_row(job, _get_key(job), traced) for job in jobs])
+    return descriptions
 
 
 def _restore_input(job: NewJob, keys: Sequence[Key]) -> NewJob:
@@ -84,7 +98,8 @@ def _get_key(job: NewJob) -> str:
 
 def _describe_row(job: NewJob, registry: Registry, captured: set[str], identity: Sequence[str]) -> list[JSON]:
     """Return what the caller has passed: the arguments, and the keys and ``meta`` that ``@job`` does not set."""
-    options = definition.options if (definition := registry.find(job.kind)) else JobOptions()
+    definition = registry.find(job.kind)
+    options = definition.options if definition else JobOptions()
     ignored = (captured | options.meta.keys()).difference(identity)
     meta = {name: value for name, value in job.meta.items() if not (name in ignored or is_reserved(name))}
     key = _get_key(job)

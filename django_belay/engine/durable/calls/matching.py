@@ -1,4 +1,17 @@
-"""Give each durable call the same name, and the same outcome, in every run of a job."""
+"""Give each durable call the same name, and the same outcome, in every run of a job.
+
+A step that fails has no record, so a retry of the job runs it again. That would be wrong once the job has handled the
+failure and done other work, because the step might then succeed and the job would take another path::
+
+    try:
+        charge(card)
+    except Declined:
+        send_invoice(order)
+
+The exception of ``charge()`` is therefore kept as a ``DeferredRecord``. If the job's function raises it, the record is
+dropped. Here the job begins another durable call instead, so ``begin_call()`` moves the record to ``caught``, and it is
+written before ``send_invoice()`` runs. Every later run gets ``Declined`` from that record.
+"""
 
 from __future__ import annotations
 
@@ -252,7 +265,8 @@ class Calls:
 
     def simulate_crash(self, before: str = "") -> None:
         """Let a test end the run after its latest record, or ``before`` a step's function. This does not block."""
-        if (test := self._services.crash_test) is None or self.stop or self.steps.is_cancel_requested:
+        test = self._services.crash_test
+        if test is None or self.stop or self.steps.is_cancel_requested:
             return
         last = next(reversed(self.history.steps), "")
         is_reached = before or last in self.history.used
@@ -349,10 +363,12 @@ class Calls:
         if isinstance(record.error, asyncio.CancelledError):
             for earlier in list(takewhile(lambda other: other is not record, list(self._deferred))):
                 self._mark_caught(earlier)
-        if self._deferred.pop(record, False) is None:
+        was_deferred = self._deferred.pop(record, False) is None
+        if was_deferred:
             self.caught.append(record)
 
     def record_caught(self) -> None:
+        """Write the records that the job has moved past, and any divergences. This blocks."""
         self._save_divergences()
         if self.caught:
             with self._run.engine(), self._lock:
@@ -361,7 +377,8 @@ class Calls:
                     if record.header.observed:
                         self.history.placed[record.name] = record.header.observed
                     self.steps.record(record.name, record.header.wrap(record.value))
-                    if (error := self.caught.pop(0).error) is not None:
+                    error = self.caught.pop(0).error
+                    if error is not None:
                         self.recorded_errors.append(error)
 
     def is_recorded(self, error: BaseException) -> bool:
@@ -405,15 +422,19 @@ class Calls:
         """Return the recorded value of a ``ctx.step()`` call, if any."""
         with self.durable(), self._run.engine():
             self.link(sequence.path)
-            is_recorded = sequence.path in self.history.steps
-            if is_recorded and not (caller := find_sequence(self.sequence)).is_task and is_caller(caller):
-                infer_nesting(self.history, sequence.path)
+            if sequence.path in self.history.steps:
+                caller = find_sequence(self.sequence)
+                if not caller.is_task and is_caller(caller):
+                    infer_nesting(self.history, sequence.path)
             return self.steps.look_up(sequence.path)
 
     def link(self, step: str) -> None:
         """Record which steps a named step or spawn is nested in, if any."""
         sequence = self.sequence
-        if sequence.parents and not self.steps.find(link := NESTED + join_path(sequence.path, step)):
+        if not sequence.parents:
+            return
+        link = NESTED + join_path(sequence.path, step)
+        if not self.steps.find(link):
             self._record_link(link, sequence, step, 1)
 
     def number(self, step_name: Callable[[int], str]) -> int:
@@ -422,19 +443,28 @@ class Calls:
         Calls with the same name share one counter per job. A nested call records the number that it takes,
         and the job's own function uses the remaining numbers in order.
         """
-        sequence, key, history = self.sequence, step_name(1), self.history
+        sequence = self.sequence
+        history = self.history
+        key = step_name(1)
         with self._lock:
             number = sequence.count(key)
             if sequence is self.root:
                 while step_name(number) in history.linked:
                     number = sequence.count(key)
-            elif recorded := self.steps.find(link := NESTED + join_path(sequence.path, step_name(number))):
-                number = read_value(recorded)["number"]
             else:
-                number = self._find_free_number(sequence, step_name)
-                number = self._record_link(link, sequence, step_name(number), number)
+                number = self._number_nested_call(sequence, step_name, number)
             self._highest[key] = max(number, self._highest.get(key, 0))
             return number
+
+    def _number_nested_call(self, sequence: CallSequence, step_name: Callable[[int], str], count: int) -> int:
+        """Return the job-wide number of a step's or task's call, which is number ``count`` among its own."""
+        link = NESTED + join_path(sequence.path, step_name(count))
+        recorded = self.steps.find(link)
+        if recorded:
+            number: int = read_value(recorded)["number"]
+            return number
+        number = self._find_free_number(sequence, step_name)
+        return self._record_link(link, sequence, step_name(number), number)
 
     def _find_free_number(self, sequence: CallSequence, step_name: Callable[[int], str]) -> int:
         history, number = self.history, self._highest.get(step_name(1), 0)
@@ -457,7 +487,8 @@ class Calls:
         parent = parents[-1] if parents else None
         step = PATCH + join_path(parent or "", name)
         with self.durable(), self._run.engine():
-            if recorded := self.steps.find(step):
+            recorded = self.steps.find(step)
+            if recorded:
                 return bool(read_value(recorded))
             is_new = not any(self.history.unused(parent))
             return bool(unwrap(self.steps.record(step, Header(parents=parents).wrap(is_new))))

@@ -29,14 +29,18 @@ def is_concurrent(calls: Calls) -> bool:
 
 def check_new_call(calls: Calls, call: str) -> None:
     """Report a call that has no record, although an earlier run got past this point."""
+    if is_concurrent(calls):
+        return
     parents = calls.sequence.parents
-    if not is_concurrent(calls) and (later := calls.history.find_unreached(parents[-1] if parents else None)):
+    later = calls.history.find_unreached(parents[-1] if parents else None)
+    if later:
         calls.diverge(f"It made {call} that its earlier runs did not make before {later!r}.", CURE)
 
 
 def check_park(calls: Calls) -> None:
     """Report a run that waits at a point that an earlier run got past."""
-    if call := calls.history.find_unreached():
+    call = calls.history.find_unreached()
+    if call:
         calls.diverge(f"It started to wait without reaching {call!r}, which an earlier run reached.", CURE)
     else:
         _check_patches(calls)
@@ -48,7 +52,8 @@ def check_return(calls: Calls, job: Job) -> None:
         call = calls.history.find_unreached(ignored=(*calls.background, AWAIT))
     else:
         call = calls.history.find_unreached() or _find_skipped_wait(calls)
-    if call := call or _find_skipped_retry(calls, job):
+    call = call or _find_skipped_retry(calls, job)
+    if call:
         calls.diverge(f"It returned without reaching {call!r}, which an earlier run reached.", CURE)
     elif not calls.background:
         _check_patches(calls)
@@ -56,7 +61,8 @@ def check_return(calls: Calls, job: Job) -> None:
 
 def _check_patches(calls: Calls) -> None:
     """Report a run that has skipped a wait guarded by ``patched()``, as older code would."""
-    if skipped := calls.history.find_skipped_patch():
+    skipped = calls.history.find_skipped_patch()
+    if skipped:
         patch, wait = skipped
         calls.diverge(
             f"It skipped {wait!r}, which an earlier run reached after the patch marker {patch!r}.",
@@ -74,8 +80,11 @@ def _find_skipped_wait(calls: Calls) -> str | None:
 def _find_skipped_retry(calls: Calls, job: Job) -> str | None:
     """Return the ``@step`` call in which the last attempt failed. It has no record, but the error names it."""
     match = re.fullmatch(r"[^/]+#([0-9]+)", next(iter(failed_steps(job)), ""))
-    is_skipped = match and int(match[1]) > calls.root.steps and match[0] not in calls.history.used
-    return match[0] if match and is_skipped else None
+    if match is None:
+        return None
+    call, number = match[0], int(match[1])
+    is_skipped = number > calls.root.steps and call not in calls.history.used
+    return call if is_skipped else None
 
 
 def check_transaction(calls: Calls) -> None:

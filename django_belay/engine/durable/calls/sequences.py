@@ -101,7 +101,8 @@ class CallSequence:
         """Release the tasks of a finished run. Their context variables refer back to the sequences."""
         self.live_tasks.clear()
         for reference in list(self.live_sequences):
-            if sequence := reference():
+            sequence = reference()
+            if sequence:
                 sequence.owner = None
                 sequence.unawaited.clear()
 

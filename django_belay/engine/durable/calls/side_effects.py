@@ -39,6 +39,7 @@ from django_belay.records.step_history import VERSION, Header, read_value, witho
 
 if TYPE_CHECKING:
     from django_belay.engine.durable.calls.matching import Calls, DeferredRecord
+    from django_belay.engine.durable.calls.sequences import CallSequence
 
 #: The most results in one record, which must fit in a step.
 RESULTS_PER_RECORD = 2_000
@@ -103,15 +104,18 @@ class SideEffects:
     def find_any(self, identities: Sequence[str]) -> tuple[list[str], list[JSON]]:
         """Count a call under each of its identities. Return its recorded name and results, or all its names."""
         self.read_records()
-        while True:
+        while True:  # Each pass counts the call again, which skips an equal call that the run has moved past.
             names = [fingerprint(self._calls.local_name(identity)) for identity in dict.fromkeys(identities)]
-            if (call := next((name for name in names if f"{name}:0" in self._results), None)) is None:
+            call = next((name for name in names if f"{name}:0" in self._results), None)
+            if call is None:
                 return names, []
             if path_checks.is_concurrent(self._calls) or not self._is_past(call):
                 break
         index = self._results[f"{call}:0"][1]
-        if entry := self._unmatched.get(index) or self._replaced.get(index):
-            entry[1].discard(call)
+        entry = self._unmatched.get(index) or self._replaced.get(index)
+        if entry:
+            _, unrepeated_calls = entry
+            unrepeated_calls.discard(call)
         keys = takewhile(self._results.__contains__, (f"{call}:{number}" for number in count()))
         return [call], [self._results[key][0] for key in keys]
 
@@ -169,19 +173,24 @@ class SideEffects:
                 self._unrecorded += len(results)
                 for number, result in enumerate(results):
                     record = self._record
-                    is_open = (
-                        record and record.sequence is sequence and calls.is_deferred(record) and not error
-                    )
-                    if not (record and is_open and len(record.value) - 2 < RESULTS_PER_RECORD):
+                    if record is None or error or not self._can_extend(record, sequence):
                         unfinished = sorted(calls.named_sequences.keys() - calls.history.steps.keys())
                         value = {"unfinished": unfinished, "sends": [sequence.path, {}]}
                         header = Header(parents=sequence.parents)
                         record = calls.defer_record(EFFECTS + uuid4().hex, header, value, error, sequence)
-                    self._record, record.value[f"{call}:{number}"] = record, result
+                    self._record = record
+                    record.value[f"{call}:{number}"] = result
                     if is_send and number == 0:
                         record.value["sends"][1][call] = saved
 
         return remember if self._unrecorded < MAX_UNRECORDED else lambda *_: None
+
+    def _can_extend(self, record: DeferredRecord, sequence: CallSequence) -> bool:
+        """Return whether another result can join a record: it is the caller's, is not yet written, and has room."""
+        results = len(record.value) - 2  # The other keys are "unfinished" and "sends".
+        return (
+            record.sequence is sequence and self._calls.is_deferred(record) and results < RESULTS_PER_RECORD
+        )
 
     def hold(self, key: str, call: str, release: Callable[[], object]) -> None:
         self.held[key] = Held(call, release, bool(self._calls.root.live_tasks))

@@ -1,4 +1,16 @@
-"""Run or replay one call of a ``@step`` function."""
+"""Run or replay one call of a ``@step`` function.
+
+A call is named after its function and its position. If a job calls ``reserve(order)`` and then ``charge(order)``, the
+second call is ``charge#2``. ``StepCall`` first checks that any earlier run made the same call there, with the same
+arguments. What it does next depends on the records in the step history:
+
+- ``charge#2`` has the result, which is returned without calling the function.
+- ``$failed:charge#2`` has an exception that the job handled and moved past, which is raised again.
+- Otherwise the function runs. Each failed attempt that is to be retried adds a record, starting with
+  ``$retry:charge#2:1``, that says when the next attempt is due. Counting these gives the attempt's number in any run.
+
+The methods that run the function exist twice, for synchronous and async steps. Change both.
+"""
 
 from __future__ import annotations
 
@@ -92,10 +104,20 @@ class StepCall:
         objects: dict[str, Argument],
         ignored: Collection[object],
     ) -> None:
-        self._ignored = ignored  # The values of the parameters in ignore_args.
-        self._attempt, self._definition, self._objects = attempt, definition, objects
+        """Name the call, and check it against the step history.
+
+        Args:
+            arguments: The fingerprint of each argument, by parameter.
+            objects: The arguments that a fingerprint does not describe fully, by parameter.
+            ignored: The values of the parameters in ``ignore_args``.
+        """
+        self._ignored = ignored
+        self._attempt = attempt
+        self._definition = definition
+        self._objects = objects
         calls = self._calls = attempt.calls
-        self._steps, self._run = calls.steps, attempt.run
+        self._steps = calls.steps
+        self._run = attempt.run
         self._codec = definition.codec  # This rejects an invalid annotation before any work is done.
         calls.begin_call()
         with self._run.engine():
@@ -106,6 +128,7 @@ class StepCall:
             position = f"{outer.path}#{number}"
             name = self._name = join_path(outer.path, f"{definition.name}#{number}")
         hashes = {key: argument.hashes for key, argument in objects.items() if argument.hashes}
+        # The first header is that of the result. The second is for the records that lie inside the call.
         self._header = Header(
             parents=outer.parents, call=name, position=position, arguments=arguments, hashes=hashes
         )
@@ -114,9 +137,9 @@ class StepCall:
         )
         forced.warn_if_skipped(history, attempt.job, name)
         handlers.note_call(calls, name)
-        self._number = 1
-        while self._steps.find(f"{RETRY}{name}:{self._number}"):
-            self._number += 1
+        self._attempt_number = 1
+        while self._steps.find(f"{RETRY}{name}:{self._attempt_number}"):
+            self._attempt_number += 1
         self._has_returned = self._has_failed = self._has_waited = False
         self._nested_errors: list[BaseException] = []
         if history.unreached:  # It has a key for every call and task of earlier runs.
@@ -317,7 +340,7 @@ class StepCall:
             self._run.steps_with_timeout.add(self._name)
         step = RunningStep(
             self._name,
-            self._number,
+            self._attempt_number,
             self._make_idempotency_key,
             self._nested_errors,
             self._definition.retries,
@@ -333,7 +356,9 @@ class StepCall:
         return f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, self._name])}"
 
     def _check_history(self) -> None:
-        if (recorded := self._history.calls.get(self._header.position)) is None:
+        """Stop the job if an earlier run made another call at this position, and report lesser differences."""
+        recorded = self._history.calls.get(self._header.position)
+        if recorded is None:
             return
         if recorded.call != self._name:
             self._raise_mismatch(
@@ -342,7 +367,8 @@ class StepCall:
             )
         if self._has_only_default_attempts():
             return
-        before, now = recorded.arguments or {}, self._header.arguments or {}
+        before = recorded.arguments or {}
+        now = self._header.arguments or {}
         differences = argument_checks.list_differences(self._objects, recorded)
         mismatched = [
             parameter
@@ -381,16 +407,19 @@ class StepCall:
         """Yield delays until everything recorded at the position of this call, or its new task, has started."""
         if not self._history.unreached:
             return
-        sequence, position = self._outer, self._header.position
-        while (
-            sequence.is_task
-            and sequence.outer
-            and sequence.header
-            and not self._steps.find(STARTED + sequence.path)
-        ):
-            position, sequence = sequence.header.position, sequence.outer
+        position = self._header.position
+        sequence = self._outer
+        # If the calling task has no record either, it is the task that may have taken another's place.
+        while sequence.is_task and sequence.outer and sequence.header:
+            if self._steps.find(STARTED + sequence.path):
+                break
+            position = sequence.header.position
+            sequence = sequence.outer
         deadline = time.monotonic() + TASK_DELAY_S
-        while unreached := self._history.unreached.get(position, set()) - sequence.tasks:
+        while True:
+            unreached = self._history.unreached.get(position, set()) - sequence.tasks
+            if not unreached:
+                return
             if time.monotonic() > deadline:
                 self._raise_mismatch(
                     f"an earlier run started {min(unreached)!r} at this point",
@@ -417,22 +446,26 @@ class StepCall:
 
         The job retried its transaction, so running the first try again would duplicate the writes.
         """
-        if self._steps.has_run_before(self._name):
-            prefix, _, number = self._name.rpartition("#")
-            for header in self._history.calls.values():
-                other, _, later = header.call.rpartition("#")
-                is_equal = (other, header.arguments) == (prefix, self._header.arguments)
-                is_equal = is_equal and argument_checks.is_same_work(self._objects, header)
-                if is_equal and int(later) > int(number) and header.call in self._history.steps:
-                    return self._history.steps[header.call]
+        if not self._steps.has_run_before(self._name):
+            return None
+        step, _, number = self._name.rpartition("#")
+        for other in self._history.calls.values():
+            other_step, _, other_number = other.call.rpartition("#")
+            if other_step != step or other.arguments != self._header.arguments:
+                continue
+            if not argument_checks.is_same_work(self._objects, other):
+                continue
+            if int(other_number) > int(number) and other.call in self._history.steps:
+                return self._history.steps[other.call]
         return None
 
     async def _replay_async(self) -> Any:
         """If the job cancelled this call, as ``asyncio.timeout()`` does, wait for it to do so again."""
         failure = self._steps.find(FAILED + self._name)
-        if failure and (seconds := read_value(failure).get("cancelled_after")) is not None:
+        cancelled_after_s = read_value(failure).get("cancelled_after") if failure else None
+        if cancelled_after_s is not None:
             self._skip_failed()
-            await asyncio.sleep(seconds + TASK_DELAY_S)
+            await asyncio.sleep(cancelled_after_s + TASK_DELAY_S)
         if self._steps.is_uncharged(self._name):
             return await self._attempt.coordinator.call(self._replay)
         value = self._replay()
@@ -448,28 +481,35 @@ class StepCall:
         if header and header.effects:
             argument_checks.replay_effects(self._attempt, self._definition.function, self._objects, header)
         # A failure takes precedence over a value that was recorded too late for the job to see it.
-        if failure := self._steps.find(FAILED + self._name):
-            if "error" not in (value := read_value(failure)):
+        failure = self._steps.find(FAILED + self._name)
+        if failure:
+            fields = read_value(failure)
+            if "error" not in fields:
                 self._raise_mismatch("an earlier run cancelled it")
             self._skip_failed()
-            self._calls.recorded_errors.append(error := decode_exception(value["error"]))
+            error = decode_exception(fields["error"])
+            self._calls.recorded_errors.append(error)
             self._note_nested_error(error)
             raise error
-        if self._name not in self._history.steps and (repeat := self._find_repeat()):
+        repeat = None if self._name in self._history.steps else self._find_repeat()
+        if repeat:
             self._history.used.add(repeat.name)
             return self._decode(envelope.decode(repeat.value))
         recorded = self._steps.look_up(self._name)
         assert recorded is not None
-        self._steps.charge_late(self._spec, value := self._decode(recorded.value))
+        value = self._decode(recorded.value)
+        self._steps.charge_late(self._spec, value)
         return value
 
     def _prepare(self) -> None:
         """Check that the function may run now."""
         self._calls.check_stop()
-        if self._attempt.has_returned and not self._outer.parents:
+        if self._attempt.has_returned and not self._outer.parents:  # The caller has outlived its job.
             raise LeaseLost
         with self._run.engine():
-            retry = self._number > 1 and self._steps.find(f"{RETRY}{self._name}:{self._number - 1}")
+            retry = self._attempt_number > 1 and self._steps.find(
+                f"{RETRY}{self._name}:{self._attempt_number - 1}"
+            )
             if retry and not self._has_waited:
                 until = datetime.fromisoformat(read_value(retry)["until"])
                 if until > self._attempt.services.clock.now() and not self._steps.is_read_only:
@@ -482,6 +522,7 @@ class StepCall:
             self._outer.step.nested_errors.append(error)
 
     def _note_failure(self, error: BaseException) -> None:
+        """Keep a final failure or a cancellation, which is recorded only if the job moves past it."""
         if isinstance(error, Exception):
             self._note_nested_error(error)
             # The work is done, unless a commit failed, so the job must not catch this and run a fallback.
@@ -495,7 +536,7 @@ class StepCall:
     def _retry(self, error: Exception) -> None:
         """Record a failed attempt and back off, unless the failure is final."""
         options, services = self._policy.options, self._attempt.services
-        job = replace(self._run.job, attempt=self._number, max_attempts=options.max_attempts or 1)
+        job = replace(self._run.job, attempt=self._attempt_number, max_attempts=options.max_attempts or 1)
         if self._has_returned or self._calls.stop:
             return
         if not self._policy.allows_retry(error, job, self._outer, self._nested_errors):
@@ -508,7 +549,7 @@ class StepCall:
         until = now + delay
         with self._run.engine():
             value = self._inner_header.wrap({"error": encode_exception(error), "until": iso(until)})
-            self._steps.record(f"{RETRY}{self._name}:{self._number}", value)
+            self._steps.record(f"{RETRY}{self._name}:{self._attempt_number}", value)
         worker_log.warning(
             "Step %r of job %s raised %s on attempt %s of %s; retrying in %.1f s.",
             self._name,
@@ -519,8 +560,9 @@ class StepCall:
             delay.total_seconds(),
             extra=job_log_fields(self._run.job),
         )
-        self._number += 1
-        self._has_failed, self._has_waited = True, False
+        self._attempt_number += 1
+        self._has_failed = True
+        self._has_waited = False
         raise _BackOff(until)
 
     def _encode(self, value: Any) -> Any:

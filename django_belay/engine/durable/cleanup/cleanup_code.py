@@ -2,6 +2,10 @@
 
 Released programs rely on two things that no run shows: a job that is killed in a ``try`` block gets a cleanup job,
 and a cancellation does not interrupt a ``finally`` block.
+
+A function has cleanup code if it catches ``Cancel`` by name, or may make a durable call while it unwinds. So
+``finally: release(seat)`` counts if ``release`` is a step, or is a project function that names one, but
+``finally: file.close()`` does not. The search follows names through the project's code and never runs any of it.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from typing import Any
 from django_belay.exceptions import Cancel
 
 _DURABLE_METHODS = frozenset({"step", "spawn", "spawn_many", "map_children"})
+_CATCH_CANCEL = frozenset({"BaseException", "Interrupt", "Cancel"})
 EXIT_METHODS = ("__exit__", "__aexit__")
 
 
@@ -45,47 +50,63 @@ def get_package(function: Callable[..., Any]) -> str:
 
 def is_unwinding(frame: FrameType, package: str) -> bool:
     """Return whether a frame is in code that would handle ``Cancel``, even if it got there in another way."""
-    statements = (
-        _list_cleanup(frame.f_code) if is_project(frame.f_globals.get("__name__", ""), package) else []
-    )
-    return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in statements)
+    if not is_project(frame.f_globals.get("__name__", ""), package):
+        return False
+    return _is_executing(frame, _list_cleanup(frame.f_code))
 
 
 def is_in_finally(frame: FrameType) -> bool:
     """Return whether a frame is in code that runs whether or not there was an exception."""
     code = frame.f_code
-    if code.co_name in EXIT_METHODS or not code.co_exceptiontable:
-        return code.co_name in EXIT_METHODS
-    statements = (one for block in _find_try_blocks(code) for one in block.finalbody)
+    if code.co_name in EXIT_METHODS:
+        return True
+    if not code.co_exceptiontable:  # It has no try statement.
+        return False
+    return _is_executing(frame, [one for block in _find_try_blocks(code) for one in block.finalbody])
+
+
+def _is_executing(frame: FrameType, statements: Iterable[ast.stmt]) -> bool:
     return any(one.lineno <= frame.f_lineno <= (one.end_lineno or 0) for one in statements)
 
 
 def _handles_cancel(function: FunctionType, package: str) -> bool:
     """Return whether a function catches ``Cancel`` by name, or makes durable calls while it unwinds."""
-    code, namespace = function.__code__, _get_namespace(function)
+    code = function.__code__
+    namespace = _get_namespace(function)
+    all_names = _list_names(code)
 
-    def is_durable(names: set[str]) -> bool:
+    def may_make_durable_call(names: set[str]) -> bool:
+        if names & _DURABLE_METHODS:
+            return True
         functions = _follow([namespace.get(name) for name in names], names, package)
-        return bool(names & _DURABLE_METHODS) or any(
-            _is_step(found) or _list_names(found.__code__) & _DURABLE_METHODS for found in functions
-        )
+        return any(_is_step(found) or _list_names(found.__code__) & _DURABLE_METHODS for found in functions)
 
-    names, unwinding = _list_names(code), _list_cleanup(code)
-    if _parse(code) is None:  # Without the source, any handler may be cleanup.
-        return bool(code.co_exceptiontable) and ("Cancel" in names or is_durable(names))
-    if (code.co_name in EXIT_METHODS or names & {"ExitStack", "AsyncExitStack"}) and is_durable(names):
+    try_blocks = _parse(code)
+    if try_blocks is None:  # Without the source, any handler may be cleanup.
+        return bool(code.co_exceptiontable) and ("Cancel" in all_names or may_make_durable_call(all_names))
+
+    # Any call in an __exit__() method, or given to an ExitStack, can run while the job unwinds.
+    has_exit_code = code.co_name in EXIT_METHODS or all_names & {"ExitStack", "AsyncExitStack"}
+    if has_exit_code and may_make_durable_call(all_names):
         return True
-    caught = _list_source_names(
-        one.type for block in _find_try_blocks(code) for one in block.handlers if one.type
-    )
-    if any(name == "Cancel" or namespace.get(name) is Cancel for name in caught):
+
+    handler_types = [handler.type for block in try_blocks for handler in block.handlers if handler.type]
+    if any(name == "Cancel" or namespace.get(name) is Cancel for name in _list_source_names(handler_types)):
         return True
-    # A local variable or function may stand for a step, as in a list of compensations.
-    nodes = (node for statement in unwinding for node in ast.walk(statement))
-    called = {node.func.id for node in nodes if type(node) is ast.Call and type(node.func) is ast.Name}
-    used, nested = _list_source_names(unwinding), {one.co_name for one in _list_nested(code)}
-    is_indirect = called - namespace.keys() - vars(builtins).keys() or used & nested
-    return is_durable(names if is_indirect else used)
+
+    cleanup = _list_cleanup(code)
+    cleanup_names = _list_source_names(cleanup)
+    # A local variable or function may stand for any step that the function names, as in a list of compensations.
+    calls_local_variable = _list_called_names(cleanup) - namespace.keys() - vars(builtins).keys()
+    uses_local_function = cleanup_names & {nested.co_name for nested in _list_nested(code)}
+    if calls_local_variable or uses_local_function:
+        return may_make_durable_call(all_names)
+    return may_make_durable_call(cleanup_names)
+
+
+def _list_called_names(statements: Iterable[ast.stmt]) -> set[str]:
+    nodes = (node for statement in statements for node in ast.walk(statement))
+    return {node.func.id for node in nodes if type(node) is ast.Call and type(node.func) is ast.Name}
 
 
 def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[FunctionType]:
@@ -93,11 +114,14 @@ def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[Fu
 
     This reads no attribute of an arbitrary object, which could run its code.
     """
-    pending, seen = [(value, names) for value in values], set()
+    pending = [(value, names) for value in values]
+    seen = set()
     while pending:
         value, names = pending.pop()
         kind = type(value)
-        if (key := (id(value), frozenset(names) if kind is ModuleType else None)) in seen:
+        # A module is searched again for each function that uses it, because each names other attributes.
+        key = (id(value), frozenset(names) if kind is ModuleType else None)
+        if key in seen:
             continue
         seen.add(key)
         if kind is ModuleType:
@@ -112,16 +136,21 @@ def _follow(values: Iterable[Any], names: set[str], package: str) -> Iterator[Fu
                 yield value
             elif is_project(value.__globals__.get("__name__", ""), package):
                 yield value
-                names, namespace = _list_names(value.__code__), _get_namespace(value)
+                names = _list_names(value.__code__)
+                namespace = _get_namespace(value)
                 pending += [(namespace[name], names) for name in names & namespace.keys()]
-        elif not issubclass(kind, type):
+        elif issubclass(kind, type):  # A class leads to its methods and bases.
+            module = vars(value).get("__module__")
+            if isinstance(module, str) and is_project(module, package):
+                pending += [(item, names) for item in (*vars(value).values(), *value.__bases__)]
+        else:  # An instance leads to its class.
             pending.append((kind, names))
-        elif isinstance(module := vars(value).get("__module__"), str) and is_project(module, package):
-            pending += [(item, names) for item in (*vars(value).values(), *value.__bases__)]
 
 
 def is_project(module: str, package: str) -> bool:
-    top, path = module.partition(".")[0], getattr(sys.modules.get(module), "__file__", None) or ""
+    """Return whether a module is in the job's ``package``, or is neither installed nor part of Python."""
+    top = module.partition(".")[0]
+    path = getattr(sys.modules.get(module), "__file__", None) or ""
     is_library = top in sys.stdlib_module_names or "site-packages" in path or "dist-packages" in path
     return top != "django_belay" and (top == package or not is_library)
 
@@ -152,11 +181,7 @@ def _list_cleanup(code: CodeType) -> list[ast.stmt]:
     for block in _find_try_blocks(code):
         statements += block.finalbody
         for handler in block.handlers:
-            if not handler.type or _list_source_names([handler.type]) & {
-                "BaseException",
-                "Interrupt",
-                "Cancel",
-            }:
+            if not handler.type or _list_source_names([handler.type]) & _CATCH_CANCEL:
                 statements += handler.body
     return statements
 

@@ -107,7 +107,8 @@ def _match(attempt: Attempt, step: str, input: JSON) -> tuple[str, str | None]:
     calls = attempt.calls
     while True:
         call = COMPENSATION + calls.local_name(f"{step}()")
-        if (record := _find_version(attempt, call)) is None:
+        record = _find_version(attempt, call)
+        if record is None:
             return call, _find_repeat(attempt, call, input)
         result, is_equal = _get_block_result(attempt, record), _has_input(attempt, record, input)
         if is_equal:
@@ -132,7 +133,8 @@ def _find_repeat(attempt: Attempt, call: str, input: JSON) -> str | None:
     prefix, _, number = call.rpartition("#")
     later = (f"{prefix}#{other}" for other in count(int(number)))
     for other in takewhile(attempt.steps.find, later):
-        if (record := _find_version(attempt, other)) and _has_input(attempt, record, input):
+        record = _find_version(attempt, other)
+        if record and _has_input(attempt, record, input):
             return record
     return None
 
@@ -187,7 +189,8 @@ def _compensate(**_input: Any) -> None:
         attempt.steps.check_status()  # If the budget is exceeded, the job can still be retried with a higher one.
         records = attempt.steps.retry(partial(_take_over, attempt))
     for call in map(read_value, records):
-        if (step := _find_step(call["module"], call["step"])) is None:
+        step = _find_step(call["module"], call["step"])
+        if step is None:
             raise LookupError(f"The compensation {call['step']!r} is no longer a step of {call['module']}.")
         input = decrypt_if_needed(call["input"], attempt.services.options.encryption_keys)
         function = partial(step, **stored_arguments.decode(attempt.services, step, input))

@@ -144,7 +144,8 @@ def forbids_retry(calls: Calls, run: Run, error: BaseException) -> bool:
     """Return whether the job fails for good with an error that it has moved past, or while handling one."""
     if calls.is_recorded(error):
         return True
-    if isinstance(error, BelayError) or not (handled := error.__context__) or not calls.is_recorded(handled):
+    handled = error.__context__
+    if isinstance(error, BelayError) or not handled or not calls.is_recorded(handled):
         return False
     if step_field(error) not in ({}, step_field(handled)):
         return False  # A step of the handler has failed, and can run again.

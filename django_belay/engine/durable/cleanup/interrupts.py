@@ -21,7 +21,8 @@ _handler_threads: set[int] = set()
 
 def is_handling_interrupt() -> bool:
     """Return whether the caller is part of an ``except`` or ``finally`` block for its run's interrupt."""
-    if (run := current_run.get()) is None:
+    run = current_run.get()
+    if run is None:
         return False
     is_delegated = started_by_handler.get() or threading.get_ident() in _handler_threads
     if is_delegated or is_handling((LeaseLost, Shutdown)):
@@ -32,7 +33,8 @@ def is_handling_interrupt() -> bool:
 
 def call_for_handler(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Make a call that code submitted to a thread pool while it was handling an interrupt."""
-    _handler_threads.add(thread_id := threading.get_ident())
+    thread_id = threading.get_ident()
+    _handler_threads.add(thread_id)
     try:
         return function(*args, **kwargs)
     finally:

@@ -58,7 +58,8 @@ def _read_histories(storage: Storage, job_id: int) -> dict[int, list[Step]]:
     histories: dict[int, list[Step]] = {}
     pending = [job_id]
     while pending:
-        if (pk := pending.pop()) not in histories:
+        pk = pending.pop()
+        if pk not in histories:
             histories[pk] = storage.get_steps(pk)
             pending += filter(None, (find_shared_id(step.name) for step in histories[pk]))
     return {pk: steps for pk, steps in histories.items() if steps}

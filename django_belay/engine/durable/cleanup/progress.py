@@ -2,6 +2,10 @@
 
 The code after a call is safe to run again only if the job is known to have reached another call. Otherwise the
 cleanup job ignores the last call's outcome, and therefore gets ``Cancel`` there.
+
+For example, a job calls the step ``book()``, then sends an email outside any step, and then waits for a signal. If its
+history ends with the record of ``book()``, it may not have sent the email, and the cleanup job must not send it. If
+the wait has a record too, the job has already run that code, and so may the cleanup job.
 """
 
 from __future__ import annotations
@@ -29,26 +33,36 @@ def find_last_outcome(steps: Sequence[Step]) -> int | None:
 
 def _is_race(step: Step) -> bool:
     """Return whether a step names the winner of ``ctx.first()``, which the records before it determine."""
-    return (header := read_header(step)) is not None and not header.call
+    header = read_header(step)
+    return header is not None and not header.call
 
 
 def find_stop(job: Job, steps: Sequence[Step]) -> int | None:
     """Return the number of records that a cleanup job may replay, or ``None`` for all of them."""
-    if (index := find_last_outcome(steps)) is None or any(step.name == STARTED for step in steps[:index]):
+    last_index = find_last_outcome(steps)
+    if last_index is None or any(step.name == STARTED for step in steps[:last_index]):
         return None
-    records, last = {step.name: step for step in steps}, steps[index]
-    if (marker := NEEDED in records and read_header(records[NEEDED])) and marker.version == VERSION:
-        reached = {
-            name.removeprefix(REACHED): read_value(records[name])
-            for name in records
-            if name.startswith(REACHED)
-        }
-        parents = header.parents if (header := read_header(last)) else ()
-        # A step of another task will get Cancel. One in a synchronous race may have lost.
-        has_open_step = any(
-            records.keys().isdisjoint((step, FAILED + step, ERROR + step))
-            for step, is_cleanup in reached.items()
-            if is_cleanup is not None and step not in parents and "ctx.first#" not in step
-        )
-        return None if has_open_step or reached.get(last.name) else index
-    return index if failed_outside_steps(job) else None
+    records = {step.name: step for step in steps}
+    marker = read_header(records[NEEDED]) if NEEDED in records else None
+    if marker is None or marker.version != VERSION:  # The job did not record which steps it reached.
+        return last_index if failed_outside_steps(job) else None
+
+    # For each step that the job reached, whether cleanup code called it. The value is None for a wait.
+    reached = {
+        name.removeprefix(REACHED): read_value(record)
+        for name, record in records.items()
+        if name.startswith(REACHED)
+    }
+    last = steps[last_index]
+    if reached.get(last.name):  # The code after it is cleanup code too.
+        return None
+    header = read_header(last)
+    around_last = header.parents if header else ()
+    for step, is_cleanup in reached.items():
+        if is_cleanup is None or step in around_last:
+            continue
+        # An unfinished step of another task will get Cancel. One in a synchronous race may have lost.
+        has_outcome = not records.keys().isdisjoint((step, FAILED + step, ERROR + step))
+        if not has_outcome and "ctx.first#" not in step:
+            return None
+    return last_index

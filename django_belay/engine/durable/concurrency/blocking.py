@@ -57,7 +57,8 @@ class SharedThread:
             self._calls.append((future, partial(copy_context().run, function)))
             self._changed.notify_all()
         # Bypass the task factory, because this is not one of the job's own tasks.
-        self._tasks.add(task := asyncio.Task(call_sync(self._serve_one)))
+        task = asyncio.Task(call_sync(self._serve_one))
+        self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return await asyncio.wrap_future(future)
 

@@ -52,7 +52,8 @@ def track_pools() -> None:
 
 def join_submitter() -> Attempt | None:
     """Make a pool thread part of the running job that submitted its call, and return the job's attempt."""
-    if (task := _pool_task.get()) is None or task[0].run.has_ended:
+    task = _pool_task.get()
+    if task is None or task[0].run.has_ended:
         return None
     current_attempt.set(task[0])
     current_sequence.set(task[1])
@@ -72,9 +73,8 @@ def _create_task(function: Any) -> _Task | None:
     if isinstance(getattr(function, "__self__", None), Context | SyncToAsync):
         return None  # The call brings its own context.
     attempt = current_attempt.get()
-    if (
-        submitter := (attempt, find_sequence(attempt.calls.sequence)) if attempt else _pool_task.get()
-    ) is None:
+    submitter = (attempt, find_sequence(attempt.calls.sequence)) if attempt else _pool_task.get()
+    if submitter is None:
         return None
     attempt, outer = submitter
     name = f"thread-{getattr(function, '__name__', 'call')}"

@@ -39,7 +39,8 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
     lazy: Any = _create_task if event_loop.is_eager(original) else original
 
     def factory(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
-        if (inherited := current_sequence.get()) is None:
+        inherited = current_sequence.get()
+        if inherited is None:
             return lazy(loop, coroutine, **options)
         create, named = (original, coroutine) if inherited.is_legacy else (lazy, event_loop.unwrap(coroutine))
         sequence = find_sequence(inherited).add_task(getattr(named, "__name__", "task").strip("_"))
@@ -166,7 +167,8 @@ def find_timeouts(
         context = event_loop.get_context(timer)
         if _is_in(root, context) and (not root.is_legacy or event_loop.is_asyncio_timeout(timer)):
             sequence, inner = context[current_sequence] or root, context.get(_task_sequence) or root
-            if isinstance(task := event_loop.find_timed_task(timer, inner.owner), asyncio.Task):
+            task = event_loop.find_timed_task(timer, inner.owner)
+            if isinstance(task, asyncio.Task):
                 found[timer] = TimedTask(task, inner if inner.base is sequence.base else sequence)
     return found
 

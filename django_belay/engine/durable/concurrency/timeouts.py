@@ -70,8 +70,10 @@ class Timeouts:
         self._notify()
         if timer.cancelled() or calls.stop or not self._is_in_race(timeout):
             return
-        while (name := f"{TIMED_OUT}{sequence.path}#{sequence.count(TIMED_OUT)}") in history.used:
-            pass
+        while True:
+            name = f"{TIMED_OUT}{sequence.path}#{sequence.count(TIMED_OUT)}"
+            if name not in history.used:
+                break
         history.used.add(name)
         if name not in history.steps:
             header = Header(parents=sequence.parents, observed=history.locate_outcome())

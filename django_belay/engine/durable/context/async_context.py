@@ -106,7 +106,8 @@ class AsyncJobContext(DeprecatedAsyncMethods):
 
         async def body() -> Any:
             look_up = partial(calls.look_up, sequence)
-            if recorded := look_up() if steps.is_read_only else await coordinator.call(look_up):
+            recorded = look_up() if steps.is_read_only else await coordinator.call(look_up)
+            if recorded:
                 if steps.is_uncharged(spec.name):
                     await coordinator.call(partial(steps.charge_late, spec, recorded.value))
                 return recorded.value

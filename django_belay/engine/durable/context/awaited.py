@@ -24,6 +24,7 @@ class _Method(partial[Any]):
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         coroutine = self.func(*args, **kwargs)
-        if sequence := current_sequence.get():
+        sequence = current_sequence.get()
+        if sequence:
             sequence.unawaited[coroutine] = f"ctx.{self.func.__name__}()", get_caller()
         return coroutine

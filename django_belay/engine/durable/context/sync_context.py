@@ -108,7 +108,8 @@ class JobContext(DeprecatedMethods):
 
         def body() -> Any:
             spec = StepSpec(name=sequence.path, cost=cost, atomic=atomic)
-            if recorded := attempt.calls.look_up(sequence):
+            recorded = attempt.calls.look_up(sequence)
+            if recorded:
                 attempt.steps.charge_late(spec, recorded.value)
                 return recorded.value
             with attempt.in_step(sequence):

@@ -2,6 +2,21 @@
 
 This runs for every call, so it only descends into plain data: collections, dataclasses and Pydantic models. Of any
 other object, it sees the attributes but not what they hold. ``drain(interrupt=True)`` looks further, in a subclass.
+
+An ``Argument`` is created before the step's function runs, and has two jobs:
+
+- Its ``hashes`` describe the objects that the fingerprint cannot, such as querysets, emails and unsaved instances.
+  They are stored with the call, and a later run compares them with its own.
+- After the function has run, ``find_effects()`` says what it changed. That is stored too. A replay skips the function,
+  so it uses ``find_lost_change()`` to tell which change the argument now lacks.
+
+For example, ``add_item(cart)`` appends to ``cart["items"]``. The argument's ``containers`` are the dictionary and the
+list, so the stored effects are ``{"container": 1}``. In a replay, ``find_lost_change()`` returns that list, and
+``calls/argument_checks.py`` reports it if a later step is about to run with it.
+
+An argument has no ``hashes`` if an earlier step may have changed one of the objects that they describe. A run that
+replays that step has the unchanged object, so comparing them would report a correct job. ``_changed_by_steps`` and
+``_PASSED_TO_STEP`` identify such objects.
 """
 
 from __future__ import annotations
@@ -32,7 +47,10 @@ _COLLECTIONS = (dict, list, tuple, set, frozenset, deque)
 _DATA_TYPES = (*SCALARS, *_COLLECTIONS, Enum, PurePath)
 
 # The hashed objects that steps have changed, by ID. Their data depends on which steps this process has run.
-_changed: WeakValueDictionary[int, object] = WeakValueDictionary()
+_changed_by_steps: WeakValueDictionary[int, object] = WeakValueDictionary()
+# The attribute that marks the ``_state`` of an unsaved instance that a step has received. Hashing a batch of instances
+# again after the step would be costly, so they all count as changed.
+_PASSED_TO_STEP = "_belay_is_used"
 # The values that steps have saved, by the ``_state`` of their instance. A later run loads them from the database.
 _saved: WeakKeyDictionary[object, dict[str, str]] = WeakKeyDictionary()
 
@@ -57,7 +75,9 @@ class Argument:
     """
 
     def __init__(self, value: object, django: DjangoValues, *, is_self: bool = False) -> None:
-        self.value, self.django, self._is_self = value, django, is_self
+        self.value = value
+        self.django = django
+        self._is_self = is_self
         self.containers: list[Snapshot] = []
         self.watched: list[Snapshot] = []
         self.hashed: list[object] = []
@@ -70,9 +90,9 @@ class Argument:
         self._new = [one for one in self._unsaved if one.pk is None and one._state.adding]
         self.keyless = [one for one in self._unsaved if not one._state.adding]
         self._hashes_before = self.compute_hashes()
-        is_used = any(hasattr(instance._state, "_belay_is_used") for instance in self._unsaved)
-        is_changed = any(id(item) in _changed for item in self.hashed)
-        self.hashes = {} if is_used or is_changed else self._hashes_before
+        was_passed = any(hasattr(instance._state, _PASSED_TO_STEP) for instance in self._unsaved)
+        was_changed = any(id(item) in _changed_by_steps for item in self.hashed)
+        self.hashes = {} if was_passed or was_changed else self._hashes_before
 
     def _visit(self, value: Any, parents: tuple[int, ...]) -> None:
         if self.django.is_unsaved(value):
@@ -97,7 +117,9 @@ class Argument:
         if is_model(value):
             _saved[value._state] = {}
             self._watch(value)
-        elif streams := find_streams(value):
+            return
+        streams = find_streams(value)
+        if streams:
             self.streams += streams
         elif self.holds_only_data(value) and not is_hashed(value, self.django):
             self._watch(value)
@@ -126,18 +148,25 @@ class Argument:
         )
 
     def find_effects(self, result: object) -> dict[str, Any]:
-        """Return what the step has done to the argument, and stop comparing the objects that it has changed."""
-        # Hashing a batch of instances again would be costly, so only the first step that gets them compares them.
-        for instance in self._unsaved:
-            instance._state._belay_is_used = True
-        if self.hashed and self.compute_hashes() != self._hashes_before:
-            _changed.update({id(item): item for item in self.hashed if type(item).__weakrefoffset__})
+        """Return what the step has done to the argument, and stop comparing the objects that it has changed.
+
+        The result is stored. Each of its keys is present only if it applies:
+
+        - ``container``: the index of the first of ``containers`` that has changed.
+        - ``set``: the index of the first of ``watched`` that has new data, those attributes, and a hash of their
+          former values.
+        - ``returned``: the step has made one of those changes and returned the argument.
+        - ``inserted_all_but``: the indexes of the new instances that still have no primary key.
+        - ``streams``: the use of each of ``streams``.
+        """
+        self._stop_comparing_changed()
         effects: dict[str, Any] = {}
         index = self._find_changed_container()
         if index is not None:
             effects["container"] = index
         for index, (item, before) in enumerate(self.watched):
-            if names := self._list_set_attributes(item, before):
+            names = self._list_set_attributes(item, before)
+            if names:
                 effects["set"] = [index, names, _hash_attributes(before, names)]
                 break
         if effects and result is self.value:
@@ -150,6 +179,15 @@ class Argument:
         if any(uses):
             effects["streams"] = uses
         return effects
+
+    def _stop_comparing_changed(self) -> None:
+        """Keep the arguments of later steps from hashing the objects that this step may have changed."""
+        for instance in self._unsaved:
+            setattr(instance._state, _PASSED_TO_STEP, True)
+        if self.hashed and self.compute_hashes() != self._hashes_before:
+            for item in self.hashed:
+                if type(item).__weakrefoffset__:  # It supports weak references.
+                    _changed_by_steps[id(item)] = item
 
     def _find_changed_container(self) -> int | None:
         for index, (container, before) in enumerate(self.containers):
@@ -164,12 +202,15 @@ class Argument:
         saved = _saved.get(value._state, {}) if is_model(value) else {}
         names = []
         for name, item in self.read_attributes(value).items():
-            if _is_same(item, before.get(name)) or type(name) is not str or name.startswith("_"):
+            is_public = type(name) is str and not name.startswith("_")
+            if _is_same(item, before.get(name)) or not is_public:
                 continue
-            now = fingerprint(vars(value).get(name))
-            is_loaded = name not in before and is_lazy_attribute(value, name)
-            is_opened = now == NOT_DATA and type(before.get(name)) in SCALARS  # Such as a client or a file.
-            if not (is_loaded or is_opened or now == saved.get(name)):
+            new_fingerprint = fingerprint(vars(value).get(name))
+            # A replay does without these changes: it can load the value again, or the value is not data.
+            is_lazily_loaded = name not in before and is_lazy_attribute(value, name)
+            is_saved = new_fingerprint == saved.get(name)
+            is_client_or_file = new_fingerprint == NOT_DATA and type(before.get(name)) in SCALARS
+            if not (is_lazily_loaded or is_saved or is_client_or_file):
                 names.append(name)
         return names
 

@@ -19,7 +19,8 @@ def find_stop(run: Run, services: Services, status: RunStatus) -> BudgetStop | N
     """Return the interrupt to raise if any budget that includes the job is exceeded."""
     if status.over_budget:
         return BudgetStop(_describe_spend(status))
-    if ancestors := get_ancestors(run.job):
+    ancestors = get_ancestors(run.job)
+    if ancestors:
         statuses = retry_during_outage(
             run, lambda: services.storage.get_run_statuses(ancestors), timeout_s=services.options.ack_retry_s
         )

@@ -30,7 +30,8 @@ class Divergences:
         self._saved = 0
 
     def add(self, problem: str, cure: str) -> None:
-        if (text := f"{problem} {cure}") not in self.found and len(self.found) < MAX_DIVERGENCES:
+        text = f"{problem} {cure}"
+        if text not in self.found and len(self.found) < MAX_DIVERGENCES:
             self.found.append(text)
         self.check()
 
@@ -59,7 +60,8 @@ class Divergences:
 def save_divergences(storage: Storage, job: Job, kind: str, found: Sequence[str], now: datetime) -> None:
     """Store and log the divergences of a job that it does not have yet."""
     stored = _read_stored(storage, job.id)
-    if new := [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]:
+    new = [text for text in found if text not in stored][: MAX_DIVERGENCES - len(stored)]
+    if new:
         storage.write_signal(DIVERGED_SCOPE, kind, {"job": job.id, "text": (stored + new)[0]}, now=now)
         storage.write_signal(job_scope(job.id), DIVERGED, stored + new, now=now)
     for text in new:

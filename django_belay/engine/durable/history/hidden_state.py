@@ -1,7 +1,23 @@
 """Find state that a step's failed attempt may have changed without ``Argument`` noticing.
 
-Another attempt in the same run would then read the rest of a file, or add to ``self.order.total`` twice. This only
-runs after a failure, and a false positive only costs a replay.
+A step is retried in the same run only if its next attempt would start as the first did. ``Argument`` notices changes
+to the plain data and the attributes of the arguments, but a step can reach more than that::
+
+    class Checkout:
+        def __init__(self, order):
+            self.order = order
+
+        @step(max_attempts=3)
+        def add_fee(self):
+            self.order.total += 5
+            charge(self.order)
+
+If ``charge()`` fails, ``self`` still has the same attributes, but another attempt would add the fee twice.
+``has_hidden_state()`` finds the model instance that ``self`` holds, so the retry gets a new run, in which the job
+loads the order again. The same goes for a file that the failed attempt has partly read.
+
+This only runs after a failure, and a false positive only costs a replay. It therefore looks for anything that the
+step could have changed, and not for actual changes.
 """
 
 from __future__ import annotations
@@ -33,22 +49,34 @@ _FUNCTION_TYPES = (FunctionType, MethodType, BuiltinMethodType, partial)
 def has_hidden_state(
     function: Callable[..., Any], arguments: Iterable[Argument], ignored: Iterable[object]
 ) -> bool:
-    """Return whether a step can reach a stream, or a model instance or mutable data that is not watched."""
+    """Return whether a step can reach a stream, or a model instance or mutable data that is not watched.
+
+    ``ignored`` are the values of the parameters in ``ignore_args``.
+    """
+    # 1. Collect what lies just beyond the arguments' own checks. The function counts, because of its closure.
     unwatched = [*ignored, inspect.unwrap(function)]
-    in_clients = []  # A client's own data, such as a session's headers, is not the job's state.
+    held_by_clients = []
     for argument in arguments:
-        compared = {id(one.value) for one in (*argument.containers, *argument.watched)}
+        compared_ids = {id(snapshot.value) for snapshot in (*argument.containers, *argument.watched)}
         for part in list_parts(argument.value):
             if _is_stream_or_array(part):
                 return True
-            if is_model(part) or type(part) in _FUNCTION_TYPES or id(part) in compared:
+            belongs_to_job = is_model(part) or type(part) in _FUNCTION_TYPES or id(part) in compared_ids
+            if belongs_to_job:
                 unwatched += _list_held(part)
             else:
-                in_clients += _list_held(part)
+                held_by_clients += _list_held(part)
     unwatched = _follow_functions(unwatched)
+
+    # 2. Mutable data counts only if it is the job's. A client's own data, such as a session's headers, does not.
     if any(map(_is_mutable_data, unwatched)):
         return True
-    values = unwatched + in_clients
+
+    # 3. A model instance or a stream counts whichever object holds it.
+    return _leads_to_instance_or_stream(unwatched + held_by_clients)
+
+
+def _leads_to_instance_or_stream(values: list[object]) -> bool:
     for _ in range(_DEPTH):
         parts = list_parts(values)
         if any(is_model(part) or _is_stream_or_array(part) for part in parts):
@@ -59,8 +87,9 @@ def has_hidden_state(
 
 def _follow_functions(values: list[object]) -> list[object]:
     """Return the values and everything that the functions among them hold, such as a helper's closure."""
-    pending, found = list(values), {}
-    for value in pending:
+    pending = list(values)
+    found = {}
+    for value in pending:  # The list grows during the loop.
         if id(value) not in found:
             found[id(value)] = value
             if type(value) in _FUNCTION_TYPES:
@@ -108,7 +137,11 @@ def _is_stream_or_array(value: object) -> bool:
 
 
 def _is_mutable_data(value: object) -> bool:
-    parts = (part for part in list_parts(value) if not issubclass(type(part), (tuple, frozenset)))
-    return any(
-        read_items(part) is not None or (read_attributes(part) and holds_only_data(part)) for part in parts
-    )
+    """Return whether a value is or contains plain data that can be changed in place."""
+    for part in list_parts(value):
+        if issubclass(type(part), (tuple, frozenset)):
+            continue
+        is_container = read_items(part) is not None
+        if is_container or (read_attributes(part) and holds_only_data(part)):
+            return True
+    return False

@@ -63,8 +63,9 @@ class History:
         self.calls: dict[str, Header] = {}
         self.unreached: defaultdict[str, set[str]] = defaultdict(set)
         self._nested: defaultdict[str, dict[str, None]] = defaultdict(dict)
-        self._order: dict[str, int] = {}
+        # The records in the order in which the job observed them, and the index of each in that list.
         self._names: list[str] = []
+        self._order: dict[str, int] = {}
         self.placed: dict[str, tuple[str, int]] = {}
         self.place_markers: dict[str, str] = {}
         self._markers: set[str] = set()
@@ -73,23 +74,27 @@ class History:
         self._expected: list[tuple[str, str]] = []
         self.version: int | None = None
         for step in steps:
-            self._index(step, header := read_header(step))
-            if header and self.version is None:
-                self.version = header.version
-            if header and header.observed:
-                self.placed[step.name] = header.observed
-            if header and header.call:
-                self.unreached[header.position].add(header.call)
-                if header.arguments is not None:
+            header = read_header(step)
+            self._index(step, header)
+            if header:
+                if self.version is None:
+                    self.version = header.version
+                if header.observed:
+                    self.placed[step.name] = header.observed
+                if header.call:
+                    self.unreached[header.position].add(header.call)
+                if header.call and header.arguments is not None:  # A task's header has no arguments.
                     self.calls[header.position] = header
-            if call := _get_expected_call(step, header):
-                self._expected.append((step.name, call))
+            expected_call = _get_expected_call(step, header)
+            if expected_call:
+                self._expected.append((step.name, expected_call))
         self._expected.reverse()
         self.bypassed: set[str] = set()
         for name in self._names:
             if name.startswith(FORCED):
                 self._read_forced_retry(name)
         self._loaded = dict.fromkeys(self.steps)
+        # Some records are not stored when the job observes them, such as a failure or a step in a transaction.
         if self.place_markers:
             self._sort({step: (marker, 1) for step, marker in self.place_markers.items()})
         if self.placed:  # These may follow a step that has just been moved.
@@ -105,7 +110,8 @@ class History:
         optional = set(names[start:])
         self._expected = [(name, call) for name, call in self._expected if name not in optional]
         for name in optional:
-            if (header := read_header(self.steps[name])) and header.call:
+            header = read_header(self.steps[name])
+            if header and header.call:
                 self.unreached[header.position].discard(header.call)
 
     def _list_records(self, calls: Iterable[str]) -> set[str]:
@@ -122,7 +128,9 @@ class History:
 
         def get_key(name: str) -> tuple[int, int]:
             after, number = moves.get(name, (name, 0))
-            return (self._order.get(after, self._order[name]) if after else -1), number
+            if not after:  # It precedes every record.
+                return -1, number
+            return self._order.get(after, self._order[name]), number
 
         self._names.sort(key=get_key)
         self._order = {name: index for index, name in enumerate(self._names)}
@@ -195,7 +203,9 @@ class History:
         return names | {f"{name}:until" for name in names}
 
     def list_upcoming(self, count: int | None = None) -> list[str]:
-        return self._names[self.position : count and self.position + count]
+        """Return the names of the records that concurrent tasks have not moved past, or the next ``count``."""
+        end = None if count is None else self.position + count
+        return self._names[self.position : end]
 
     def get_next_step(self) -> Step | None:
         """Return the next record to replay, if any."""

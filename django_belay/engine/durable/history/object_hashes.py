@@ -83,7 +83,8 @@ class _Encoder(json.JSONEncoder):
 
     def default(self, value: Any) -> object:
         cls = type(value)
-        if parts := self._django.split_value(value):
+        parts = self._django.split_value(value)
+        if parts:
             identity, content = parts
             if content is not None:
                 self.details.append(self.encode(content))

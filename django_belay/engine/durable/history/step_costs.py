@@ -81,7 +81,8 @@ class StepCosts(StepRecords):
 
     def _name_marker(self, name: str, price: Cost | NewStep) -> str:
         prefix = COST if price.usd_micros or price.tokens else TRANSACTION
-        return next(marker for n in count(1) if self.find(marker := f"{prefix}{name}:{n}") is None)
+        markers = (f"{prefix}{name}:{number}" for number in count(1))
+        return next(marker for marker in markers if self.find(marker) is None)
 
     def _write_marker(
         self, marker: str, name: str, price: Cost | NewStep, value: Any = None, *, holds_place: bool = False

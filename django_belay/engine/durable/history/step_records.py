@@ -139,7 +139,8 @@ class StepRecords:
 
     def _snooze_if_foreign(self, steps: Iterable[Step]) -> None:
         """Raise ``Decline`` to leave the job to the Elixir SDK, if that SDK recorded a reserved step."""
-        if (step := find_foreign_step(steps)) is None:
+        step = find_foreign_step(steps)
+        if step is None:
             return
         job, now = self._run.job, self._services.clock.now()
         delay = foreign_step_delay(now - job.inserted_at)
@@ -171,7 +172,8 @@ class StepRecords:
         self._checked = None
         if not status.is_held_by(self._run.lease):
             raise LeaseLost
-        if stop := budgets.find_stop(self._run, self._services, status):
+        stop = budgets.find_stop(self._run, self._services, status)
+        if stop:
             self._budget_stop = stop
             raise stop
         if status.cancel_requested:

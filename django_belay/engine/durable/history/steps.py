@@ -158,7 +158,8 @@ class Steps(StepCosts):
                 self._record_cost(spec.name, price)
                 raise
             self.blocks.add(spec.name, self)
-            if changed := [one for one in transactions if self._has_changed(one, spec.name)]:
+            changed = [one for one in transactions if self._has_changed(one, spec.name)]
+            if changed:
                 self._record_with(changed, step, spec.header)
                 return decoded
             requested_at = self._services.clock.now()
@@ -187,7 +188,8 @@ class Steps(StepCosts):
 
         with self.write_lock:
             status = self._mark_transaction(step.name, charged)
-            if storage := transactions[0].storage if len(transactions) == 1 else None:
+            storage = transactions[0].storage if len(transactions) == 1 else None
+            if storage:
                 with self._services.gate:
                     if not self._put(storage.pinned_to([self._run.job]), step).inserted:
                         # Another run has committed this step. Roll back, and start again with its record.

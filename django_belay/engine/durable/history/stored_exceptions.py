@@ -188,7 +188,8 @@ def _read_state(error: Any) -> dict[str, object]:
             if isinstance(member, MemberDescriptorType) and not name.startswith("__"):
                 with suppress(AttributeError):
                     # An unset built-in field reads as None, but setting it to None changes the message.
-                    if (value := member.__get__(error)) is not None or cls.__module__ != "builtins":
+                    value = member.__get__(error)
+                    if value is not None or cls.__module__ != "builtins":
                         state[name] = value
     if hasattr(type(error), "from_exception_data"):  # pydantic's ValidationError
         state |= {"title": error.title, "_line_errors": error.errors()}

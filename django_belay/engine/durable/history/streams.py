@@ -71,7 +71,8 @@ class SkippedStreams:
 
     def find_step(self, stream: Stream) -> str | None:
         """Return the replayed step whose reads or writes a stream lacks, if any."""
-        if entry := self._entries.pop(id(stream.source), None):
+        entry = self._entries.pop(id(stream.source), None)
+        if entry:
             get_source, step, is_written = entry
             is_rewound = isinstance(stream.source, io.TextIOWrapper) and stream.position is not None
             if get_source() is stream.source and (is_written or not is_rewound):

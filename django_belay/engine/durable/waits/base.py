@@ -95,7 +95,8 @@ class BranchBlocked(Interrupt):
 
 def leave_branch(waits: Sequence[Wait[object]]) -> Interrupt:
     """Return the interrupt for a branch that cannot continue. One that unwinds may wait in its cleanup."""
-    if (error := branch_error.get()) is None:
+    error = branch_error.get()
+    if error is None:
         return BranchBlocked(waits)
     branch_error.set(None)
     in_branch.set(False)
@@ -116,7 +117,8 @@ def build_suspension(waits: Sequence[Wait[object]]) -> Interrupt:
     if in_branch.get():
         return leave_branch(waits)
     deadline = get_deadline(waits)
-    if (signal := merge_signals(waits)) is None:
+    signal = merge_signals(waits)
+    if signal is None:
         assert deadline is not None
         return Snooze(deadline)
     return Park(
@@ -147,7 +149,8 @@ def as_timeout(value: Duration | None) -> timedelta | None:
     """
     if value is None:
         return None
-    if (seconds := as_seconds(value)) is None:
+    seconds = as_seconds(value)
+    if seconds is None:
         raise ValueError(f"The duration must be {EXAMPLES}, got {value!r:.60}.")
     if seconds > MAX_WAIT.total_seconds():
         raise ValueError(f"The duration must be at most {MAX_WAIT.days:,} days, got {value!r:.60}.")

@@ -2,6 +2,10 @@
 
 A child job that has succeeded stays so, and later runs read its result again. A failed one can be retried, so its
 failure is recorded once the parent moves past it.
+
+A finishing child sends its parent the ``CHILDREN_SIGNAL``, which only serves to wake it: the outcomes are read from
+the children's rows. A parent that parks on this wait alone records which spawns it waits for. When it is woken while
+some of them are unfinished, ``park_again()`` can then park it without running its code.
 """
 
 from __future__ import annotations
@@ -59,27 +63,42 @@ class ChildrenWait(Wait[list[JSON]]):
     is_implied = True
 
     def __init__(self, attempt: Attempt, name: str | None, *, return_exceptions: bool) -> None:
-        self._attempt, self._steps, self._calls = attempt, attempt.steps, attempt.calls
+        self._attempt = attempt
+        self._steps = attempt.steps
+        self._calls = attempt.calls
         self._return_exceptions = return_exceptions
         self._spawns = self._select_spawns(name)
-        call, steps = self._calls.local_name("children"), self._steps.history.steps
-        self.name, self._failures = WOKE + call, CHILD_FAILURES + call
+        call = self._calls.local_name("children")
+        history = self._steps.history
+        self.name = WOKE + call
+        self._failures = CHILD_FAILURES + call
         self.signal = _get_signal(attempt)
         self._header = Header(parents=self._calls.sequence.parents)
         self._ids = _list_ids(attempt, self._spawns)
+
         # Whether the run has recorded nothing since it spawned the children, which are then rarely finished.
-        latest = [step for step in self._steps.names()[-1:] if not self._steps.history.is_loaded(step)]
+        latest = [step for step in self._steps.names()[-1:] if not history.is_loaded(step)]
         self._is_new = bool(self._ids) and latest == list(map(names.spawn_step, self._spawns))
-        self._outcomes = {n: _read_outcome(step) for n in self._ids if (step := steps.get(f"{CHILD}{n}"))}
-        recorded = [fields for step in self._list_failure_records() for fields in read_value(step)]
-        self._outcomes |= {fields["job_id"]: ChildOutcome(**fields) for fields in recorded}
-        self._has_recorded_failures = bool(recorded)
-        if (last := _find_last_wait(attempt)) and set(_read_spawns(last)) <= set(self._spawns):
-            self._steps.history.used.add(without_until(last.name))
+
+        # Some outcomes are in the history: those that a fork has copied, and failures that the job has handled.
+        self._outcomes: dict[int, ChildOutcome] = {}
+        for job_id in self._ids:
+            copied = history.steps.get(f"{CHILD}{job_id}")
+            if copied:
+                self._outcomes[job_id] = _read_outcome(copied)
+        failures = [fields for step in self._list_failure_records() for fields in read_value(step)]
+        self._outcomes |= {fields["job_id"]: ChildOutcome(**fields) for fields in failures}
+        self._has_recorded_failures = bool(failures)
+
+        # If the job parked on these spawns, it has now reached that wait again.
+        last_wait = _find_last_wait(attempt)
+        if last_wait and set(_read_spawns(last_wait)) <= set(self._spawns):
+            history.used.add(without_until(last_wait.name))
 
     def _list_failure_records(self) -> Iterator[Step]:
         for number in itertools.count(1):
-            if (step := self._steps.find(f"{self._failures}:{number}")) is None:
+            step = self._steps.find(f"{self._failures}:{number}")
+            if step is None:
                 return
             yield step
 
@@ -108,25 +127,34 @@ class ChildrenWait(Wait[list[JSON]]):
         return self._steps.find(self.name) is not None and self.poll()
 
     def poll(self) -> bool:
-        attempt, job = self._attempt, self._attempt.job
-        if ids := [job_id for job_id in self._ids if job_id not in self._outcomes]:
-            if self._is_new and not self.is_contested:
-                return False  # prepare_to_park() decides whether to check them.
-            is_large = len(ids) > FEW_CHILDREN and not self._has_recorded_failures
-            if is_large and _has_unfinished(attempt, self._spawns):
-                return False
-            outcomes = _read_outcomes(attempt, ids)
-            if not all(is_terminal(outcome.state) for outcome in outcomes.values()):
-                return False
-            if missing := [job_id for job_id in ids if job_id not in outcomes]:
-                ChildJobs(attempt).raise_gone(missing)
-            self._outcomes |= outcomes
-            for job_id in ids:
-                (attempt.succeeded or {}).pop(job_id, None)
+        unknown_ids = [job_id for job_id in self._ids if job_id not in self._outcomes]
+        if unknown_ids and not self._load_outcomes(unknown_ids):
+            return False
         has_failure = any(outcome.state != "succeeded" for outcome in self._outcomes.values())
-        if get_child_meta(job) and (has_failure or not self._steps.history.is_replaying()):
+        shares_budget = bool(get_child_meta(self._attempt.job))
+        if shares_budget and (has_failure or not self._steps.history.is_replaying()):
             # Stop before the job can act on failures that a higher budget would undo.
             self._steps.check_status()
+        return True
+
+    def _load_outcomes(self, ids: Sequence[int]) -> bool:
+        """Read the outcomes of these child jobs, and return true, if they have all finished."""
+        attempt = self._attempt
+        if self._is_new and not self.is_contested:
+            return False  # prepare_to_park() decides whether to check them.
+        is_large = len(ids) > FEW_CHILDREN and not self._has_recorded_failures
+        if is_large and _has_unfinished(attempt, self._spawns):
+            return False
+        outcomes = _read_outcomes(attempt, ids)
+        if not all(is_terminal(outcome.state) for outcome in outcomes.values()):
+            return False
+        missing = [job_id for job_id in ids if job_id not in outcomes]
+        if missing:
+            ChildJobs(attempt).raise_gone(missing)
+        self._outcomes |= outcomes
+        if attempt.succeeded:  # The run keeps only the outcomes that no wait has used.
+            for job_id in ids:
+                attempt.succeeded.pop(job_id, None)
         return True
 
     def prepare_to_park(self, *, is_alone: bool) -> bool:
@@ -138,10 +166,12 @@ class ChildrenWait(Wait[list[JSON]]):
             self._steps.record(step, {**wait_record(until=None), "spawns": self._spawns})
         attempt = self._attempt
         if may_have_turn(attempt.run.job) and not self._steps.is_read_only:
-            attempt.awaited_ids = {*(() if is_alone else attempt.awaited_ids), *self._ids}
+            ids_of_other_waits = () if is_alone else attempt.awaited_ids
+            attempt.awaited_ids = {*ids_of_other_waits, *self._ids}
             storage = attempt.services.storage
             attempt.write(cancel_deadlocked, storage, attempt.run.job, attempt.job.id, attempt.awaited_ids)
-        is_new, self._is_new = self._is_new, False
+        is_new = self._is_new
+        self._is_new = False
         # The park finds the signal of any child that has finished since a fresh insert (§7).
         return not (is_new and is_alone and self._is_first_spawn_fresh())
 
@@ -190,8 +220,10 @@ def park_again(attempt: Attempt) -> Awaiting | None:
     """Return the wait of a job that was woken although the children that it alone waits for are unfinished."""
     # A job that was retried may have a new place in its line, so it must look for a deadlock again.
     must_replay = attempt.run.is_first or (attempt.run.job.errors and may_have_turn(attempt.run.job))
-    last = None if must_replay else _find_last_wait(attempt)
-    if not (spawns := _read_spawns(last)):
+    if must_replay:
+        return None
+    spawns = _read_spawns(_find_last_wait(attempt))
+    if not spawns:
         return None
     ids = _list_ids(attempt, spawns)
 
@@ -202,7 +234,7 @@ def park_again(attempt: Attempt) -> Awaiting | None:
 
     if not must_wait():
         return None
-    _clear_wake_up(attempt)
+    _clear_wake_up(attempt)  # Check again afterwards, or the last child's signal could be lost (§8.4).
     return _get_signal(attempt) if must_wait() else None
 
 
@@ -213,24 +245,39 @@ def _list_ids(attempt: Attempt, spawns: Iterable[str]) -> list[int]:
 
 def _read_outcomes(attempt: Attempt, ids: Sequence[int]) -> dict[int, ChildOutcome]:
     """Return the outcomes of those child jobs that exist. A run's first query includes the calls it replays."""
-    storage, parent_id, steps = attempt.services.storage, attempt.job.id, attempt.steps.history.steps
-    succeeded, replayed = attempt.succeeded, []
+    storage = attempt.services.storage
+    parent_id = attempt.job.id
+    replayed_calls = []
+    succeeded = attempt.succeeded
     if succeeded is None:
         succeeded = attempt.succeeded = {}
-        calls = {name: read_header(steps[name]) for name in list(steps) if name.startswith(CALLED)}
-        # The calls inside a finished step are not made again.
-        replayed = [
-            name.removeprefix(CALLED)
-            for name, header in calls.items()
-            if header and steps.keys().isdisjoint(header.parents)
-        ]
-    outcomes = {job_id: outcome for job_id in ids if (outcome := succeeded.get(job_id))}
-    if unread := [job_id for job_id in ids if job_id not in outcomes]:
-        unread += _list_ids(attempt, replayed)
+        replayed_calls = _list_replayed_calls(attempt)
+
+    outcomes = {}
+    unread = []
+    for job_id in ids:
+        outcome = succeeded.get(job_id)
+        if outcome:
+            outcomes[job_id] = outcome
+        else:
+            unread.append(job_id)
+    if unread:
+        unread += _list_ids(attempt, replayed_calls)
         found = attempt.steps.retry(lambda: storage.child_outcomes(parent_id, unread))
         succeeded |= {outcome.job_id: outcome for outcome in found if outcome.state == "succeeded"}
         outcomes |= {outcome.job_id: outcome for outcome in found}
     return {job_id: outcomes[job_id] for job_id in ids if job_id in outcomes}
+
+
+def _list_replayed_calls(attempt: Attempt) -> list[str]:
+    """Return the spawns of the recorded ``ctx.call()`` calls. Those inside a finished step are not made again."""
+    steps = attempt.steps.history.steps
+    headers = {name: read_header(steps[name]) for name in list(steps) if name.startswith(CALLED)}
+    return [
+        name.removeprefix(CALLED)
+        for name, header in headers.items()
+        if header and steps.keys().isdisjoint(header.parents)
+    ]
 
 
 def _find_last_wait(attempt: Attempt) -> Step | None:
@@ -260,12 +307,13 @@ def _has_unfinished(attempt: Attempt, spawns: Sequence[str]) -> bool:
 def _split_failures(outcomes: Sequence[ChildOutcome]) -> list[list[JSON]]:
     """Return the failures, each with its last error, in lists that fit in a step."""
     parts: list[list[JSON]] = []
-    size = envelope.MAX_STEP_BYTES
+    size = envelope.MAX_STEP_BYTES  # The first failure therefore starts a list.
     for outcome in outcomes:
         if outcome.state != "succeeded":
             errors = outcome.errors[-1:] if isinstance(outcome.errors, list) else outcome.errors
             fields = {**asdict(outcome), "result": None, "errors": errors}
-            size += (length := len(envelope.encode(fields)))
+            length = len(envelope.encode(fields))
+            size += length
             if size > envelope.MAX_STEP_BYTES // 2:
                 parts.append([])
                 size = length

@@ -31,7 +31,8 @@ def cancel_deadlocked(
     children = _list_unfinished(storage, parent_id, child_ids)
     payload = {"parent": parent_id, "children": list(map(get_first_id, children))}
     storage.write_signal(job_scope(waiter.id), AWAITED, payload, now=now)
-    if blocked := list_blocked(storage, waiter.id, children):
+    blocked = list_blocked(storage, waiter.id, children)
+    if blocked:
         reason = (
             f"deadlock: job {waiter.id} waits for this job, which gets the turn for its serial key only after "
             f"job {waiter.id} has finished. Use job.using(serial=None), or enqueue() instead of waiting"
@@ -51,15 +52,18 @@ def list_blocked(storage: Storage, waiter_id: int, awaited: Sequence[Job]) -> li
         lines: dict[str | None, list[int]] = {}
         for job in (job for job in jobs if job.state == "held"):
             lines.setdefault(get_serial_key(job.meta), []).append(job.id)
-        steps = {(storage.find_turn_holder(ids[0]), held_ids or tuple(ids)) for ids in lines.values()}
-        steps |= {(job.id, held_ids) for job in jobs if job.state != "held" and job.started_at}
-        for job_id, first_held in steps - seen:
+        # The jobs that these wait for or are, each with the first held jobs on the path that led to it.
+        next_jobs = {(storage.find_turn_holder(ids[0]), held_ids or tuple(ids)) for ids in lines.values()}
+        next_jobs |= {(job.id, held_ids) for job in jobs if job.state != "held" and job.started_at}
+        for job_id, first_held in next_jobs - seen:
             if job_id == waiter_id:
                 blocked += first_held
-            elif job_id and (signal := storage.find_signal([job_scope(job_id)], AWAITED)):
+                continue
+            signal = storage.find_signal([job_scope(job_id)], AWAITED) if job_id else None
+            if signal:
                 parent_id, child_ids = signal.payload["parent"], set(signal.payload["children"])
                 pending.append((_list_unfinished(storage, parent_id, child_ids), first_held))
-        seen |= steps
+        seen |= next_jobs
     return blocked
 
 

@@ -22,7 +22,8 @@ MANY_RECORDS = 100
 
 def wait(attempt: Attempt, waits: Sequence[Wait[object]]) -> bool:
     """Block until one of the waits may have ended. Return false if the job must park instead."""
-    if not (seconds := _get_time_limit(attempt, waits)):
+    seconds = _get_time_limit(attempt, waits)
+    if not seconds:
         return False
     if legacy.must_release_connections(attempt.run):
         call_hook(attempt.services.hooks.after_job)
@@ -32,7 +33,8 @@ def wait(attempt: Attempt, waits: Sequence[Wait[object]]) -> bool:
 
 async def wait_async(attempt: Attempt, waits: Sequence[Wait[object]], changed: asyncio.Event) -> bool:
     """Like ``wait()``, but also return true as soon as ``changed`` is set."""
-    if not (seconds := _get_time_limit(attempt, waits)):
+    seconds = _get_time_limit(attempt, waits)
+    if not seconds:
         return False
     if legacy.must_release_connections(attempt.run):
         release = attempt.services.hooks.after_job
@@ -88,7 +90,8 @@ def _add(attempt: Attempt, waits: Sequence[Wait[object]], seconds: float) -> Ite
             yield result
     finally:
         result.cancel()
-        run.in_place_s += (waited_s := monotonic() - started)
+        waited_s = monotonic() - started
+        run.in_place_s += waited_s
         for one in waits:
             one.in_place_s += waited_s
         run.restart_timeout()

@@ -68,7 +68,8 @@ class MessageWait(SignalWait):
         return {**value, "replies": replies} if replies else value
 
     def record(self) -> None:
-        if (message := self._message) is None:
+        message = self._message
+        if message is None:
             return super().record()
         services, lease = self._attempt.services, self._attempt.run.lease
         payload = {"id": message.payload["id"], "payload": message.payload["payload"]}
@@ -85,7 +86,8 @@ class MessageWait(SignalWait):
         with self._steps.write_lock:
             if self._cancelled and (self._cancelled.is_set() or self._attempt.has_returned):
                 return None
-            if (stored := self._steps.retry(take)) is None:
+            stored = self._steps.retry(take)
+            if stored is None:
                 self._steps.check_status()
                 raise Snooze(services.clock.now())  # Another thread of the job took the message.
             self._taken = message

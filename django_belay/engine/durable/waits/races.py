@@ -68,7 +68,8 @@ class Race:
         names = list(self._branches)
         while True:
             for name in names:
-                if winner := self._try_branch(name):
+                winner = self._try_branch(name)
+                if winner:
                     return winner
             names = [self._blocked[self._attempt.end_first(list(self._blocked))]]
             self._blocked = {wait: name for wait, name in self._blocked.items() if name not in names}

@@ -75,7 +75,8 @@ class SignalWait(Wait[JSON]):
         return self._steps.find(self.name) is not None
 
     def poll(self) -> bool:
-        if found := self.find():
+        found = self.find()
+        if found:
             self._found = found
             return True
         self._found = WaitOutcome()
@@ -122,7 +123,8 @@ class SignalWait(Wait[JSON]):
         """Return the timestamp of the last signal received under this name."""
         for occurrence in range(self._occurrence - 1, 0, -1):
             step = self._steps.history.steps.get(await_step(name, occurrence))
-            if step is not None and (sent_at := _read_outcome(step).inserted_at):
+            sent_at = None if step is None else _read_outcome(step).inserted_at
+            if sent_at:
                 return sent_at
         return None
 
@@ -137,7 +139,8 @@ class SignalWait(Wait[JSON]):
 
     def _is_forced(self) -> bool:
         """Return whether a forced timeout is due, and no wait has started or ended since it was set."""
-        if not (self._resumed and (record := self._forced_timeout)):
+        record = self._forced_timeout if self._resumed else None
+        if not record:
             return False
         ready_at = parse_utc_timestamp(record["ready_at"])
         if ready_at is None or ready_at > self._attempt.services.clock.now():
@@ -224,10 +227,10 @@ def _read_outcome(step: Step) -> WaitOutcome:
     match _decode(step):
         case {"timeout": True}:
             return WaitOutcome()
-        case {"payload": payload, "inserted_at": text} if (
-            timestamp := parse_utc_timestamp(text)
-        ) is not None:
-            return WaitOutcome(payload=payload, inserted_at=timestamp)
+        case {"payload": payload, "inserted_at": text}:
+            timestamp = parse_utc_timestamp(text)
+            if timestamp is not None:
+                return WaitOutcome(payload=payload, inserted_at=timestamp)
     raise foreign_step_error(step)
 
 

@@ -60,7 +60,8 @@ class Sleep(Timer):
         if step is None and not (may_be_old and steps.history.has_later_calls()):
             step = steps.record_step(self.start, iso(wake_time))
         if step is not None:
-            if (recorded := parse_utc_timestamp(envelope.decode_or_opaque(step.value))) is None:
+            recorded = parse_utc_timestamp(envelope.decode_or_opaque(step.value))
+            if recorded is None:
                 raise foreign_step_error(step)
             until = recorded
         super().__init__(attempt, until)
@@ -80,6 +81,7 @@ def _get_wake_time(value: Duration | datetime, now: datetime, naive_zone: tzinfo
             raise ValueError(f"ctx.sleep() requires a datetime with a time zone, got {value}.")
         as_timeout(value - now)
         return value.astimezone(UTC)
-    if (duration := as_timeout(value)) is None:
+    duration = as_timeout(value)
+    if duration is None:
         raise ValueError("ctx.sleep() requires a number of seconds, a timedelta or a datetime, got None.")
     return now + duration
