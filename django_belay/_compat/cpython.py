@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 import atexit
 import ctypes
-import gc
 import inspect
 import logging
 import os
 import subprocess
-import sys
 import tempfile
-import threading
 import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +20,6 @@ from typing import Any, NoReturn
 find_running_loop = asyncio._get_running_loop
 
 _set_async_exc: Callable[..., int] = ctypes.pythonapi.PyThreadState_SetAsyncExc
-_get_thread_dict = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyThreadState_GetDict", ctypes.pythonapi))
 _THREAD_CONTEXT = vars(ThreadPoolExecutor).get("prepare_context")  # Python 3.14 and later.
 
 #: The class of the result of ``NamedTemporaryFile()``.
@@ -56,28 +52,6 @@ def discard_sent_exception(thread_id: int) -> None:
             pass
     except _Discarded:
         pass
-
-
-def watch_thread_state() -> Callable[[], bool]:
-    """Return a function that tells whether the calling thread is still free of any further state.
-
-    That is a ``threading.local`` that the thread had not used before, or an attribute of or a reference to
-    its ``Thread``. On an interpreter where this cannot be observed, the function returns false.
-    """
-    before, _probe = _describe_thread(), threading.local()
-    is_observable = _describe_thread() != before
-    return lambda: is_observable and _describe_thread() == before
-
-
-def _describe_thread() -> tuple[int, ...]:
-    thread, probe = threading.current_thread(), threading.local()
-    match [referent for referent in gc.get_referents(probe) if type(referent) is set]:
-        case [references]:  # Since Python 3.13, each local has a weak reference to an object of the thread.
-            used = sum(weakref.getweakrefcount(reference()) for reference in references)
-        case _:
-            keys = list(ctypes.cast(_get_thread_dict(), ctypes.py_object).value)
-            used = sum("local" in str(key) for key in keys)
-    return used, len(vars(thread)), sys.getrefcount(thread), weakref.getweakrefcount(thread)
 
 
 def read_environment() -> dict[str, str]:

@@ -69,16 +69,6 @@ class JobConnections:
             is_connected = is_connected or connection.connection is not None
         self._thread.may_be_connected = is_connected
 
-    def discard(self) -> None:
-        """Release the calling thread's connections, and make its next job use new connection objects."""
-        try:
-            self.after_job()
-            connections.close_all()
-        finally:
-            for alias in {*connections, *vars(self._thread).pop("aliases", ())}:
-                with suppress(AttributeError):
-                    del connections[alias]
-
     def measure_budget(self) -> None:
         """Connect to the default database, which logs its budget. If that fails, the first job does it."""
         connection = connections[DEFAULT_DB_ALIAS]
@@ -98,7 +88,6 @@ class JobConnections:
             yield granted
 
     def _bind(self, connection: Any) -> Any:
-        vars(self._thread).setdefault("aliases", set()).add(connection.alias)  # Jobs may remove aliases.
         if connection.vendor != "postgresql":
             connection._belay_binding = Binding(connection)
             return connection

@@ -16,7 +16,6 @@ from django.db import connections
 
 from django_belay import conf, db
 from django_belay._api.run_signals import signal_hooks
-from django_belay._compat.cpython import watch_thread_state
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
 from django_belay.engine.durable.concurrency.blocking import call_for_future
@@ -26,10 +25,6 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import Hooks, worker_log
 from django_belay.registry import registry
 from django_belay.storage.base import Storage
-
-MAX_IDLE_THREADS = 100
-# Starting a thread costs about as much as a query.
-_idle_threads: list[SimpleQueue[OwnSyncThread]] = []
 
 
 def supervisor_hooks() -> Hooks:
@@ -64,15 +59,18 @@ def build_services(storage: Storage, options: WorkerOptions, hooks: Hooks, **ext
 
 
 class OwnSyncThread(ThreadSensitiveContext):
-    """Runs the ``sync_to_async`` calls of an async job in a thread of its own, taken on demand.
+    """Runs the ``sync_to_async`` calls of an async job in a thread of its own, started on demand.
 
-    In asgiref's shared thread, the ORM calls of all jobs would wait for each other. Leaving the block waits
-    for a call that is still running, so that the job is not acked before its code has stopped.
+    In asgiref's shared thread, the ORM calls of all jobs would wait for each other. The thread is never reused,
+    because a job may leave a user or a tenant in a ``threading.local``.
+
+    Leaving the block waits for a call that is still running, so that the job is not acked before its code has
+    stopped.
     """
 
     def __init__(self, job_connections: JobConnections) -> None:
         super().__init__()
-        self.connections = job_connections
+        self._connections = job_connections
         self._calls: SimpleQueue[tuple[asyncio.Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._has_thread = False
 
@@ -95,46 +93,29 @@ class OwnSyncThread(ThreadSensitiveContext):
         if not self._has_thread:
             self._has_thread = True
             try:
-                _take_thread().put(self)
+                threading.Thread(target=self._serve, name="belay-sync", daemon=True).start()
             except RuntimeError:
                 self._has_thread = False
                 future.cancel()
                 raise
         return future
 
-    def serve(self) -> None:
-        """Make the job's calls in the calling thread, and then discard its connections."""
-        while call := self._calls.get():
-            if not call[0].cancelled():
-                _call_for(*call)
-            del call
-        _call_for(self._released, self.connections.discard)
-
-
-def _take_thread() -> SimpleQueue[OwnSyncThread]:
-    """Return the inbox of an idle thread or of a new one."""
-    with suppress(IndexError):
-        return _idle_threads.pop()
-    inbox: SimpleQueue[OwnSyncThread] = SimpleQueue()
-    threading.Thread(target=_serve_jobs, args=(inbox,), name="belay-sync", daemon=True).start()
-    return inbox
-
-
-def _serve_jobs(inbox: SimpleQueue[OwnSyncThread]) -> None:
-    """Serve one job after another, until a job leaves state in the thread that the next one could see."""
-    vars(SyncToAsync.threadlocal)  # Every call uses this, but overwrites it.
-    is_unchanged = None
-    while job := inbox.get():
+    def _serve(self) -> None:
+        """Make the job's calls, and then release its connections."""
         try:
-            job.connections.before_job()
-            is_unchanged = is_unchanged or watch_thread_state()
+            self._connections.before_job()
         except Exception:  # The job is waiting, so its calls must be made in any case.
             worker_log.exception("Could not prepare a thread for the synchronous calls of an async job.")
-        job.serve()
-        del job
-        if len(_idle_threads) >= MAX_IDLE_THREADS or not (is_unchanged and is_unchanged()):
-            return
-        _idle_threads.append(inbox)
+        while call := self._calls.get():
+            future, function = call
+            if not future.cancelled():
+                _call_for(future, function)
+            del call, future, function  # Do not keep the arguments and the result alive while waiting.
+        _call_for(self._released, self._release_connections)
+
+    def _release_connections(self) -> None:
+        self._connections.after_job()
+        connections.close_all()  # The thread is about to exit, so CONN_MAX_AGE must not keep any open.
 
 
 def _call_for(future: asyncio.Future[Any], function: Callable[[], Any]) -> None:

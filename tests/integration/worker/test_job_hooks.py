@@ -19,7 +19,6 @@ from django.db import connection, connections, transaction
 from django_belay.db.job_connections import JobConnections
 from django_belay.db.job_connections.budget import Budget
 from django_belay.db.job_connections.pool import Pool
-from django_belay.management.processes import hooks
 from django_belay.management.processes.hooks import OwnSyncThread
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
@@ -58,16 +57,16 @@ def run_jobs(job_connections: JobConnections, function: Callable[[], Any]) -> li
     return [asyncio.run(job()) for _ in range(20)]
 
 
-def test_async_jobs_reuse_threads_but_not_connection_objects(job_connections: JobConnections) -> None:
-    def leave_state() -> int:
+def test_async_jobs_share_neither_threads_nor_connection_objects(job_connections: JobConnections) -> None:
+    def leave_state() -> threading.Thread:
         assert not hasattr(connection, "tenant")
         assert connection.connection is None
         assert transaction.get_autocommit()
         connection.tenant = "acme"
         transaction.set_autocommit(False)
-        return threading.get_native_id()
+        return threading.current_thread()
 
-    assert len(set(run_jobs(job_connections, leave_state))) < 20
+    assert len(set(run_jobs(job_connections, leave_state))) == 20
 
 
 def test_connection_of_a_removed_alias_does_not_reach_the_next_async_job(
@@ -148,7 +147,6 @@ def test_call_fails_without_running_if_no_thread_can_be_started(
     async def job() -> None:
         async with OwnSyncThread(job_connections):
             with monkeypatch.context() as patch:
-                patch.setattr(hooks, "_idle_threads", [])
                 patch.setattr(threading.Thread, "start", refuse)
                 with pytest.raises(RuntimeError, match="can't start"):
                     await sync_to_async(calls.append)("refused")
