@@ -1,4 +1,26 @@
-"""The claim loop, which fills a worker process's free slots with jobs (§6)."""
+"""The claim loop, which fills a worker process's free slots with jobs (§6).
+
+The loop works in rounds. A round divides the free slots among the queues, claims that many jobs and starts them.
+The loop then waits for the event that makes another round worthwhile: a free slot if there is a backlog, and
+otherwise a notification or the next poll.
+
+A *limited* queue has a limit that all workers share, such as a rate limit. A claim from it takes the queue's
+lock, so one storage call claims from at most one limited queue. The same call claims from all unlimited queues,
+and checks without a lock which other queues have due jobs.
+
+For example, a process has nine free slots and three queues. ``mail`` is unlimited, and ``api`` and ``export`` are
+limited. The last claim from ``api`` returned jobs, and ``export`` was empty.
+
+1. Each queue gets a share of three slots.
+2. The first call claims three jobs from ``mail`` and three from ``api``, and checks ``export``. The six jobs start.
+3. The check found a due job, so a second call locks ``export`` and claims it. Had the queue still been empty, the
+   round would have taken one call.
+4. ``mail`` and ``api`` filled their shares and probably have more jobs, so the next round begins as soon as a job
+   finishes.
+
+Rounds run one at a time, under a lock. While a backlog is limited by slots, ``Refills`` lets other threads run a
+round during this one's storage call, so that a free slot need not wait for the response.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +31,8 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import NamedTuple
 
 from django_belay.contract.backoff import ExponentialBackoff, add_jitter
 from django_belay.contract.job import Job, Lease
@@ -61,6 +83,7 @@ MAX_CLAIM_DELAY_S = 0.01
 AHEAD_PAUSE_S = 0.25
 # The longest that the next claim waits for such a release.
 RELEASE_TIMEOUT_S = 5.0
+# A queue that was empty in this many rounds in a row gets at most one slot while other queues are busy.
 QUIET_AFTER = 2
 # Report liveness this often during a long wait, so that the process is not considered stuck.
 ALIVE_INTERVAL_S = 10.0
@@ -70,25 +93,58 @@ MIN_PREFETCH = 2
 MAX_ROWS = 1000
 
 
-class _Plan(NamedTuple):
-    """How one round divides the free slots. ``skipped`` lists the queues that had capacity but got no slot."""
+@dataclass(slots=True, kw_only=True)
+class _Round:
+    """What one round requests, and what it has received so far. The mappings are keyed by queue.
 
+    Attributes:
+        identity: The lease holder and expiry of the round's jobs, by which they can be found after an error.
+        queues: The options of the served queues when the round began.
+        capacities: The number of further jobs that each queue's concurrency allows in this process.
+        shares: The slots that each queue may fill.
+        requested: The number of jobs that would fill a share. Only for chunks does it differ from the share.
+        skipped: The queues that had capacity but got no slot. They are only checked for due jobs.
+        claimed: The number of jobs that were claimed. A queue that returned none has no entry.
+        claimable: The checked queues that have due jobs, and the limited queues that were assumed to.
+    """
+
+    now: datetime
+    identity: ClaimRound
     queues: Mapping[str, QueueOptions]
-    shares: dict[str, int]
     capacities: dict[str, int]
+    shares: dict[str, int]
+    requested: dict[str, int]
     skipped: list[str]
+    claimed: Counter[str] = field(default_factory=Counter)
+    claimable: set[str] = field(default_factory=set)
+
+    def is_limited(self, queue: str) -> bool:
+        return self.queues[queue].limits.is_limited
+
+    def is_filled(self, queue: str) -> bool:
+        """Return whether a queue returned all the jobs that were requested, and so probably has more."""
+        return self.claimed[queue] >= self.requested[queue]
+
+    def skipped_due_jobs(self) -> bool:
+        """Return whether a queue that got no slot has due jobs."""
+        return not self.claimable.isdisjoint(self.skipped)
+
+    def found_plain_backlog(self) -> bool:
+        """Return whether only the number of slots held this round back, and no other queue is waiting for one."""
+        if not self.claimed or self.skipped_due_jobs():
+            return False
+        return all(self.is_filled(queue) and not self.is_limited(queue) for queue in self.claimed)
 
 
 class Producer:
     """Claims jobs from all queues to fill the free slots, and starts them.
 
-    One storage call claims from the queues without shared limits and from one busy queue with limits, and reports
-    which other limited queues have jobs. Each of those then gets a call of its own. The call also writes the
-    deferred acks if they make room under a limit, or if the storage could not write them meanwhile. Rounds run one at
-    a time, but ``Refills`` lets their calls overlap.
-
-    A claim takes about as long as a short isolated task, so such tasks are claimed ahead, while their
-    predecessors run. Only an extension's tasks wait for a slot, because a crash does not use up their retries.
+    Attributes:
+        chunks: The claimed jobs that are waiting for their chunk to fill up.
+        claimed: The number of jobs that this process has claimed.
+        is_down: Whether the last round found the storage unavailable.
+        is_idle: Whether the last round found no jobs, and no job is running or waiting for its ack.
+        report_alive: Called periodically during a long wait.
     """
 
     def __init__(
@@ -111,47 +167,97 @@ class Producer:
         self._slots = slots
         self._watchdog = watchdog
         self._incarnation = incarnation
-        self._queues: Mapping[str, QueueOptions] = {}  # A snapshot for the current round.
-        self._limits: Mapping[str, int] = {}
-        self._has_full_queue = False
-        self._skipped_have_jobs = False
+        options = services.options
+
+        self.claimed = 0
+        self.is_down = False
+        self.is_idle = False
+        self.report_alive: Callable[[], object] = lambda: None
+
+        # Rounds. The thread that runs one holds the lock, except in _unlocked().
+        self._lock = threading.Lock()
+        self._rounds = 0
+        self._is_paused = False
+        self._idle_backoff = ExponentialBackoff(options.busy_poll_s, options.idle_poll_s)
+        self._has_parallel_writes = services.storage.capabilities.parallel_writes
+        self.refills = Refills(slots, threads=THREADS if self._has_parallel_writes else 0)
+
+        # The queues, as the latest round saw them.
+        self._queues: Mapping[str, QueueOptions] = {}
         self._adaptive = AdaptiveLimits()
-        # A chunk kind does not share its queue with other kinds.
+        self._concurrency: Mapping[str, int] = {}
+        self._has_full_queue = False
+        self._empty_rounds: Counter[str] = Counter()  # The number of rounds in a row without a job.
+
+        # Limited queues. A job that finishes ends its queue's throttling, but not a pause.
+        self._busy_limited: set[str] = set()  # Those whose last claim returned jobs.
+        self._throttled_until: dict[str, float] = {}
+        self._paused_until: dict[str, float] = {}
+        self._lock_backoffs: defaultdict[str, ExponentialBackoff] = defaultdict(
+            lambda: ExponentialBackoff(0.25, MAX_LOCK_BACKOFF_S)
+        )
+
+        # Reasons to claim as soon as an ack is written.
+        self._limits_await_acks = False  # This round's limits counted finished jobs as still running.
+        self._jobs_in_lines: set[int] = set()  # Serial and debounced jobs, whose acks release the next job.
+
+        # Chunks. A chunk kind does not share its queue with other kinds.
+        self.chunks = ChunkCollector(max_wait_s=options.lease_ttl.total_seconds() / 2)
         self._chunk_sizes = {
             definition.options.queue: definition.options.chunk.size
             for definition in services.registry
             if definition.options.chunk is not None
         }
-        self.chunks = ChunkCollector(max_wait_s=services.options.lease_ttl.total_seconds() / 2)
-        self._empty_rounds: dict[str, int] = {}
-        self._throttled_until: dict[
-            str, float
-        ] = {}  # Queues at a shared limit. A finished job ends the pause.
-        self._paused_until: dict[str, float] = {}  # Pauses that a finished job does not end.
-        self._lock_backoffs: defaultdict[str, ExponentialBackoff] = defaultdict(
-            lambda: ExponentialBackoff(0.25, MAX_LOCK_BACKOFF_S)
-        )
-        self._busy_limited: set[str] = set()  # Limited queues whose last claim returned jobs.
-        self._awaits_acks = False  # Whether this round's limited claims counted jobs that have finished.
-        self._turns: set[int] = set()  # The claimed jobs that have the turn in a line.
+
+        # Claiming ahead. See _plan_claiming_ahead().
         self._ahead: dict[str, int] = {}  # The number of jobs to claim beyond each queue's free slots.
         self._ahead_paused_until = 0.0
-        self._waiting: list[Run] = []  # This round's runs from those queues.
-        self._lock = threading.Lock()  # Held by a thread that runs a round, except in _unlocked().
-        self._has_parallel_writes = services.storage.capabilities.parallel_writes
-        self.refills = Refills(slots, threads=THREADS if self._has_parallel_writes else 0)
-        self._rounds = 0
-        # Rounds whose response was lost. They may have leased jobs that this process never received.
-        self._unconfirmed: list[ClaimRound] = []
+        self._awaiting_slots: list[Run] = []  # This round's runs from those queues.
+
+        # Outages.
         self._outage_backoff = ExponentialBackoff(0.1, 5.0)
         self._last_success_at = time.monotonic()
-        self._idle_backoff = ExponentialBackoff(services.options.busy_poll_s, services.options.idle_poll_s)
-        self.is_down = False
-        self._is_paused = False
-        self.is_idle = False
-        self.claimed = 0
-        #: Called periodically during a long wait.
-        self.report_alive: Callable[[], object] = lambda: None
+        # Rounds whose response was lost. They may have leased jobs that this process never received.
+        self._unconfirmed: list[ClaimRound] = []
+
+    def run_once(self) -> None:
+        """Run one claim round, then wait until the next is due."""
+        with self._lock:
+            self._apply_releases()
+            self.start_due()
+            free = self._count_free_slots()
+            has_use_for_jobs = free > 0 or self.chunks.is_open or bool(self._ahead)
+            if self._is_blocked() or not has_use_for_jobs:
+                self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
+                return
+            started_at = time.monotonic()
+            was_ahead = bool(self._ahead)
+            try:
+                if self.is_down:
+                    self._leave_time_to_renew()
+                round_ = self._run_round(free)
+            except Unavailable as error:
+                self._begin_outage(error)
+                self._pause(self._outage_backoff.next_s(), completions=0)
+                return
+            self._end_outage()
+            if self._ahead or was_ahead:
+                return  # The round has waited for slots, which may have consumed a notification.
+            self._wait_after(round_, round_s=time.monotonic() - started_at)
+
+    def refill_once(self) -> None:
+        """Wait for a free slot that ``run_once()`` is not waiting for, and run a claim round for it."""
+        if not self.refills.wait():
+            return
+        is_handled = False
+        with self._lock:
+            try:
+                is_handled = self._refill()
+            except Unavailable as error:
+                self._begin_outage(error)
+            finally:
+                if not is_handled:
+                    self._slots.poke()  # The claim loop may be asleep, and has not seen the free slots.
 
     def set_paused(self, is_paused: bool) -> None:
         """Pause or resume claiming from all queues in this process."""
@@ -160,50 +266,257 @@ class Producer:
 
     def acks_written(self, leases: Sequence[Lease]) -> None:
         """Claim at once if written acks may have made room under a limit, or released the next job of a line."""
-        turns = {lease.job_id for lease in leases if lease.job_id in self._turns}
-        self._turns.difference_update(turns)
-        if turns or self._awaits_acks:
+        left_lines = {lease.job_id for lease in leases if lease.job_id in self._jobs_in_lines}
+        self._jobs_in_lines.difference_update(left_lines)
+        if left_lines or self._limits_await_acks:
             self._slots.poke()
 
-    def run_once(self) -> None:
-        """Run one claim round, then wait until the next is due."""
-        with self._lock:
-            self._apply_releases()
-            self.start_due()
-            free = self._free_slots()
-            if self._is_blocked() or (free <= 0 and not self.chunks.is_open and not self._ahead):
-                self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
-                return
-            started, was_ahead = time.monotonic(), bool(self._ahead)
-            try:
-                if self.is_down:
-                    self._leave_time_to_renew()
-                counts, requested = self._claim_round(free)
-            except Unavailable as error:
-                self._begin_outage(error)
-                self._pause(self._outage_backoff.next_s(), completions=0)
-                return
-            self._end_outage()
-            if not (self._ahead or was_ahead):  # Waiting for a slot may have consumed a notification.
-                self._wait(counts, requested, round_s=time.monotonic() - started)
+    def has_room(self, queue: str) -> bool:
+        """Return whether another job could start in a queue. Any thread may call this."""
+        queue_has_room = self._slots.running.get(queue, 0) < self._concurrency.get(queue, 1)
+        return queue_has_room and self._slots.total < self._services.options.concurrency
 
-    def refill_once(self) -> None:
-        """Wait for a free slot that ``run_once()`` is not waiting for, and run a claim round for it."""
-        if not self.refills.wait():
-            return
-        needs_round = True  # The claim loop may be asleep, and does not see the slots that this leaves free.
-        with self._lock:
-            try:
-                if self.refills.is_on:
-                    free = self._free_slots() if self._apply_releases() else 0
-                    counts, requested = self._claim_round(free) if free else (Counter(), {})
-                    left_slots_free = counts.total() < free <= sum(requested.values())
-                    needs_round = left_slots_free or not self.refills.is_on
-            except Unavailable as error:
-                self._begin_outage(error)
-            finally:
-                if needs_round:
-                    self._slots.poke()
+    def start_due(self, *, all_: bool = False) -> None:
+        """Start the queued runs, and the chunks that are full or whose gather time has passed."""
+        for chunk in self.chunks.pop_due(all_=all_):
+            self._executor.add(chunk)
+        self._executor.start_queued()
+
+    # Running a round
+
+    def _refill(self) -> bool:
+        """Claim for the slots that have become free. Return false if the claim loop must take over."""
+        if not self.refills.is_on:
+            return False
+        if not self._apply_releases():
+            return True  # Another round has taken the slot.
+        free = self._count_free_slots()
+        if not free:
+            return True
+        round_ = self._run_round(free)
+        requested_all_slots = sum(round_.requested.values()) >= free
+        ran_out_of_jobs = requested_all_slots and round_.claimed.total() < free
+        return self.refills.is_on and not ran_out_of_jobs
+
+    def _run_round(self, free: int) -> _Round:
+        """Claim and start jobs for ``free`` slots."""
+        self._release_unconfirmed()
+        self._rounds += 1
+        self._limits_await_acks = False
+        round_ = self._plan_round(free)
+        if not round_.requested:
+            self._ahead = {}
+            self._park_waiting_run_if_full()
+            return round_
+
+        started_at = time.monotonic()
+        try:
+            jobs = self._claim_from_all_queues(round_)
+        except BaseException:
+            self._unconfirmed.append(round_.identity)
+            self.refills.turn_off()
+            raise
+        finally:
+            self._start_as_slots_become_free()
+        self._record_demand(round_)
+        self._park_waiting_run_if_full()
+
+        # A refill reserves one slot per requested job, which would be wrong for a chunk.
+        serves_chunks = not round_.queues.keys().isdisjoint(self._chunk_sizes)
+        can_overlap = round_.found_plain_backlog() and not serves_chunks
+        if self._plan_claiming_ahead(round_, jobs):
+            can_overlap = False
+        self.refills.record_round(time.monotonic() - started_at, is_backlog=can_overlap)
+        return round_
+
+    def _apply_releases(self) -> set[str]:
+        """Free the slots of the jobs that have finished, and return their queues."""
+        queues = self._slots.apply_releases()
+        for queue in queues:
+            if queue in self._throttled_until:  # It has capacity again as soon as the ack is written.
+                del self._throttled_until[queue]
+                self._idle_backoff.reset()
+        return queues
+
+    def _is_blocked(self) -> bool:
+        """Return whether claiming is paused, either on request or because acks are not being written."""
+        max_pending_acks = 4 * self._services.options.concurrency + 400
+        return self._is_paused or self._acks.pending >= max_pending_acks
+
+    def _count_free_slots(self) -> int:
+        if self._is_blocked():
+            return 0
+        return self._services.options.concurrency - self._slots.total
+
+    def _park_waiting_run_if_full(self) -> None:
+        """Keep a run that waits in place from holding the slot that the next job needs."""
+        if self._services.in_place_waits:
+            self._services.in_place_waits.park_if_full()
+
+    # Dividing the slots
+
+    def _plan_round(self, free: int) -> _Round:
+        """Read the queues' current options, and divide ``free`` slots among the queues."""
+        self._queues = self._services.queues.served
+        self._concurrency = self._adaptive.get_limits(self._queues)
+        active = self._list_active_queues()
+        capacities = get_capacities(self._concurrency, self._slots.running, active)
+        self._has_full_queue = any(capacity <= 0 for _, capacity in capacities)
+
+        # The order changes in every round, so that each queue gets its part of scarce slots.
+        quiet = {queue for queue in active if self._empty_rounds[queue] >= QUIET_AFTER}
+        candidates = rotate_queues(capacities, self._rounds, quiet=quiet)
+        shares = share_slots(free, candidates, quiet=quiet)
+        self._add_shares_ahead(shares, active)
+        for queue in active:
+            if queue not in shares and self.chunks.capacity(queue):
+                shares[queue] = 0  # An open chunk already has a slot, and accepts more jobs.
+
+        has_slots = free > 0 or bool(self._ahead)
+        now = self._services.clock.now()
+        identity = ClaimRound(
+            leased_by=f"{self._incarnation}:{self._rounds}",
+            lease_until=now + self._services.options.lease_ttl,
+        )
+        return _Round(
+            now=now,
+            identity=identity,
+            queues=self._queues,
+            capacities=dict(capacities),
+            shares=shares,
+            requested={queue: self._count_jobs_to_fill(queue, slots) for queue, slots in shares.items()},
+            skipped=[queue for queue, _ in candidates if has_slots and queue not in shares],
+        )
+
+    def _list_active_queues(self) -> list[str]:
+        """Return the served queues that are neither paused nor throttled."""
+        now = time.monotonic()
+        self._throttled_until = {queue: at for queue, at in self._throttled_until.items() if at > now}
+        paused_by_operator = self._services.queues.paused
+        return [
+            queue
+            for queue in self._queues
+            if queue not in paused_by_operator
+            and queue not in self._throttled_until
+            and self._paused_until.get(queue, 0.0) <= now
+        ]
+
+    def _count_jobs_to_fill(self, queue: str, slots: int) -> int:
+        """Return the number of jobs needed to fill ``slots``. A whole chunk occupies one slot."""
+        chunk_size = self._chunk_sizes.get(queue)
+        if chunk_size is None:
+            return slots
+        max_jobs = max(MAX_ROWS, chunk_size)
+        for_new_chunks = min(slots * chunk_size, max_jobs)
+        return for_new_chunks + self.chunks.capacity(queue)
+
+    def _record_demand(self, round_: _Round) -> None:
+        """Note which queues were empty in a round, and adjust their adaptive concurrency."""
+        for queue, share in round_.shares.items():
+            filled_slots = math.ceil(round_.claimed[queue] / self._chunk_sizes.get(queue, 1))
+            self._count_empty_round(queue, is_empty=not filled_slots)
+            if share:
+                self._adaptive.record_round(
+                    queue,
+                    round_.queues[queue],
+                    capacity=round_.capacities.get(queue, 0),
+                    requested=share,
+                    claimed=filled_slots,
+                    is_idle=not filled_slots and queue not in round_.claimable,
+                )
+        for queue in round_.skipped:
+            self._count_empty_round(queue, is_empty=queue not in round_.claimable)
+
+    def _count_empty_round(self, queue: str, *, is_empty: bool) -> None:
+        if is_empty:
+            self._empty_rounds[queue] += 1
+        else:
+            self._empty_rounds[queue] = 0
+
+    # Claiming
+
+    def _claim_from_all_queues(self, round_: _Round) -> list[Job]:
+        """Make a round's storage calls, and return the jobs of the first."""
+        unlimited = [queue for queue in round_.requested if not round_.is_limited(queue)]
+        limited = [queue for queue in round_.requested if round_.is_limited(queue)]
+        # A limited queue is worth locking only if its last claim returned jobs, or a check has found some.
+        busy = [queue for queue in limited if queue in self._busy_limited]
+        to_check = [queue for queue in limited if queue not in busy] + round_.skipped
+        first_limited = busy[0] if busy else None
+
+        first = self._claim(round_, unlimited=unlimited, limited=first_limited, to_check=to_check)
+        round_.claimable.update(busy, first.claimable)
+        for queue in limited:
+            if queue != first_limited and queue in round_.claimable:
+                self._claim(round_, limited=queue)
+        return first.jobs
+
+    def _claim(
+        self,
+        round_: _Round,
+        *,
+        unlimited: Sequence[str] = (),
+        limited: str | None = None,
+        to_check: Sequence[str] = (),
+    ) -> Claimed:
+        """Claim from the ``unlimited`` queues and the ``limited`` one in one storage call, and start the jobs."""
+        try:
+            claimed, has_overlapped = self._call_storage(round_, unlimited, limited, to_check)
+        except Contended as error:
+            if limited is None:
+                raise
+            self._back_off(limited, error)
+            self._unconfirmed.append(round_.identity)  # The journal has claimed the other queues' jobs.
+            return self._claim(round_, unlimited=unlimited, to_check=to_check)
+
+        counts = Counter(job.queue for job in claimed.jobs)
+        round_.claimed.update(counts)
+        if limited is not None:
+            self._record_limited_claim(limited, has_jobs=limited in counts)
+        # If another claim is about to follow, it can write the acks of the jobs that finish meanwhile.
+        has_more_jobs = limited in counts or any(round_.is_filled(queue) for queue in unlimited)
+        self._acks.set_deferring(has_more_jobs)
+        self._start_claimed(claimed.jobs, round_.now, ahead=() if has_overlapped else self._ahead)
+        return claimed
+
+    def _call_storage(
+        self, round_: _Round, unlimited: Sequence[str], limited: str | None, to_check: Sequence[str]
+    ) -> tuple[Claimed, bool]:
+        """Send a claim, together with the deferred acks if that helps. Also return whether it could overlap."""
+        demands = [Demand(queue=queue, take=round_.requested[queue]) for queue in unlimited]
+        limited_demand = None if limited is None else self._build_limited_demand(round_, limited)
+
+        # Acks make a claim slower. They are worth it if they make room under a limit, or if the storage
+        # could not write them at the same time anyway.
+        sends_acks = limited is not None or not self._has_parallel_writes
+        acks = self._acks.take_deferred() if sends_acks else []
+        if limited is not None and self._acks.pending > len(acks):
+            self._limits_await_acks = True
+
+        # A round is unconfirmed while it retries after contention, and another round would release its jobs.
+        may_overlap = self.refills.is_on and limited is None and not self._unconfirmed
+        ack_results: Sequence[AckResult | None] = ()
+        try:
+            with self._overlapping(round_.requested) if may_overlap else nullcontext():
+                ack_results, claimed = self._services.storage.ack_and_claim(
+                    acks,
+                    round_.identity,
+                    demands=demands,
+                    limited=to_check,
+                    limited_demand=limited_demand,
+                    now=round_.now,
+                )
+        finally:
+            self._acks.complete(acks, ack_results)  # The ack writer sends those that have no result.
+        if limited is not None and not all(ack_results):
+            self._limits_await_acks = True
+        return claimed, may_overlap
+
+    @contextmanager
+    def _overlapping(self, requested: Mapping[str, int]) -> Iterator[None]:
+        """Let other rounds claim for the slots that become free during a storage call."""
+        with self._slots.reserve(requested), self._unlocked():
+            yield
 
     @contextmanager
     def _unlocked(self) -> Iterator[None]:
@@ -213,245 +526,96 @@ class Producer:
         finally:
             self._lock.acquire()
 
-    @contextmanager
-    def _overlapping(self, requested: Mapping[str, int]) -> Iterator[None]:
-        """Let other rounds claim for the slots that become free during a storage call."""
-        with self._slots.reserve(requested), self._unlocked():
-            yield
+    # Limited queues
 
-    def _apply_releases(self) -> set[str]:
-        for queue in (queues := self._slots.apply_releases()):
-            if self._throttled_until.pop(queue, None) is not None:
-                self._idle_backoff.reset()  # The queue has capacity again as soon as the ack is written.
-        return queues
-
-    def _is_blocked(self) -> bool:
-        """Return whether claiming is paused, either on request or because too many acks are pending."""
-        return self._is_paused or self._acks.pending >= 4 * self._services.options.concurrency + 400
-
-    def _free_slots(self) -> int:
-        return 0 if self._is_blocked() else self._services.options.concurrency - self._slots.total
-
-    def _claim_round(self, free: int) -> tuple[Counter[str], dict[str, int]]:
-        """Claim and start jobs. Return the numbers claimed and requested, by queue."""
-        self._release_unconfirmed()
-        self._rounds += 1
-        self._awaits_acks = False
-        self._queues = queues = self._services.queues.served
-        self._limits = self._adaptive.get_limits(queues)
-        plan = self._allocate_slots(free)
-        requested = {queue: self._jobs_for_slots(queue, slots) for queue, slots in plan.shares.items()}
-        limited = [queue for queue in requested if queues[queue].limits.is_limited]
-        demands = [
-            Demand(queue=queue, take=take) for queue, take in requested.items() if queue not in limited
-        ]
-        self._skipped_have_jobs = False
-        if not requested:
-            self._ahead = {}
-            self._make_room()
-            return Counter(), {}
-        started, now = time.monotonic(), self._services.clock.now()
-        round_ = ClaimRound(
-            leased_by=f"{self._incarnation}:{self._rounds}",
-            lease_until=now + self._services.options.lease_ttl,
+    def _build_limited_demand(self, round_: _Round, queue: str) -> LimitedDemand:
+        return LimitedDemand(
+            demand=Demand(queue=queue, take=round_.requested[queue]),
+            limits=self._queues[queue].limits,
+            local_limit=self._concurrency[queue] * self._chunk_sizes.get(queue, 1),
         )
-        # Limited queues that were empty are first only checked for jobs, like the queues that got no slot.
-        due = [queue for queue in limited if queue in self._busy_limited]
-        checked = [*(queue for queue in limited if queue not in due), *plan.skipped]
-        first = due.pop(0) if due else None
-        try:
-            result = self._claim(round_, requested, demands, checked, first, now)
-            counts = Counter(job.queue for job in result.jobs)
-            for queue in limited:
-                if queue in due or queue in result.claimable:
-                    counts.update(
-                        job.queue for job in self._claim(round_, requested, [], [], queue, now).jobs
-                    )
-        except BaseException:
-            self._unconfirmed.append(round_)
-            self.refills.turn_off()
-            raise
-        finally:
-            self._start_waiting()
-        self._record_round(plan, counts, claimable=[*result.claimable, *due, *([first] if first else ())])
-        self._make_room()
-        is_backlog = not self._skipped_have_jobs and all(counts[name] == requested[name] for name in counts)
-        is_backlog = is_backlog and bool(counts) and counts.keys().isdisjoint(limited)
-        can_claim_ahead = is_backlog and self._are_short(result.jobs)
-        self._ahead = counts if can_claim_ahead and time.monotonic() >= self._ahead_paused_until else {}
-        can_overlap = is_backlog and not can_claim_ahead and queues.keys().isdisjoint(self._chunk_sizes)
-        self.refills.record_round(time.monotonic() - started, is_backlog=can_overlap)
-        return counts, requested
 
-    def _make_room(self) -> None:
-        if self._services.in_place_waits:
-            self._services.in_place_waits.park_if_full()
+    def _record_limited_claim(self, queue: str, *, has_jobs: bool) -> None:
+        """Decide whether the next round locks a limited queue at once, checks it first, or leaves it out."""
+        self._lock_backoffs.pop(queue, None)
+        if has_jobs:
+            self._busy_limited.add(queue)
+        elif queue in self._busy_limited:
+            self._busy_limited.remove(queue)  # It may be empty or at its limit. The next check tells which.
+        elif not self._limits_await_acks:  # The check found due jobs, so the queue is at its limit.
+            pause_s = min(THROTTLE_PAUSE_S, self._get_strict_period_s(queue) * THROTTLE_SHARE)
+            self._throttled_until[queue] = time.monotonic() + pause_s
 
-    def _are_short(self, jobs: Sequence[Job]) -> bool:
+    def _back_off(self, queue: str, error: Contended) -> None:
+        """Pause a queue whose lock another transaction has held for too long."""
+        pause_s = self._lock_backoffs[queue].next_s()
+        level = logging.WARNING if pause_s > MAX_LOCK_BACKOFF_S / 2 else logging.INFO
+        worker_log.log(level, "Cannot claim from queue %r; retrying in %.1f s: %s", queue, pause_s, error)
+        self._paused_until[queue] = time.monotonic() + pause_s
+        self._busy_limited.discard(queue)
+
+    def _get_strict_period_s(self, queue: str) -> float:
+        """Return the period of a queue's strict rate limit, or infinity if it has none."""
+        rate = self._services.queues.get_limits(queue).rate
+        if rate is None or not rate.strict:
+            return math.inf
+        return rate.period_s
+
+    # Claiming ahead
+
+    def _plan_claiming_ahead(self, round_: _Round, jobs: Sequence[Job]) -> bool:
+        """Decide whether the next round claims jobs before they have slots. Return whether these jobs suit that.
+
+        A claim takes about as long as a short isolated task, so such tasks are claimed while their predecessors
+        run. Only an extension's tasks wait for a slot, because a crash does not use up their retries.
+        """
         isolation = self._executor.isolation
-        return isolation is not None and all(job.kind in isolation.short_kinds for job in jobs)
+        are_short = isolation is not None and all(job.kind in isolation.short_kinds for job in jobs)
+        is_suitable = are_short and round_.found_plain_backlog()
+        if is_suitable and time.monotonic() >= self._ahead_paused_until:
+            self._ahead = dict(round_.claimed)
+        else:
+            self._ahead = {}
+        return is_suitable
 
-    def _start_waiting(self) -> None:
-        """Start the runs that were claimed ahead as slots become free. Release those that get none soon."""
-        runs, self._waiting = self._waiting, []
-        deadline = time.monotonic() + (SHORT_S if all(run.definition.extension for run in runs) else 0.0)
+    def _add_shares_ahead(self, shares: dict[str, int], active: Sequence[str]) -> None:
+        """Add at most one successor for each running job to the shares of the queues that claim ahead."""
+        for queue in self._ahead.keys() & active:
+            running = self._slots.running.get(queue, 0)
+            if running and not self._queues[queue].limits.is_limited:
+                shares[queue] = shares.get(queue, 0) + min(self._ahead[queue], running)
+
+    def _start_as_slots_become_free(self) -> None:
+        """Start the runs that were claimed ahead, and release those that get no slot soon."""
+        runs, self._awaiting_slots = self._awaiting_slots, []
+        may_wait = all(run.definition.extension for run in runs)
+        deadline = time.monotonic() + (SHORT_S if may_wait else 0.0)
         releases: list[Ack] = []
         full_queues: set[str] = set()
         for run in runs:
-            self._apply_releases()
-            while not self.has_room(run.job.queue) and (wait_s := deadline - time.monotonic()) > 0:
-                self._slots.wait(wait_s, completions=1)
-                self._apply_releases()
-            if self.has_room(run.job.queue) and run.job.queue not in full_queues:
+            queue = run.job.queue
+            if self._wait_for_room(queue, deadline) and queue not in full_queues:
                 self._start(run)
                 self.start_due()
             else:  # It keeps its place in the queue, so the runs behind it are released too.
-                full_queues.add(run.job.queue)
+                full_queues.add(queue)
                 outcome = Snoozed(until=run.job.ready_at or run.claimed_at)
                 releases.append(Ack(lease=run.lease, outcome=outcome))
         if releases:  # Until they are written, a claim would skip these jobs.
             self._acks.put_and_wait(releases, RELEASE_TIMEOUT_S)
             self._ahead_paused_until = time.monotonic() + AHEAD_PAUSE_S
 
-    def _claim(
-        self,
-        round_: ClaimRound,
-        requested: Mapping[str, int],
-        demands: list[Demand],
-        checked: list[str],
-        limited: str | None,
-        now: datetime,
-    ) -> Claimed:
-        """Claim for ``demands`` and from the ``limited`` queue, and start the jobs."""
-        wanted = None if limited is None else self._build_limited_demand(limited, requested[limited])
-        acks = [] if limited is None and self._has_parallel_writes else self._acks.take_deferred()
-        self._awaits_acks |= limited is not None and self._acks.pending > len(acks)
-        results: Sequence[AckResult | None] = ()
-        # A round is unconfirmed while it retries after contention, and another round would release its jobs.
-        may_overlap = self.refills.is_on and limited is None and not self._unconfirmed
-        try:
-            with self._overlapping(requested) if may_overlap else nullcontext():
-                results, claimed = self._services.storage.ack_and_claim(
-                    acks, round_, demands=demands, limited=checked, limited_demand=wanted, now=now
-                )
-        except Contended as error:
-            if limited is None:
-                raise
-            self._back_off(limited, error)
-            self._unconfirmed.append(round_)  # On the journal, the other queues' jobs are already claimed.
-            claimed = None
-        finally:
-            self._acks.complete(acks, results)
-        if claimed is None:
-            return self._claim(round_, requested, demands, checked, None, now)
-        counts = Counter(job.queue for job in claimed.jobs)
-        if limited is not None:
-            self._awaits_acks |= not all(results)
-            self._record_limited(limited, has_jobs=limited in counts)
-        is_full = any(counts[demand.queue] == demand.take for demand in demands)
-        self._acks.set_deferring(limited in counts or is_full)
-        self._start_claimed(claimed.jobs, now, ahead=() if may_overlap else self._ahead)
-        return claimed
+    def _wait_for_room(self, queue: str, deadline: float) -> bool:
+        self._apply_releases()
+        while not self.has_room(queue):
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                return False
+            self._slots.wait(remaining_s, completions=1)
+            self._apply_releases()
+        return True
 
-    def _build_limited_demand(self, queue: str, take: int) -> LimitedDemand:
-        return LimitedDemand(
-            demand=Demand(queue=queue, take=take),
-            limits=self._queues[queue].limits,
-            local_limit=self._limits[queue] * self._chunk_sizes.get(queue, 1),
-        )
-
-    def _release_unconfirmed(self) -> None:
-        """Release jobs whose claim response was lost, so that lease expiry does not cost them an attempt."""
-        now, storage = self._services.clock.now(), self._services.storage
-        self._unconfirmed = [round_ for round_ in self._unconfirmed if round_.lease_until > now]
-        if not self._unconfirmed:
-            return
-        leases = storage.find_claimed(self._unconfirmed)
-        held = {lease.key for lease in self._leases.all()}
-        lost = [lease for lease in leases if lease.key not in held]
-        if lost:
-            with suppress(AckGroupError):  # Jobs that cannot be released are reclaimed later.
-                storage.release(lost, now=now)
-        self._unconfirmed = []
-
-    def _jobs_for_slots(self, queue: str, slots: int) -> int:
-        """Return the number of jobs needed to fill ``slots``. A whole chunk occupies one slot."""
-        size = self._chunk_sizes.get(queue)
-        if size is None:
-            return slots
-        return min(slots * size, max(MAX_ROWS, size)) + self.chunks.capacity(queue)
-
-    def _allocate_slots(self, free: int) -> _Plan:
-        now = time.monotonic()
-        self._throttled_until = {queue: at for queue, at in self._throttled_until.items() if at > now}
-        paused = self._services.queues.paused
-        order = [
-            queue
-            for queue in self._queues
-            if queue not in paused
-            and queue not in self._throttled_until
-            and self._paused_until.get(queue, 0.0) <= now
-        ]
-        quiet = {queue for queue in order if self._empty_rounds.get(queue, 0) >= QUIET_AFTER}
-        capacities = get_capacities(self._limits, self._slots.running, order)
-        self._has_full_queue = any(capacity <= 0 for _, capacity in capacities)
-        by_queue = dict(capacities)
-        capacities = rotate_queues(capacities, self._rounds, quiet=quiet)
-        shares = share_slots(free, capacities, quiet=quiet)
-        for queue in self._ahead.keys() & order:
-            if not self._queues[queue].limits.is_limited and (running := self._slots.running.get(queue)):
-                shares[queue] = shares.get(queue, 0) + min(self._ahead[queue], running)
-        # An open chunk already has a slot and can accept more jobs.
-        shares |= {queue: 0 for queue in order if queue not in shares and self.chunks.capacity(queue)}
-        skipped = [
-            queue
-            for queue, capacity in capacities
-            if (min(capacity, free) > 0 or self._ahead) and queue not in shares
-        ]
-        return _Plan(self._queues, shares, by_queue, skipped)
-
-    def _back_off(self, queue: str, error: Contended) -> None:
-        pause_s = self._lock_backoffs[queue].next_s()
-        worker_log.log(
-            logging.WARNING if pause_s > MAX_LOCK_BACKOFF_S / 2 else logging.INFO,
-            "Cannot claim from queue %r; retrying in %.1f s: %s", queue, pause_s, error,
-        )  # fmt: skip
-        self._paused_until[queue] = time.monotonic() + pause_s
-        self._busy_limited.discard(queue)
-
-    def _record_limited(self, queue: str, *, has_jobs: bool) -> None:
-        self._lock_backoffs.pop(queue, None)
-        if has_jobs:
-            self._busy_limited.add(queue)
-        elif queue in self._busy_limited:
-            self._busy_limited.remove(queue)  # It may be empty. The next round's check tells.
-        elif not self._awaits_acks:
-            pause_s = min(THROTTLE_PAUSE_S, self._get_strict_period_s(queue) * THROTTLE_SHARE)
-            self._throttled_until[queue] = time.monotonic() + pause_s
-
-    def _get_strict_period_s(self, queue: str) -> float:
-        """Return the period of a queue's strict rate limit, or infinity if it has none."""
-        rate = self._services.queues.get_limits(queue).rate
-        return rate.period_s if rate is not None and rate.strict else math.inf
-
-    def _record_round(self, plan: _Plan, counts: Counter[str], *, claimable: Sequence[str]) -> None:
-        """Track which queues were empty in this round, and update adaptive concurrency."""
-        filled = {queue: -(-counts[queue] // self._chunk_sizes.get(queue, 1)) for queue in plan.shares}
-        for queue, requested in plan.shares.items():
-            self._empty_rounds[queue] = 0 if filled[queue] else self._empty_rounds.get(queue, 0) + 1
-            if not requested:
-                continue
-            self._adaptive.record_round(
-                queue,
-                plan.queues[queue],
-                capacity=plan.capacities.get(queue, 0),
-                requested=requested,
-                claimed=filled[queue],
-                is_idle=not filled[queue] and queue not in claimable,
-            )
-        for queue in plan.skipped:
-            self._empty_rounds[queue] = 0 if queue in claimable else self._empty_rounds.get(queue, 0) + 1
-        self._skipped_have_jobs = any(queue in claimable for queue in plan.skipped)
+    # Starting jobs
 
     def _start_claimed(self, jobs: list[Job], now: datetime, *, ahead: Container[str]) -> None:
         """Publish the leases of claimed jobs and start them. An invalid row fails only its own job."""
@@ -459,15 +623,18 @@ class Producer:
             return
         self.claimed += len(jobs)
         self._acks.forget({job.id for job in jobs})
-        self._turns.update(job.id for job in jobs if get_line(job.unique_key, get_serial_key(job.meta)))
+        self._jobs_in_lines.update(job.id for job in jobs if _is_in_line(job))
         prepared = [self._prepare(job, now) for job in jobs]
-        self._leases.hold(jobs[0].leased_by or "", [self._renewal(item) for item in prepared])
+        # The supervisor must know of a lease before the job starts, because the job may block this process.
+        renewals = [(item.lease, self._get_renewal_limit_s(item)) for item in prepared]
+        self._leases.hold(jobs[0].leased_by or "", renewals)
+
         resumed: list[Run] = []
         for item in prepared:
             if not isinstance(item, Run):
                 self._acks.put(item)
             elif item.job.queue in ahead:
-                self._waiting.append(item)
+                self._awaiting_slots.append(item)
             elif _needs_history(item):
                 resumed.append(item)
             else:
@@ -476,6 +643,34 @@ class Producer:
         for run in resumed:
             self._start(run)
         self.start_due()
+
+    def _prepare(self, job: Job, now: datetime) -> Run | Ack:
+        """Return the run of a claimed job, or its ack if it will not run."""
+        isolation = self._executor.isolation
+        try:
+            prepared = self._runner.prepare(job, claimed_at=now)
+            if isinstance(prepared, Run) and isolation is not None:
+                return isolation.isolate_suspect(prepared)
+            return prepared
+        except Exception as error:
+            worker_log.exception("Could not start job %s; marking it as failed.", job.id)
+            self._services.rollups.count_failure(job, is_final=True)
+            return build_start_failure(job, error, now=now)
+
+    def _get_renewal_limit_s(self, item: Run | Ack) -> float | None:
+        """Return for how long the supervisor renews a job's lease, or ``None`` for as long as it is held."""
+        if not isinstance(item, Run):
+            return None
+        options = item.definition.options
+        limit_s = self._watchdog.renew_for_s(options.timeout)
+        if limit_s is None:
+            return None
+        # The timeout begins only when the job starts.
+        if options.chunk is not None:
+            limit_s += options.chunk.gather_s
+        if options.is_isolated:
+            limit_s += START_S
+        return limit_s
 
     def _prefetch_steps(self, runs: Sequence[Run]) -> None:
         """Load the step histories of several resumed jobs in one query."""
@@ -491,122 +686,84 @@ class Producer:
             run.prefetched_steps = histories.get(run.job.id)
 
     def _start(self, run: Run) -> None:
-        if run.definition.options.chunk is None:
-            if not self._has_slot(run.job.queue):
-                until = self._services.clock.now() + timedelta(seconds=THROTTLE_PAUSE_S)
-                self._acks.put(Ack(lease=run.lease, outcome=Snoozed(until=until)))
-                return
-            self._slots.take(run.job.queue)
+        """Give a run a slot, or add it to a chunk. ``start_due()`` then starts it."""
+        queue = run.job.queue
+        if run.definition.options.chunk is not None:
+            is_new_chunk = self.chunks.add(run, max_wait_s=self._get_strict_period_s(queue) / 2)
+            if is_new_chunk:
+                self._slots.take(queue)
+        elif queue in self._chunk_sizes and not self.has_room(queue):
+            # A claim from a chunk queue exceeds the free slots, and may include other kinds that were moved there.
+            until = self._services.clock.now() + timedelta(seconds=THROTTLE_PAUSE_S)
+            self._acks.put(Ack(lease=run.lease, outcome=Snoozed(until=until)))
+        else:
+            self._slots.take(queue)
             self._executor.add(run)
-        elif self.chunks.add(run, max_wait_s=self._get_strict_period_s(run.job.queue) / 2):
-            self._slots.take(run.job.queue)
 
-    def _has_slot(self, queue: str) -> bool:
-        """Return whether a slot is free for a job that is not part of a chunk.
+    # Waiting between rounds
 
-        Claims from a chunk queue exceed the free slots, and may include jobs of other kinds moved there.
-        """
-        return queue not in self._chunk_sizes or self.has_room(queue)
-
-    def has_room(self, queue: str) -> bool:
-        """Return whether another job could start in a queue. Any thread may call this."""
-        has_room = self._slots.running.get(queue, 0) < self._limits.get(queue, 1)
-        return has_room and self._slots.total < self._services.options.concurrency
-
-    def start_due(self, *, all_: bool = False) -> None:
-        """Start the queued runs, and the chunks that are full or whose gather time has passed."""
-        for chunk in self.chunks.pop_due(all_=all_):
-            self._executor.add(chunk)
-        self._executor.start_queued()
-
-    def _prepare(self, job: Job, now: datetime) -> Run | Ack:
-        try:
-            prepared = self._runner.prepare(job, claimed_at=now)
-            if isinstance(prepared, Run) and self._executor.isolation is not None:
-                return self._executor.isolation.isolate_suspect(prepared)
-            return prepared
-        except Exception as error:
-            worker_log.exception("Could not start job %s; marking it as failed.", job.id)
-            self._services.rollups.count_failure(job, is_final=True)
-            return build_start_failure(job, error, now=now)
-
-    def _renewal(self, item: Run | Ack) -> tuple[Lease, float | None]:
-        if not isinstance(item, Run):
-            return item.lease, None
-        options = item.definition.options
-        renew_for_s = self._watchdog.renew_for_s(options.timeout)
-        if renew_for_s is not None and options.chunk is not None:
-            renew_for_s += options.chunk.gather_s
-        if renew_for_s is not None and options.is_isolated:
-            renew_for_s += START_S
-        return item.lease, renew_for_s
-
-    def _wait(self, counts: Counter[str], requested: dict[str, int], *, round_s: float) -> None:
-        options = self._services.options
-        is_empty = not counts and not self._skipped_have_jobs
-        self.is_idle = is_empty and not self._slots.total and not self._acks.pending
-        if is_empty:
-            # If a queue or the process is full, jobs may be waiting, so claim as soon as a slot is free.
-            is_full = (
-                self._free_slots() <= 0
-                or self._has_full_queue
-                or any(
-                    self._slots.running.get(name)
-                    for name, queue in self._queues.items()
-                    if queue.limits.is_limited
-                )
-            )
-            retries_s = [
-                max(until - time.monotonic(), 0.0)
-                for queue, until in self._throttled_until.items()
-                if self._get_strict_period_s(queue) < math.inf
-            ]
-            self._pause(min([self._idle_backoff.next_s(), *retries_s]), completions=1 if is_full else 0)
+    def _wait_after(self, round_: _Round, *, round_s: float) -> None:
+        """Wait until another round is likely to start a job. ``round_s`` is the time that this one took."""
+        found_jobs = bool(round_.claimed) or round_.skipped_due_jobs()
+        self.is_idle = not found_jobs and not self._slots.total and not self._acks.pending
+        if not found_jobs:
+            self._wait_after_empty_round()
             return
+
         self._idle_backoff.reset()
+        poll_s = add_jitter(self._services.options.busy_poll_s)
         backlogged = [
-            queue for queue, take in requested.items() if counts[queue] >= take or queue in self._busy_limited
+            queue for queue in round_.requested if round_.is_filled(queue) or queue in self._busy_limited
         ]
-        if not backlogged and not self._skipped_have_jobs:
-            # Free slots would not help, so wait for a notification or the next poll.
-            self._pause(add_jitter(options.busy_poll_s), completions=0)
+        if not backlogged and not round_.skipped_due_jobs():
+            self._pause(poll_s, completions=0)  # The queues are drained, so free slots would not help.
             return
+
         # A claim costs about as much for one job as for ten. Let short jobs finish first, but do not keep
         # free slots waiting for longer than a round takes.
-        if not self.refills.is_on and self._sleep(min(round_s, MAX_CLAIM_DELAY_S), self._slots.total):
+        if not self.refills.is_on:
+            was_woken = self._sleep(min(round_s, MAX_CLAIM_DELAY_S), completions=self._slots.total)
+            if was_woken:
+                return
+        filled_all_shares = all(round_.is_filled(queue) for queue in round_.requested)
+        if filled_all_shares and self._count_free_slots() > 0:
             return
-        if counts != requested or self._free_slots() <= 0:
-            running = sum(self._slots.running.get(queue, 0) for queue in backlogged)
-            self._pause(add_jitter(options.busy_poll_s), completions=max(running // 10, 1))
+        # Wait for a tenth of the backlog's running jobs, so that the next claim is not for one job of hundreds.
+        running = sum(self._slots.running.get(queue, 0) for queue in backlogged)
+        self._pause(poll_s, completions=max(running // 10, 1))
+
+    def _wait_after_empty_round(self) -> None:
+        # A queue that is at a limit may have jobs although the round got none, so a free slot ends the wait.
+        runs_limited_jobs = any(
+            self._slots.running.get(name) for name, queue in self._queues.items() if queue.limits.is_limited
+        )
+        may_be_held_back = self._count_free_slots() <= 0 or self._has_full_queue or runs_limited_jobs
+
+        # A strict rate limit loses the allowance that is not used in time, so it cannot wait for the next poll.
+        pause_s = self._idle_backoff.next_s()
+        for queue, until in self._throttled_until.items():
+            if self._get_strict_period_s(queue) < math.inf:
+                remaining_s = max(until - time.monotonic(), 0.0)
+                pause_s = min(pause_s, remaining_s)
+        self._pause(pause_s, completions=1 if may_be_held_back else 0)
 
     def _pause(self, seconds: float, *, completions: int) -> None:
         """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or a chunk is due."""
-        gathered_s = self.chunks.seconds_until_due()
-        remaining_s = seconds if gathered_s is None else min(seconds, gathered_s)
-        while (
-            not self._sleep(min(remaining_s, ALIVE_INTERVAL_S), completions)
-            and remaining_s > ALIVE_INTERVAL_S
-        ):
+        chunk_due_s = self.chunks.seconds_until_due()
+        remaining_s = seconds if chunk_due_s is None else min(seconds, chunk_due_s)
+        while remaining_s > ALIVE_INTERVAL_S:
+            if self._sleep(ALIVE_INTERVAL_S, completions=completions):
+                return
             remaining_s -= ALIVE_INTERVAL_S
             self.report_alive()
+        self._sleep(remaining_s, completions=completions)
 
-    def _sleep(self, seconds: float, completions: int) -> bool:
+    def _sleep(self, seconds: float, *, completions: int) -> bool:
+        """Wait for a notification or, if nonzero, for ``completions`` jobs to finish. Return false on timeout."""
         with self._unlocked():
             return self._slots.wait(seconds, completions=completions)
 
-    def _leave_time_to_renew(self) -> None:
-        """Delay claims from queues with global or partition concurrency after a long outage.
-
-        Running jobs whose leases expired do not count toward those limits until the leases are renewed.
-        """
-        options = self._services.options
-        if time.monotonic() - self._last_success_at < options.lease_ttl.total_seconds() / 2:
-            return
-        self._services.storage.read_clock()  # Raises Unavailable if the outage continues.
-        until = time.monotonic() + options.renew_interval_s
-        for name, queue in self._services.queues.served.items():
-            if queue.limits.global_limit is not None or queue.limits.partition is not None:
-                self._paused_until[name] = until
+    # Outages
 
     def _begin_outage(self, error: Unavailable) -> None:
         self.is_idle = False
@@ -621,7 +778,43 @@ class Producer:
             self._outage_backoff.reset()
             worker_log.warning("Storage is available again; resumed claiming jobs.")
 
+    def _leave_time_to_renew(self) -> None:
+        """Delay claims from queues with global or partition concurrency after a long outage.
+
+        Running jobs whose leases expired do not count toward those limits until the leases are renewed.
+        """
+        options = self._services.options
+        outage_s = time.monotonic() - self._last_success_at
+        if outage_s < options.lease_ttl.total_seconds() / 2:
+            return
+        self._services.storage.read_clock()  # Raises Unavailable if the outage continues.
+        until = time.monotonic() + options.renew_interval_s
+        for name, queue in self._services.queues.served.items():
+            if queue.limits.global_limit is not None or queue.limits.partition is not None:
+                self._paused_until[name] = until
+
+    def _release_unconfirmed(self) -> None:
+        """Release jobs whose claim response was lost, so that lease expiry does not cost them an attempt."""
+        now = self._services.clock.now()
+        storage = self._services.storage
+        self._unconfirmed = [identity for identity in self._unconfirmed if identity.lease_until > now]
+        if not self._unconfirmed:
+            return
+        leased = storage.find_claimed(self._unconfirmed)
+        received = {lease.key for lease in self._leases.all()}
+        lost = [lease for lease in leased if lease.key not in received]
+        if lost:
+            with suppress(AckGroupError):  # Jobs that cannot be released are reclaimed later.
+                storage.release(lost, now=now)
+        self._unconfirmed = []
+
+
+def _is_in_line(job: Job) -> bool:
+    """Return whether a job is serial or debounced, so that another may be waiting for it to finish."""
+    return bool(get_line(job.unique_key, get_serial_key(job.meta)))
+
 
 def _needs_history(run: Run) -> bool:
     """Return whether a run will start by loading its step history in this process."""
-    return not run.is_first and run.definition.options.chunk is None and not isinstance(run, IsolatedRun)
+    is_chunk = run.definition.options.chunk is not None
+    return not run.is_first and not is_chunk and not isinstance(run, IsolatedRun)
