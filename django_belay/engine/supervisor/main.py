@@ -31,7 +31,7 @@ from django_belay.engine.supervisor.process_pool import CannotStart, PoolMember,
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.engine.supervisor.sweeper import Sweeper
-from django_belay.engine.supervisor.until_empty import Leftovers, check_empty
+from django_belay.engine.supervisor.until_empty import EmptyCheck
 from django_belay.engine.telemetry import (
     cron_log,
     format_count,
@@ -92,7 +92,6 @@ class Supervisor:
         self._options = services.options
         self._plan = plan
         self._echo = echo
-        self._deliver_outbox = deliver_outbox
         self._warned_of_rss = False
         self._pool = ProcessPool(spawn, services.options.processes)
         self._orphans = OrphanReaper()
@@ -120,9 +119,8 @@ class Supervisor:
         self._first_tick = threading.Event()
         self._ticked_at = -math.inf
         self._cron_lock, self._sweep_lock = threading.RLock(), threading.Lock()
-        self._claims = 0
-        # The result of a check that found no work, with the number of claims before it.
-        self._empty: list[tuple[int, Leftovers]] = []
+        duties = (deliver_outbox, self._tick_if_stale, partial(self._sweep, is_final=True))
+        self._empty_check = EmptyCheck(services, duties)
         self._loops = self._make_loops()
 
     def _make_loops(self) -> list[Loop]:
@@ -330,26 +328,21 @@ class Supervisor:
         return False
 
     def _check_empty(self) -> None:
-        """Look for remaining work if all processes are idle. This may take long, so it has its own thread."""
-        members, claims = list(self._pool.members), self._claims
+        """Look for remaining work if all processes are idle."""
+        claimed_before = self._empty_check.claimed
+        members = list(self._pool.members)
         if self._is_stopping() or not members:
             return
         if not all(member.state == "ready" and member.status.get("idle") for member in members):
             return
-        duties = (self._deliver_outbox, self._tick_if_stale, partial(self._sweep, is_final=True))
         with self._cron_lock:  # Otherwise, a short interval could start a job during every check.
-            leftovers = check_empty(self._services, duties)
-        if leftovers is not None:
-            self._empty.append((claims, leftovers))
+            is_empty = self._empty_check.run(claimed_before)
+        if is_empty:
             self._wake()
 
     def _stop_if_empty(self) -> None:
-        """Stop if a check found no work, and no job has been claimed since it began."""
-        if not self._empty:
-            return
-        claims, leftovers = self._empty.pop()
-        self._receive(0)  # A process reports a claim before it runs the job.
-        if claims == self._claims:
+        leftovers = self._empty_check.confirm(read_messages=partial(self._receive, 0))
+        if leftovers is not None:
             leftovers.log()
             self._begin_stop()
 
@@ -377,7 +370,7 @@ class Supervisor:
         match message:
             case {"t": "held", "r": leased_by, "j": entries}:
                 self._leases.add(member.number, leased_by, entries)
-                self._claims += len(entries)
+                self._empty_check.claimed += len(entries)
             case {"t": "done", "j": pairs}:
                 self._leases.remove(map(tuple, pairs))
             case {"t": "late", "j": pairs}:

@@ -27,24 +27,53 @@ class Leftovers:
             )
 
 
-def check_empty(services: Services, duties: Sequence[Callable[[], object]]) -> Leftovers | None:
-    """Return the leftovers if there is no work before or after the ``duties`` that make jobs runnable.
+class EmptyCheck:
+    """Finds out whether any work is left, while worker processes may still claim jobs.
 
-    The result only holds if no job was claimed meanwhile, because its outcome may need those duties again.
+    A check may take long, so ``run()`` has a thread of its own. The supervisor's main thread calls the rest. A
+    result holds only if no job was claimed since its check began, because that job's outcome may create work.
 
-    Raises:
-        Unavailable: Storage is unavailable. Other errors of a duty are logged, so that the worker still exits.
+    Args:
+        duties: The supervisor's tasks that make jobs runnable, such as sweeping.
     """
-    if _read_leftovers(services) is None:
-        return None
-    for duty in duties:
-        try:
-            duty()
-        except Unavailable:
-            raise
-        except BaseException:  # User code, such as a schedule's callable, may raise SystemExit.
-            worker_log.exception("Unexpected error while looking for remaining work.")
-    return _read_leftovers(services)
+
+    def __init__(self, services: Services, duties: Sequence[Callable[[], object]]) -> None:
+        self._services = services
+        self._duties = duties
+        #: The number of jobs that the worker processes have reported as claimed.
+        self.claimed = 0
+        self._results: list[tuple[int, Leftovers]] = []
+
+    def run(self, claimed_before: int) -> bool:
+        """Return whether there is no work before or after the duties, and keep that result for ``confirm()``.
+
+        ``claimed_before`` is the value of ``claimed`` from before the processes were seen to be idle.
+
+        Raises:
+            Unavailable: Storage is unavailable. Other errors of a duty are logged, so that the worker still exits.
+        """
+        if _read_leftovers(self._services) is None:
+            return False
+        for duty in self._duties:
+            try:
+                duty()
+            except Unavailable:
+                raise
+            except BaseException:  # User code, such as a schedule's callable, may raise SystemExit.
+                worker_log.exception("Unexpected error while looking for remaining work.")
+        leftovers = _read_leftovers(self._services)
+        if leftovers is None:
+            return False
+        self._results.append((claimed_before, leftovers))
+        return True
+
+    def confirm(self, read_messages: Callable[[], object]) -> Leftovers | None:
+        """Return the leftovers if a check found no work, and no job has been claimed since it began."""
+        if not self._results:
+            return None
+        claimed_before, leftovers = self._results.pop()
+        read_messages()  # A process reports a claim before it runs the job, so this brings the count up to date.
+        return leftovers if self.claimed == claimed_before else None
 
 
 def _read_leftovers(services: Services) -> Leftovers | None:
