@@ -202,7 +202,8 @@ def claim_probe(dsn: str, queues: int) -> Callable[[], float]:
     def claim(inner: Any) -> int:
         now = datetime.now(UTC)
         round_ = ClaimRound(leased_by="probe:1", lease_until=now + timedelta(seconds=30))
-        return len(PostgresStore(inner).claim(round_, demands=demands, limited=[], now=now).jobs)
+        _, claimed = PostgresStore(inner).ack_and_claim([], round_, demands=demands, now=now)
+        return len(claimed.jobs)
 
     return lambda: time_rolled_back(session, claim, expect=len(demands))
 

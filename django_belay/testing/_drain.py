@@ -31,7 +31,16 @@ from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, St
 from django_belay.queues import QueueInfo
 from django_belay.records.step_history import find_foreign_step
 from django_belay.registry import registry
-from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand, JobFilter, Storage
+from django_belay.storage.base import (
+    Ack,
+    AckResult,
+    Applied,
+    ClaimRound,
+    Demand,
+    JobFilter,
+    LimitedDemand,
+    Storage,
+)
 from django_belay.testing._interruptions import Interruptions
 from django_belay.testing._isolation import emulate_autocommit
 from django_belay.testing.clock import SimClock
@@ -250,14 +259,17 @@ class _Drain:
             lease_until=now + self._services.options.lease_ttl,
         )
         demand = Demand(queue=queue.name, take=1)
-        if not queue.effective.limits.is_limited:
-            jobs = self._storage.claim(round_, demands=[demand], now=now).jobs
-        else:
+        demands, limited_demand = [demand], None
+        if queue.effective.limits.is_limited:
             _, concurrency = queue.effective.limit or conf.DEFAULT_LIMIT
-            jobs = self._storage.claim_limited(
-                round_, demand=demand, limits=queue.effective.limits, local_limit=concurrency, now=now
+            demands = []
+            limited_demand = LimitedDemand(
+                demand=demand, limits=queue.effective.limits, local_limit=concurrency
             )
-        return jobs[0] if jobs else None
+        _, claimed = self._storage.ack_and_claim(
+            [], round_, demands=demands, limited_demand=limited_demand, from_start=True, now=now
+        )
+        return claimed.jobs[0] if claimed.jobs else None
 
     def _run(self, job: Job, claimed_at: datetime) -> None:
         self._error = self._written = None

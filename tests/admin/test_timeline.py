@@ -17,6 +17,7 @@ from django_belay.testing import drain
 from tests.admin.helpers import page_text, run_action, user_with
 from tests.admin.test_detail import in_order, read
 from tests.app import jobs
+from tests.behaviour.operations import claim_under_limits
 from tests.integration.manual_worker import claim, storage
 
 pytestmark = pytest.mark.django_db
@@ -211,8 +212,8 @@ def test_status_names_the_limit_that_holds_a_job_back(viewer, belay_clock, optio
     assert "Waiting for a worker" in read(viewer, jobs.echo.using(priority=1).enqueue(1).id)
     now = belay_clock.now()
     round_ = ClaimRound(leased_by="tests:1:1", lease_until=now + timedelta(seconds=30))
-    assert storage().claim_limited(
-        round_, demand=Demand(queue="default", take=1), limits=limits, local_limit=1, now=now
+    assert claim_under_limits(
+        storage(), round_, demand=Demand(queue="default", take=1), limits=limits, local_limit=1, now=now
     )
     same, other = (read(viewer, jobs.echo.enqueue(value).id) for value in (1, 2))
     assert f"Queue default has reached {expected}" in same

@@ -21,6 +21,7 @@ from django_belay.contract.state import STATES
 from django_belay.records.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
 from tests.behaviour.comparison import Backend, Comparison, claim_order
+from tests.behaviour.operations import claim_under_limits, claim_unlimited
 
 MS = timedelta(milliseconds=1)
 LEASE_TTL = timedelta(seconds=30)
@@ -302,7 +303,7 @@ class StorageMachine(RuleBasedStateMachine):
         round_ = self.round(now)
         result = self.comparison.apply(
             f"claim {[(demand.queue, demand.take) for demand in demands]} limited {sorted(limited)}",
-            lambda b: b.store.claim(round_, demands=demands, limited=sorted(limited), now=now),
+            lambda b: claim_unlimited(b.store, round_, demands=demands, limited=sorted(limited), now=now),
             sort=lambda result: _sort_ties(result, order_keys),
         )
         self.comparison.remember_claimed(result["jobs"])
@@ -320,8 +321,13 @@ class StorageMachine(RuleBasedStateMachine):
         round_ = self.round(now)
         result = self.comparison.apply(
             f"claim {take} of {queue} under {limits}, {local_limit}",
-            lambda b: b.store.claim_limited(
-                round_, demand=Demand(queue=queue, take=take), limits=limits, local_limit=local_limit, now=now
+            lambda b: claim_under_limits(
+                b.store,
+                round_,
+                demand=Demand(queue=queue, take=take),
+                limits=limits,
+                local_limit=local_limit,
+                now=now,
             ),
             sort=lambda result: _sort_ties(result, order_keys),
         )

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
+from django_belay.contract.admission import Limits
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.names import job_scope, read_scopes
 from django_belay.contract.outcome import Awaiting, Outcome, Succeeded
 from django_belay.records.reserved import SERIAL_KEY
-from django_belay.storage.base import Ack, AckResult, ClaimRound, Demand, Storage
+from django_belay.storage.base import Ack, AckResult, Claimed, ClaimRound, Demand, LimitedDemand, Storage
 from django_belay.testing.clock import SimClock
 
 LEASE_TTL = timedelta(seconds=30)
@@ -28,11 +30,33 @@ def add_serial(store: Storage, clock: SimClock, key: str, count: int = 1, **fiel
     return add(store, clock, count, state="held", meta={SERIAL_KEY: key}, **fields)
 
 
+def claim_unlimited(
+    store: Storage,
+    round_: ClaimRound,
+    *,
+    demands: Sequence[Demand],
+    limited: Sequence[str] = (),
+    now: datetime,
+) -> Claimed:
+    """Claim from the beginning of queues without limits, and check the ``limited`` ones for due jobs."""
+    return store.ack_and_claim([], round_, demands=demands, limited=limited, from_start=True, now=now)[1]
+
+
+def claim_under_limits(
+    store: Storage, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
+) -> list[Job]:
+    """Claim from the beginning of one limited queue."""
+    wanted = LimitedDemand(demand=demand, limits=limits, local_limit=local_limit)
+    return store.ack_and_claim([], round_, demands=[], limited_demand=wanted, from_start=True, now=now)[
+        1
+    ].jobs
+
+
 def claim(store: Storage, clock: SimClock, count: int = 100, *, queue: str = "default") -> list[Job]:
     """Claim up to ``count`` jobs in a new claim round and return them sorted by ID."""
     now = clock.now()
     round_ = ClaimRound(leased_by=f"node:1:{next(_rounds)}", lease_until=now + LEASE_TTL)
-    claimed = store.claim(round_, demands=[Demand(queue=queue, take=count)], now=now)
+    claimed = claim_unlimited(store, round_, demands=[Demand(queue=queue, take=count)], now=now)
     return sorted(claimed.jobs, key=lambda job: job.id)
 
 

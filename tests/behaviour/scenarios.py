@@ -31,6 +31,7 @@ from tests.behaviour.operations import (
     add_running,
     add_serial,
     claim,
+    claim_under_limits,
     make_ack,
     make_awaiting,
 )
@@ -252,7 +253,8 @@ def last_slot(store: Storage, clock: SimClock) -> Scenario:
 
     def claim_two(store: Storage) -> None:
         now = clock.now()
-        store.claim_limited(
+        claim_under_limits(
+            store,
             ClaimRound(leased_by=f"node:1:{next(_numbers)}", lease_until=now + LEASE_TTL),
             demand=Demand(queue=queue, take=2),
             limits=Limits(global_limit=2),

@@ -19,6 +19,7 @@ from django_belay.jobs import _inspect_inputs
 from django_belay.registry import JobDefinition, JobOptions, Registry
 from django_belay.storage.base import Ack, AckResult, ClaimRound, Demand, Storage
 from django_belay.testing.clock import SimClock
+from tests.behaviour.operations import claim_unlimited
 
 _rounds = itertools.count(1)
 
@@ -66,7 +67,7 @@ class Workbench:
         round_ = ClaimRound(
             leased_by=f"bench:1:{next(_rounds)}", lease_until=now + self.services.options.lease_ttl
         )
-        claimed = self.storage.claim(round_, demands=[Demand(queue="default", take=1)], now=now)
+        claimed = claim_unlimited(self.storage, round_, demands=[Demand(queue="default", take=1)], now=now)
         [job] = claimed.jobs
         return job, now
 

@@ -10,6 +10,7 @@ from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Awaiting, Outcome
 from django_belay.db import storage_for_client
 from django_belay.storage.base import Ack, AckResult, ClaimRound, Demand, Storage
+from tests.behaviour.operations import claim_unlimited
 
 
 def storage() -> Storage:
@@ -20,7 +21,7 @@ def storage() -> Storage:
 def claim(queue: str = "default", *, take: int = 10, now: datetime | None = None) -> list[Job]:
     at = now or timezone.now()
     round_ = ClaimRound(leased_by="tests:1:1", lease_until=at + timedelta(seconds=30))
-    return storage().claim(round_, demands=[Demand(queue=queue, take=take)], now=at).jobs
+    return claim_unlimited(storage(), round_, demands=[Demand(queue=queue, take=take)], now=at).jobs
 
 
 def ack(job: Job, outcome: Outcome) -> AckResult:

@@ -39,7 +39,10 @@ class Demand:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class LimitedDemand:
-    """A demand on a queue with limits. These are the arguments of ``claim_limited()``."""
+    """A demand on a queue with limits.
+
+    In a partitioned queue without ``global_limit``, ``local_limit`` caps the running jobs per key.
+    """
 
     demand: Demand
     limits: Limits
@@ -84,20 +87,6 @@ class Reclaimed:
 
 
 class ClaimStorage(Protocol):
-    @write(repeatable=True)
-    def claim(
-        self,
-        round_: ClaimRound,
-        *,
-        demands: Sequence[Demand],
-        limited: Sequence[str] = (),
-        now: datetime,
-    ) -> Claimed:
-        """Claim jobs from queues without limits, in the order of ``demands`` (§6).
-
-        Also report which of the ``limited`` queues have due jobs.
-        """
-
     @local
     def ack_and_claim(
         self,
@@ -107,27 +96,24 @@ class ClaimStorage(Protocol):
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
         limited_demand: LimitedDemand | None = None,
+        from_start: bool = False,
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
-        """Write acks, then do the work of ``claim()`` and ``claim_limited()``, in as few commits as possible.
-
-        Only a worker's claim loop calls this. A backend may resume from where the previous call stopped, and
-        so overlook a job that became ready at an earlier position for a bounded time.
+        """Write acks and then claim jobs, in as few commits as possible (§6).
 
         A backend may leave any ack unwritten, for example because it is stale or its job is locked. Its
         result is then ``None``. Send those acks, or all of them if this call raises, through ``ack_group()``.
-        """
 
-    @write(repeatable=True)
-    def claim_limited(
-        self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
-    ) -> list[Job]:
-        """Claim jobs from one limited queue under its lock, and debit its rate limit (§6).
-
-        In a partitioned queue without ``global_limit``, ``local_limit`` caps the running jobs per key.
+        Args:
+            demands: The jobs to claim from queues without limits, in this order.
+            limited: Queues to check for due jobs, without claiming any.
+            limited_demand: The jobs to claim from one limited queue, under its lock. They are debited from its
+                rate limit.
+            from_start: Scan each queue from its beginning. Otherwise, a backend may resume where the previous
+                call stopped, and so overlook a job that became ready at an earlier position for a bounded time.
 
         Raises:
-            Contended: Another transaction held the lock for too long.
+            Contended: Another transaction held the limited queue's lock for too long.
         """
 
     @read()

@@ -37,17 +37,6 @@ MAX_WAIT_MS = 1_000
 
 
 class ClaimMixin(BookmarkMixin):
-    def claim(
-        self, round_: ClaimRound, *, demands: Sequence[Demand], limited: Sequence[str] = (), now: datetime
-    ) -> Claimed:
-        return _claim(self.session, defaultdict(Bookmark), (), round_, demands, limited, None, now)[1]
-
-    def claim_limited(
-        self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
-    ) -> list[Job]:
-        wanted = LimitedDemand(demand=demand, limits=limits, local_limit=local_limit)
-        return _claim(self.session, defaultdict(Bookmark), (), round_, (), (), wanted, now)[1].jobs
-
     def ack_and_claim(
         self,
         acks: Sequence[Ack],
@@ -56,9 +45,11 @@ class ClaimMixin(BookmarkMixin):
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
         limited_demand: LimitedDemand | None = None,
+        from_start: bool = False,
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
-        return _claim(self.session, self._bookmarks, acks, round_, demands, limited, limited_demand, now)
+        bookmarks: Mapping[str, Bookmark] = defaultdict(Bookmark) if from_start else self._bookmarks
+        return _claim(self.session, bookmarks, acks, round_, demands, limited, limited_demand, now)
 
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
         self.debit_counters([(bucket, window_start(now, period_s), amount)], now=now)

@@ -15,6 +15,7 @@ from django_belay.engine.run import Run
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import ClaimRound, Demand, Storage
 from django_belay.testing.clock import SimClock
+from tests.behaviour.operations import claim_under_limits
 from tests.behaviour.workbench import Workbench
 
 RATE = Rate(allowed=100, period_s=60, estimate=10, resource="llm")
@@ -37,7 +38,7 @@ def run(bench: Workbench, function: Callable[..., Any], queue: str = "default") 
     now = bench.clock.now()
     round_ = ClaimRound(leased_by="bench:1:1", lease_until=now + timedelta(seconds=30))
     demand, limits = Demand(queue=queue, take=1), QUEUES[queue].limits
-    [job] = bench.storage.claim_limited(round_, demand=demand, limits=limits, local_limit=10, now=now)
+    [job] = claim_under_limits(bench.storage, round_, demand=demand, limits=limits, local_limit=10, now=now)
     prepared = bench.runner.prepare(job, claimed_at=now)
     assert isinstance(prepared, Run)
     ack = bench.runner.execute(prepared)

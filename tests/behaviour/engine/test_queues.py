@@ -15,6 +15,7 @@ from django_belay.engine.options import QueueOptions
 from django_belay.engine.worker import producer
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.base import ClaimRound, Demand
+from tests.behaviour.operations import claim_unlimited
 from tests.behaviour.supervised import DEADLINE_S, MakeChild, eventually
 
 
@@ -223,9 +224,9 @@ def test_global_concurrency_holds_after_outage_longer_than_lease(
     storage, clock, options = worker.bench.storage, worker.bench.clock, worker.bench.services.options
     storage.put_queue("default", {"global_limit": 1}, now=clock.now())
     running_id, waiting_id = worker.add(), worker.add()
-    claim, now = storage.claim, clock.now()
+    now = clock.now()
     expiring = ClaimRound(leased_by="other:1:1", lease_until=now + timedelta(milliseconds=1))
-    [job] = claim(expiring, demands=[Demand(queue="default", take=1)], now=now).jobs
+    [job] = claim_unlimited(storage, expiring, demands=[Demand(queue="default", take=1)], now=now).jobs
     assert job.id == running_id
 
     def check_available() -> None:

@@ -17,6 +17,7 @@ from django_belay.exceptions import ChildrenFailed, JobCancelled, JobFailed
 from django_belay.registry import JobOptions, Unique
 from django_belay.storage.base import Ack, ClaimRound, Demand, NewStep, Storage
 from django_belay.testing.clock import SimClock
+from tests.behaviour.operations import claim_unlimited
 from tests.behaviour.workbench import Workbench
 
 
@@ -101,7 +102,7 @@ def test_ten_thousand_results_are_in_input_order(bench: Workbench, connection: A
 def claim_children(bench: Workbench, *, take: int) -> list[Job]:
     now = bench.clock.now()
     round_ = ClaimRound(leased_by="many:1:1", lease_until=now + timedelta(minutes=5))
-    return bench.storage.claim(round_, demands=[Demand(queue="children", take=take)], now=now).jobs
+    return claim_unlimited(bench.storage, round_, demands=[Demand(queue="children", take=take)], now=now).jobs
 
 
 def test_zero_children_return_at_once(bench: Workbench) -> None:

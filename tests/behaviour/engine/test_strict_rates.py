@@ -28,6 +28,7 @@ from django_belay.records import slices
 from django_belay.registry import Chunk
 from django_belay.storage.base import ClaimRound, Demand
 from django_belay.testing.clock import SimClock
+from tests.behaviour.operations import claim_under_limits
 from tests.behaviour.workbench import Workbench
 from tests.integration.workers import eventually
 
@@ -65,7 +66,8 @@ class Worker(Workbench):
 
     def take(self, count=100, queue="q", **changes):
         now, limits = self.clock.now(), self.services.queues.get_limits(queue)
-        jobs = self.storage.claim_limited(
+        jobs = claim_under_limits(
+            self.storage,
             ClaimRound(leased_by=f"w:1:{next(_rounds)}", lease_until=now + timedelta(seconds=1)),
             demand=Demand(queue=queue, take=count),
             limits=replace(limits, rate=replace(limits.rate, **changes)),

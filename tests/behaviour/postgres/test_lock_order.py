@@ -38,6 +38,7 @@ from tests.behaviour.operations import (
     add_running,
     claim,
     claim_one,
+    claim_under_limits,
     get_states,
     make_ack,
     make_awaiting,
@@ -435,7 +436,7 @@ def test_stalled_transaction_loses_its_locks(
     def claim_limited() -> list[Job]:
         round_ = ClaimRound(leased_by="n:1:1", lease_until=clock.now() + LEASE_TTL)
         demand = Demand(queue="default", take=1)
-        return store.claim_limited(round_, demand=demand, limits=limits, local_limit=1, now=clock.now())
+        return claim_under_limits(store, round_, demand=demand, limits=limits, local_limit=1, now=clock.now())
 
     with pytest.raises(Unavailable):
         hang(hung, lambda t: locks.lock(t, workflows=["w"], wait_ms=1), lambda: ack_job(store, clock, member))

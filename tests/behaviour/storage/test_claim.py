@@ -16,6 +16,7 @@ from django_belay.storage.base import Claimed, ClaimRound, Demand, JobFilter, Ne
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
+from tests.behaviour.operations import claim_under_limits, claim_unlimited
 
 TTL = timedelta(seconds=30)
 
@@ -31,7 +32,8 @@ def claim(
     limited: Sequence[str] = (),
     name: str = "node:1:1",
 ) -> Claimed:
-    return store.claim(
+    return claim_unlimited(
+        store,
         make_round(clock.now(), name),
         demands=[Demand(queue=queue, take=take) for queue, take in demands],
         limited=limited,
@@ -48,7 +50,8 @@ def claim_limited(
     local_limit: int = 10,
     queue: str = "q",
 ) -> list[Job]:
-    return store.claim_limited(
+    return claim_under_limits(
+        store,
         make_round(clock.now()),
         demand=Demand(queue=queue, take=take),
         limits=limits,

@@ -13,6 +13,7 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import Ack, Applied, ClaimRound, Demand, Renewal, Storage
 from django_belay.testing.clock import SimClock
+from tests.behaviour.operations import claim_unlimited
 
 TTL = timedelta(seconds=30)
 
@@ -20,7 +21,7 @@ TTL = timedelta(seconds=30)
 def claim(store: Storage, clock: SimClock, count: int, name: str = "node:1:1") -> list[Lease]:
     store.insert_jobs([NewJob(kind="k") for _ in range(count)], now=clock.now())
     round_ = ClaimRound(leased_by=name, lease_until=clock.now() + TTL)
-    result = store.claim(round_, demands=[Demand(queue="default", take=count)], now=clock.now())
+    result = claim_unlimited(store, round_, demands=[Demand(queue="default", take=count)], now=clock.now())
     return [Lease.from_job(job) for job in result.jobs]
 
 

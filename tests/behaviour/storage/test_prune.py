@@ -16,7 +16,16 @@ from django_belay.contract.uniqueness import window_key
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, NewStep, NodeRow, Storage
 from django_belay.storage.postgres.retention import MAX_DELETE_FAILURES
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import ack_job, add, add_running, claim, claim_one, get_states, make_awaiting
+from tests.behaviour.operations import (
+    ack_job,
+    add,
+    add_running,
+    claim,
+    claim_one,
+    claim_under_limits,
+    get_states,
+    make_awaiting,
+)
 
 DAY = timedelta(days=1)
 WEEK_S = 7 * 86_400
@@ -328,7 +337,8 @@ def test_weekly_rate_window_survives_pruning(store: Storage, clock: SimClock) ->
 
     def take(count: int) -> int:
         now = clock.now()
-        jobs = store.claim_limited(
+        jobs = claim_under_limits(
+            store,
             ClaimRound(leased_by="node:1:1", lease_until=now + DAY),
             demand=Demand(queue="q", take=count),
             limits=Limits(rate=Rate(allowed=5, period_s=WEEK_S)),

@@ -30,6 +30,7 @@ from django_belay.storage.postgres import read
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
+from tests.behaviour.operations import claim_unlimited
 
 CRON = CronRow(
     name="nightly", expression="0 3 * * *", kind="shop.report", input={"a": 1}, opts={"queue": "q"}
@@ -289,7 +290,9 @@ def test_queue_stats_count_jobs_by_state(
         [NewJob(kind="k", queue="q", ready_at=now + timedelta(seconds=1), priority=-1)], now=now
     )
     store.insert_jobs([NewJob(kind="k", queue="q", ready_at=now - timedelta(seconds=9), priority=3)], now=now)
-    store.claim(ClaimRound(leased_by="n", lease_until=now), demands=[Demand(queue="q", take=2)], now=now)
+    claim_unlimited(
+        store, ClaimRound(leased_by="n", lease_until=now), demands=[Demand(queue="q", take=2)], now=now
+    )
     ids = [job.id for job in store.list_jobs(JobFilter(states=["ready"]), limit=20)]
     for job_id, state in zip(ids[2:], ("awaiting", "held", "paused", "failed", "succeeded"), strict=False):
         connection.execute("UPDATE belay_jobs SET state = %s, ready_at = NULL WHERE id = %s", (state, job_id))
@@ -314,7 +317,7 @@ def test_wait_past_its_deadline_counts_as_due(store: Storage, clock: SimClock) -
     start, hour = clock.now(), timedelta(hours=1)
     store.insert_jobs([NewJob(kind="k", queue="q")] * 4, now=start)
     round_ = ClaimRound(leased_by="n", lease_until=start + hour)
-    jobs = store.claim(round_, demands=[Demand(queue="q", take=4)], now=start).jobs
+    jobs = claim_unlimited(store, round_, demands=[Demand(queue="q", take=4)], now=start).jobs
     for job, deadline in zip(jobs, (start + 2 * hour, start + hour, start + 3 * hour, None), strict=True):
         wait = Awaiting(scope="s", name="paid", read_scopes=("s",), deadline=deadline)
         store.ack(Ack(lease=Lease.from_job(job), outcome=wait), now=start)

@@ -20,7 +20,15 @@ from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import ack_job, add_running, claim, get_states, make_ack, make_awaiting
+from tests.behaviour.operations import (
+    ack_job,
+    add_running,
+    claim,
+    claim_unlimited,
+    get_states,
+    make_ack,
+    make_awaiting,
+)
 
 
 def test_latest_payload_is_kept_until_cleared(store: Storage, clock: SimClock) -> None:
@@ -217,5 +225,7 @@ def test_woken_job_is_due_within_same_millisecond(store: Storage, clock: SimCloc
     soon = at + timedelta(microseconds=1)
     assert [
         claimed.id
-        for claimed in store.claim(round_, demands=[Demand(queue="running", take=1)], now=soon).jobs
+        for claimed in claim_unlimited(
+            store, round_, demands=[Demand(queue="running", take=1)], now=soon
+        ).jobs
     ] == [job.id]

@@ -37,6 +37,7 @@ from django_belay.storage.base import Ack, ClaimRound, Demand
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing import override_belay
 from tests.app import jobs
+from tests.behaviour.operations import claim_unlimited
 from tests.integration.lookups import count, is_close_to, rows
 
 committed = pytest.mark.django_db(transaction=True)
@@ -166,7 +167,7 @@ def test_duplicate_in_open_transaction_does_not_block() -> None:
         [again] = store.insert_jobs([same], now=now)
         assert again.job_id == first.id
         round_ = ClaimRound(leased_by="n:1:1", lease_until=now)
-        [job] = store.claim(round_, demands=[Demand(queue="default", take=1)], now=now).jobs
+        [job] = claim_unlimited(store, round_, demands=[Demand(queue="default", take=1)], now=now).jobs
         store.ack(Ack(lease=Lease.from_job(job), outcome=Succeeded()), now=now)
     assert first.refresh().state == "succeeded"
     session.close()

@@ -12,6 +12,7 @@ from django_belay.contract.outcome import Failed, Outcome, Succeeded
 from django_belay.inspection import recent
 from django_belay.inspection.recent import SLOTS, Spender, recent_outcomes, recent_spend, recent_spenders
 from django_belay.storage.base import Ack, ClaimRound, Demand, NewStep
+from tests.behaviour.operations import claim_unlimited
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db
@@ -29,7 +30,7 @@ def run(
     at, store = NOW - ago, storage()
     store.insert_jobs([NewJob(kind=kind, queue=queue, input={})], now=at)
     round_ = ClaimRound(leased_by="tests:1:1", lease_until=at + HOUR)
-    [job] = store.claim(round_, demands=[Demand(queue=queue, take=1)], now=at).jobs
+    [job] = claim_unlimited(store, round_, demands=[Demand(queue=queue, take=1)], now=at).jobs
     if step is not None:
         store.put_step(job.id, step, now=at)
     store.ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=at)

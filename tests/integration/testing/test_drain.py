@@ -430,13 +430,13 @@ def test_with_scheduled_moves_a_simulated_clock(belay_clock: SimClock) -> None:
 def test_with_scheduled_runs_a_job_that_becomes_due_just_after_a_claim(belay_clock: SimClock) -> None:
     note.using(run_after=timedelta(seconds=1)).enqueue("late")
     storage = type(storage_for_client().storage)
-    claim = storage.claim
+    claim = storage.ack_and_claim
 
     def slow_claim(*args: Any, **kwargs: Any) -> Any:
         belay_clock.advance(2)
         return claim(*args, **kwargs)
 
-    with mock.patch.object(storage, "claim", slow_claim):
+    with mock.patch.object(storage, "ack_and_claim", slow_claim):
         drain(with_scheduled=True)
     assert ran == ["late"]
 

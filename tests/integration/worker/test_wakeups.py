@@ -30,6 +30,7 @@ from django_belay.inputs import InputCodec
 from django_belay.models import Job
 from django_belay.registry import JobDefinition, Registry
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, Storage
+from tests.behaviour.operations import claim_unlimited
 from tests.integration.workers import eventually
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
@@ -67,7 +68,7 @@ class Workers:
                 leased_by=f"w{seed}:1:{next(self._rounds)}", lease_until=now + self.services.options.lease_ttl
             )
             demand = Demand(queue="default", take=rng.randint(1, 12))
-            claimed = storage.claim(round_, demands=[demand], now=now).jobs
+            claimed = claim_unlimited(storage, round_, demands=[demand], now=now).jobs
             prepared = [runner.prepare(job, claimed_at=now) for job in claimed]
             acks = [runner.execute(item) if isinstance(item, Run) else item for item in prepared]
             self._send([ack for ack in acks if ack is not None])

@@ -79,6 +79,9 @@ class Expired:
 
 
 class ClaimOperations(Operations):
+    """``ack_and_claim()`` runs in the caller's process, and sends the other claim operations to the owner."""
+
+    @write(repeatable=True)
     def claim(
         self,
         round_: ClaimRound,
@@ -98,6 +101,7 @@ class ClaimOperations(Operations):
         demands: Sequence[Demand],
         limited: Sequence[str] = (),
         limited_demand: LimitedDemand | None = None,
+        from_start: bool = False,  # The journal always does.
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         results, claimed = self._ack_and_claim(acks, round_, demands, limited, now)
@@ -122,10 +126,10 @@ class ClaimOperations(Operations):
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
         """Write the independent successes. Other acks need the stored responses of ``ack_group()``."""
+        if not acks and not demands and not limited:
+            return [], Claimed()
         if not acks:
-            return [], self.claim(
-                round_, demands=demands, limited=limited, now=now
-            ) if demands or limited else Claimed()
+            return [], self.claim(round_, demands=demands, limited=limited, now=now)
         successes, indexes = [], {}
         for index in find_independent_successes(acks):
             lease, outcome = acks[index].lease, acks[index].outcome
@@ -170,6 +174,7 @@ class ClaimOperations(Operations):
         self._wait()
         return result
 
+    @write(repeatable=True)
     @atomic("claim")
     def claim_limited(
         self,

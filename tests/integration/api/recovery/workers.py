@@ -121,8 +121,8 @@ class MortalStorage:
             elif name in ("ack", "insert_jobs"):
                 self._worker.pause_or_die(f"before {name}()")
             result = attribute(*args, **kwargs)
-            if name == "claim" and result.jobs:
-                self._worker.job_id = result.jobs[0].id
+            if name == "ack_and_claim" and result[1].jobs:
+                self._worker.job_id = result[1].jobs[0].id
             return result
 
         return call if callable(attribute) else attribute
